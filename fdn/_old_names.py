@@ -29,7 +29,7 @@ _REGROUPED: Final = {
     ),
     ("fdn.messaging", "fdn.events"): ("delivery interests local_subscriptions publisher subscriptions"),
     ("fdn.messaging", "fdn.handlers"): ("callees dispatch draining injection inline_runs jobs services"),
-    ("fdn.messaging", "fdn.messages"): ("interceptors offers payloads subjects"),
+    ("fdn.messaging", "fdn.messages"): ("interceptors offers payloads"),
     ("fdn.messaging", "fdn.registry.system"): ("channel_report diagnostics introspection round_trips topology"),
     ("fdn.runtime", "fdn.runtime.clocks"): ("cron hybrid_clock schedule"),
     ("fdn.runtime", "fdn.runtime.control"): (
@@ -43,7 +43,7 @@ _REGROUPED: Final = {
         "facts folded_stacks inspection journal loaded_code redaction stall_watch"
     ),
     ("fdn.runtime", "fdn.runtime.links"): ("address_watch binding link plane_limits sessions"),
-    ("fdn.runtime", "fdn.runtime.loops"): ("fork loop_call plane_thread pump storage_thread"),
+    ("fdn.runtime", "fdn.runtime.loops"): ("fork loop_call plane_thread storage_thread"),
     ("fdn.runtime", "fdn.runtime.membership"): (
         "cluster_view identity joiner machine_load member_claims member_facts mesh_pacer own_record view view_pacer"
     ),
@@ -65,7 +65,7 @@ MODULES: Final = {
     **{f"{old}.{name}": f"{new}.{name}" for (old, new), names in _REGROUPED.items() for name in names.split()},
     "consensus": "fdn.consensus",
     "consensus.lines": "fdn.consensus.claims",
-    "consensus.lines.line": "fdn.consensus.claims.queue",
+    "consensus.lines.line": "fdn.consensus.claims.wait_queue",
     "consensus.lines.lines": "fdn.consensus.claims.table",
     "fdn.assembly": "fdn.assembly.builder",
     "fdn.calls.streams": "fdn.calls.reply_stream",
@@ -154,6 +154,7 @@ MODULES: Final = {
     "fdn.messaging.settled": "fdn.messages.completed_future",
     "fdn.messaging.stream_flow": "fdn.handlers.stream_flow_control",
     "fdn.messaging.streams": "fdn.calls.reply_stream",
+    "fdn.messaging.subjects": "fdn.messages.subject_matching",
     "fdn.messaging.ways": "fdn.calls.connector",
     "fdn.messaging.workers": "fdn.handlers.worker_tasks",
     "fdn.moments": "fdn.values.time_parsing",
@@ -176,6 +177,7 @@ MODULES: Final = {
     "fdn.runtime.joining": "fdn.runtime.membership.join_attempt",
     "fdn.runtime.overlays": "fdn.runtime.membership.overlay_driver",
     "fdn.runtime.pausing": "fdn.runtime.loops.loop_sleep",
+    "fdn.runtime.pump": "fdn.runtime.loops.core_pump",
     "fdn.runtime.relayed": "fdn.runtime.data.relay_connection",
     "fdn.runtime.responding": "fdn.runtime.control.request_dispatch",
     "fdn.runtime.sharing": "fdn.runtime.data.shared_memory",
@@ -234,6 +236,7 @@ MODULES: Final = {
     "fdn.sync.claims": "fdn.sync.blocking_lock",
     "fdn.sync.handler_threads": "fdn.runner.thread_pool",
     "fdn.sync.workers": "fdn.runner.thread_pool",
+    "fdn.testing.relay": "fdn.testing.proxied_connection",
     "fdn.work_decorators": "fdn.app",
     "topologies": "fdn.topologies",
     "topologies.client_server.guests": "fdn.topologies.client_server.attached_clients",

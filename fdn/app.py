@@ -26,7 +26,7 @@ from fdn.events.subscriptions import policy_of
 from fdn.handlers.pool_options import mark_service, service_pool_limits, service_timeout_s, subscription_pool_limits
 from fdn.handlers.services import valid_name
 from fdn.messages.retries_argument import subscription_retries, valid_retries
-from fdn.messages.subjects import valid_pattern, valid_queue
+from fdn.messages.subject_matching import valid_pattern, valid_queue
 from fdn.registry.check import CheckSpec, checks_of
 from fdn.registry.description import ServiceDescription
 from fdn.runner.django_imports import import_web_modules

@@ -20,8 +20,8 @@ from fdn.consensus.claims.operations import (
     ResizeSemaphore,
     SetClaimValue,
 )
-from fdn.consensus.claims.queue import ClaimQueue
 from fdn.consensus.claims.table import ClaimTable, OnQueueChanged
+from fdn.consensus.claims.wait_queue import ClaimQueue
 
 __all__ = (
     "UNSEEN",

@@ -23,7 +23,7 @@ from fdn.consensus.claims.operations import (
     ResizeSemaphore,
     SetClaimValue,
 )
-from fdn.consensus.claims.queue import ClaimQueue
+from fdn.consensus.claims.wait_queue import ClaimQueue
 
 __all__ = ("ClaimTable", "OnQueueChanged")
 
@@ -173,11 +173,11 @@ class ClaimTable:
         # `said` is the size that the latest claim stated; `_resize` falls back to it.
         queue.said = max(0, request.size)
         self._bytes += _size_of(claim)
-        before = None
+        previous_claim = None
         if request.kind is ClaimKind.BARRIER and request.party:
-            before = next((each for each in queue.claims() if each.party == request.party), None)
-        if before is not None:
-            self._replace_participant(queue, before, claim)
+            previous_claim = next((each for each in queue.claims() if each.party == request.party), None)
+        if previous_claim is not None:
+            self._replace_participant(queue, previous_claim, claim)
         else:
             queue.enqueue(claim)
             self._owned.setdefault(session, {})[index] = queue

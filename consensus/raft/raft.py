@@ -47,7 +47,7 @@ from typing import assert_never
 
 from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.raft.configuration import Configuration
-from fdn.consensus.raft.election import ElectionTimer
+from fdn.consensus.raft.election_timer import ElectionTimer
 from fdn.consensus.raft.follower import Follower
 from fdn.consensus.raft.interface import (
     Cause,

@@ -33,13 +33,13 @@ __all__ = (
 )
 
 if TYPE_CHECKING:
-    from fdn.consensus.storage.copies import Copy, CopyStorage, Forget
     from fdn.consensus.storage.interface import OpenedStorage, Storage, Write
     from fdn.consensus.storage.memory import MemoryStorage
     from fdn.consensus.storage.sqlite import SqliteStorage
+    from fdn.consensus.storage.versioned_values import Copy, CopyStorage, Forget
 else:
     _MODULES = {
-        **dict.fromkeys(("Copy", "CopyStorage", "Forget"), "copies"),
+        **dict.fromkeys(("Copy", "CopyStorage", "Forget"), "versioned_values"),
         **dict.fromkeys(("OpenedStorage", "Storage", "Write"), "interface"),
         "MemoryStorage": "memory",
         "SqliteStorage": "sqlite",

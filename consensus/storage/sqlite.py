@@ -2,9 +2,9 @@
 
 SQLite's write-ahead log, with `synchronous=FULL`, makes a transaction durable with one fsync. All writes that queued up
 during the previous fsync share it. The *mark* records in a separate file how far the log has come; see
-`fdn.consensus.storage.mark`. It costs a second fsync, so `keep_up` writes it a little later. Automatic checkpoints are
-off, because one in the middle of a burst would stall the burst for its own fsyncs. `tidy` makes a checkpoint when the
-node is idle, and `keep_up` when the write-ahead log exceeds `_WAL_PREALLOCATED_BYTES`.
+`fdn.consensus.storage.rollback_mark`. It costs a second fsync, so `keep_up` writes it a little later. Automatic
+checkpoints are off, because one in the middle of a burst would stall the burst for its own fsyncs. `tidy` makes a
+checkpoint when the node is idle, and `keep_up` when the write-ahead log exceeds `_WAL_PREALLOCATED_BYTES`.
 
 Everything that is read is verified. Each entry carries a chained checksum, its *link*. The metadata, in the table
 `facts`, has its own checksum, and the mark says how much must be there. If less is there, the *floor* records the lost
@@ -32,7 +32,7 @@ from fdn.consensus.storage.directory import LockedDirectory
 from fdn.consensus.storage.errors import LogCorrupted, StorageError, StorageFailed, StorageForeign
 from fdn.consensus.storage.hash_chain import START, link, snapshot_link
 from fdn.consensus.storage.interface import OpenedStorage, Write
-from fdn.consensus.storage.mark import Mark, MarkFile, checksum_of
+from fdn.consensus.storage.rollback_mark import Mark, MarkFile, checksum_of
 from fdn.consensus.storage.snapshot_files import SnapshotFiles
 
 __all__ = ("SqliteStorage",)

@@ -39,15 +39,15 @@ from fdn.errors import Error, Unreachable
 from fdn.events.delivery.wire_format import HANDLED
 from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.interceptors import Interceptor, sees_messages
-from fdn.messages.meters import Recorder
+from fdn.messages.message_metrics import Recorder
 from fdn.messages.observers import Observer, combined
 from fdn.messages.offers import Offer
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.spans import SpanRing
 from fdn.metrics.interpreter_pauses import GC
 from fdn.parts import PARTS
-from fdn.registry.directory import RegistryDirectory
 from fdn.registry.index import Change
+from fdn.registry.routing_table import RegistryDirectory
 from fdn.registry.service import Registry
 from fdn.registry.system.change_recorder import ChangeRecorder
 from fdn.registry.system.topology import topology_handlers

@@ -17,10 +17,10 @@ from fdn.calls.stream_calls import StreamCaller
 from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
 from fdn.events.pubsub import Events
 from fdn.handlers.dispatch import Dispatcher
-from fdn.messages.meters import Recorder
+from fdn.messages.message_metrics import Recorder
 from fdn.metrics.histogram import HistogramMetric
-from fdn.registry.directory import RegistryDirectory
 from fdn.registry.own_services import OwnServices
+from fdn.registry.routing_table import RegistryDirectory
 from fdn.runner.function_runner import Runner
 from fdn.runtime.clocks.cluster_clock import ClusterClock
 from fdn.runtime.control.control_plane import ControlPlane

@@ -34,6 +34,7 @@ def simulated_dashboard(nodes: int) -> Iterator[SimulatedDashboard]:
 
     def run(work: Callable[[], Any]) -> Any:
         """Run `work` on the server's loop, await its result if that is a coroutine, and return the result."""
+
         async def there() -> Any:
             return await result if asyncio.iscoroutine(result := work()) else result
 

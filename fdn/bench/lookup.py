@@ -17,7 +17,7 @@ import msgspec
 
 from fdn.bench.round_statistics import tail
 from fdn.messages.offers import Offer, Offers, encode_offers
-from fdn.registry.directory import RegistryDirectory
+from fdn.registry.routing_table import RegistryDirectory
 from fdn.runtime.membership.cluster_view import DecodedRecords, make_view
 from fdn.runtime.membership.view import EMPTY_VIEW, NodeRecord, View
 from fdn.topologies import swim

@@ -1,4 +1,4 @@
-"""The worker of `tools scale`: a host process that runs many real nodes.
+"""The worker of `tools soak`: a host process that runs many real nodes.
 
 All times come from the monotonic clock, which the processes of a machine share.
 """

@@ -142,12 +142,12 @@ class BlobFetch:
         """
         window = self._fetcher.settings.window_pieces
         in_flight: collections.deque[asyncio.Task[Buffer]] = collections.deque()
-        following = first
+        next_index = first
         try:
-            while in_flight or following < outline.count:
-                while following < outline.count and len(in_flight) < window:
-                    in_flight.append(start_task(self._fetch_chunk(outline, following), self._fetcher.loop))
-                    following += 1
+            while in_flight or next_index < outline.count:
+                while next_index < outline.count and len(in_flight) < window:
+                    in_flight.append(start_task(self._fetch_chunk(outline, next_index), self._fetcher.loop))
+                    next_index += 1
                 chunk = await in_flight[0]
                 in_flight.popleft()
                 self._fetcher.chunks += 1

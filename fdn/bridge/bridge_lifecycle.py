@@ -49,8 +49,8 @@ async def run_bridge(
         clients = [await stack.enter_async_context(new_client()) for _ in described]
         stacks = [await stack.enter_async_context(contextlib.AsyncExitStack()) for _ in described]
         sockets: list[BridgeEnd] = [
-            (Tunnel if options.kind == "tunnel" else BridgeSocket)(options, own)
-            for options, own in zip(described, stacks, strict=True)
+            (Tunnel if options.kind == "tunnel" else BridgeSocket)(options, socket_stack)
+            for options, socket_stack in zip(described, stacks, strict=True)
         ]
         roles = []
         for socket, client in zip(sockets, clients, strict=True):
@@ -64,7 +64,9 @@ async def run_bridge(
             for each in ended:
                 each.result()  # only a bug ends a socket's task; raise it, so that no dead socket stays open
         finally:
-            await asyncio.gather(*(_stop(socket, own, grace_s) for socket, own in zip(sockets, stacks, strict=True)))
+            await asyncio.gather(
+                *(_stop(socket, socket_stack, grace_s) for socket, socket_stack in zip(sockets, stacks, strict=True))
+            )
     return sockets
 
 

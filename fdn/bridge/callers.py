@@ -244,11 +244,11 @@ class _Callers:
             requests = self._open[envelope]
             while requests and (reply := requests[0].reply):
                 request = requests.popleft()
-                failure = socket.send([*envelope, *reply])
-                if failure == errno.EHOSTUNREACH:
+                send_errno = socket.send([*envelope, *reply])
+                if send_errno == errno.EHOSTUNREACH:
                     socket.drop("the caller has left before its reply")
                     self._state.on_gone(envelope[0])
-                elif failure:
+                elif send_errno:
                     socket.drop("the caller does not read its replies; read them, or raise limit=")
                 elif request.is_refused:
                     socket.refused += 1

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from fdn.bridge.bodies import BODIES
 from fdn.errors import ConfigError, Error
-from fdn.messages.subjects import valid_pattern, valid_queue, valid_subject
+from fdn.messages.subject_matching import valid_pattern, valid_queue, valid_subject
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.errors import EndpointInvalid
 from fdn.values.durations import NO_LIMIT_S

@@ -16,7 +16,7 @@ from fdn.bridge.bridge_end import STOPPING
 from fdn.bridge.sockets import BridgeSocket
 from fdn.client.client import Client
 from fdn.errors import Error
-from fdn.messages.subjects import PatternTrie
+from fdn.messages.subject_matching import PatternTrie
 
 __all__ = ("SLOW", "feed_subs", "take_event")
 

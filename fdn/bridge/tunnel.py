@@ -146,7 +146,7 @@ class Tunnel(BridgeEnd):
                 opened.set()
                 await self._write(connection, replies)
 
-        def may_pass(error: Error) -> bool:
+        def is_retryable(error: Error) -> bool:
             if is_open or self.is_stopping or not (isinstance(error, NotFound) or is_outage(error)):
                 return False
             if self.loop.time() - begun_at >= UNSERVED_S:
@@ -155,7 +155,7 @@ class Tunnel(BridgeEnd):
 
         try:
             with self._carrying(connection):
-                await with_retries(attempt, _BACKOFF, when=may_pass, limit_s=self.options.timeout or client.timeout)
+                await with_retries(attempt, _BACKOFF, when=is_retryable, limit_s=self.options.timeout or client.timeout)
         except Error as error:
             if is_open:
                 self.warn("a connection to %s has broken, and may have lost messages: %s", name, error)

@@ -305,7 +305,8 @@ class Caller(PendingCalls):
             RemoteError: The handler raised. The error shows the remote traceback.
             Error: As the handler raised it, or as `cast` raises.
         """
-        observer, node, ran = self.observer, "", False  # `ran`: whether an earlier attempt may have run
+        # `may_have_begun`: whether an earlier attempt may have run
+        observer, node, may_have_begun = self.observer, "", False
         if observer is not None:
             try:
                 token = observer.begin("call.out", target, None)
@@ -394,14 +395,15 @@ class Caller(PendingCalls):
                     backoff_s = self._backoff_after(error, route, tried, retry, deadline_at)
                     if backoff_s is None:
                         raise
-                    ran = ran or not error.retryable
+                    may_have_begun = may_have_begun or not error.retryable
                     failure: BaseException = error
                 except asyncio.CancelledError as abandoned:
                     failure = abandoned
                     if attempt is None or not attempt.end():
                         raise
                     tried = (*tried, node)
-                    ran, backoff_s = True, 0.0  # outside the retry budget: the abandoned attempt might have succeeded
+                    # outside the retry budget: the abandoned attempt might have succeeded
+                    may_have_begun, backoff_s = True, 0.0
                 finally:
                     if backlog is not None:
                         backlog.leave(now() - started)
@@ -418,7 +420,7 @@ class Caller(PendingCalls):
                 if backoff_s:
                     await self.sleep(backoff_s)
         except BaseException as error:
-            if ran:
+            if may_have_begun:
                 may_have_run(error)
             if meters is not None:
                 meters[target].failed(started, scope, node, error, call_id)

@@ -24,7 +24,7 @@ from fdn.calls.stall_fence import StallFence
 from fdn.errors import Error
 from fdn.handlers.worker_tasks import yield_to_loop
 from fdn.messages.conflation import series_of
-from fdn.messages.meters import Recorder
+from fdn.messages.message_metrics import Recorder
 from fdn.runtime.data.data_plane import OVERTAKEN, NoTicket, Ticket
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import cancel_all, settle, start_task

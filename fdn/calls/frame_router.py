@@ -41,10 +41,10 @@ class FrameRouter:
         data.handlers[Kind.ERROR] = self._caller.on_error
         data.handlers[Kind.ITEM] = self._on_item
         data.handlers[Kind.END] = self._on_item
-        here = self._caller.loopback
-        set_allowances = functools.partial(self._caller.allowances.put, here.peer)
-        here.on_waiting = functools.partial(data.flows.add_local, notify=set_allowances)
-        self._dispatcher.hold_local = here.hold
+        loopback = self._caller.loopback
+        set_allowances = functools.partial(self._caller.allowances.put, loopback.peer)
+        loopback.on_waiting = functools.partial(data.flows.add_local, notify=set_allowances)
+        self._dispatcher.hold_local = loopback.hold
         # A handler that waited for space in its own mailbox would deadlock.
         self._caller.set_may_overfill(lambda target: self._dispatcher.is_handling(target) and data.flows.has_capacity)
         data.on_stream_credit = self._on_stream_credit

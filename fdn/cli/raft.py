@@ -195,17 +195,17 @@ def recover(invocation: Invocation, /, folders: tuple[Path, ...], dry_run: bool,
     if into is not None:
         invocation.emit([_join_recovered(folder, into.strip().lower(), dry_run, yes) for folder in folders])
         return ExitCode.OK
-    with SurvivingLogs(folders) as remains:
-        rows = remains.survey()
-        if rows and (reach := remains.describe_newest()):
+    with SurvivingLogs(folders) as survivors:
+        rows = survivors.survey()
+        if rows and (reach := survivors.describe_newest()):
             note(reach)
-        if remains.best is None:
-            note(remains.why_none)
+        if survivors.best is None:
+            note(survivors.why_none)
         elif not dry_run:
-            others = remains.others()
-            confirm(f"Rebuild the cluster from the log of {remains.best.identity.name}?", yes)
-            cluster_id = recover_from(remains.best)
-            note(f"recovered as cluster {cluster_id}: start {remains.best.identity.name} first")
+            others = survivors.others()
+            confirm(f"Rebuild the cluster from the log of {survivors.best.identity.name}?", yes)
+            cluster_id = recover_from(survivors.best)
+            note(f"recovered as cluster {cluster_id}: start {survivors.best.identity.name} first")
             for identity in others:
                 follow_recovery(identity, cluster_id)
                 note(f"then start {identity.name} with its data_dir, and let it join")
@@ -214,7 +214,7 @@ def recover(invocation: Invocation, /, folders: tuple[Path, ...], dry_run: bool,
             note("when all survivors run, continue the streams: `fdn stream recover '*'`")
             note("and continue the tasks and actors: `fdn partition recover`")
     invocation.emit(rows, *_SURVEY)
-    return ExitCode.OK if remains.best is not None else ExitCode.DEGRADED
+    return ExitCode.OK if survivors.best is not None else ExitCode.DEGRADED
 
 
 def _join_recovered(folder: Path, cluster_id: str, dry_run: bool, yes: bool) -> dict[str, str]:

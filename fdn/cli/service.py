@@ -10,11 +10,11 @@ import click
 from fdn.cli.call_payloads import call, call_options
 from fdn.cli.completers import complete_services
 from fdn.cli.connection import connected, member_client, members_of, send_request
-from fdn.cli.dependencies import deps
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, cluster_options, duration
 from fdn.cli.output import Column, note, printable
+from fdn.cli.service_dependencies import deps
 from fdn.cli.service_health import HEALTH_COMMANDS
 from fdn.cli.service_policy import command as policy_command
 from fdn.cli.service_rates import GROUPINGS, emit_rates, read_rates
@@ -231,7 +231,7 @@ def _match_predicate(match: str | None) -> Callable[[dict[str, Any]], bool]:
     """Return a predicate that tests a row of `fdn.node.services` against a `--match` expression."""
     if match is None:
         return lambda row: True
-    from fdn.registry.matching import parse_match
+    from fdn.registry.match_expressions import parse_match
     from fdn.registry.registry_handlers import instance_from  # imported late: only --match needs the registry
 
     test = parse_match(match).test

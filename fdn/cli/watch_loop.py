@@ -84,10 +84,10 @@ def watch_rows(
             with connect() as client:
                 while True:
                     rows = {tuple(row[name] for name in key): row for row in fetch(client)}
-                    stable = {of: _without(row, volatile) for of, row in rows.items()}
+                    stable = {row_key: _without(row, volatile) for row_key, row in rows.items()}
                     if first or stable != shown:
-                        changed = [row for of, row in rows.items() if shown.get(of) != stable[of]]
-                        gone = [{**row, "gone": True} for of, row in shown.items() if of not in rows]
+                        changed = [row for row_key, row in rows.items() if shown.get(row_key) != stable[row_key]]
+                        gone = [{**row, "gone": True} for row_key, row in shown.items() if row_key not in rows]
                         _show(invocation, [*rows.values()], [*changed, *gone], columns)
                     shown, first = stable, False
                     sleep(_INTERVAL_S)

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final
 from fdn.client.client_ticket import ClientTicket
 from fdn.client.port import ClientPort
 from fdn.client.session_lease import TTL_S, ClientLease, send_consensus_request
-from fdn.client.sessions import WriteSessions
 from fdn.client.signals import Signal
+from fdn.client.write_sessions import WriteSessions
 from fdn.coordination.locks.claim_ticket import CLAIM_REPLY_FIELDS, QUEUE_REPLY_FIELDS, ClaimSpec
 from fdn.coordination.locks.claims import ClaimService
 from fdn.errors import BadRequest

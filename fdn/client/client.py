@@ -36,7 +36,7 @@ from fdn.client.client_sockets import ClientSockets
 from fdn.client.core import CancelJob, StartJob
 from fdn.client.decoded import UNTYPED, Decoded
 from fdn.client.driver import converter
-from fdn.client.jobs import feed
+from fdn.client.handler_coroutines import feed
 from fdn.client.pending import Pending
 from fdn.client.scopes import enter, meta_of, replied, within_deadline
 from fdn.client.serving import ClientJob

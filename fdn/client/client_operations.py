@@ -35,7 +35,7 @@ from fdn.errors import (
 )
 from fdn.messages.payload_samples import PayloadSamples
 from fdn.messages.published import Published
-from fdn.messages.subjects import PatternTrie, valid_event_id, valid_pattern, valid_queue, valid_subject
+from fdn.messages.subject_matching import PatternTrie, valid_event_id, valid_pattern, valid_queue, valid_subject
 from fdn.metrics.error_share import blame_caller, blame_handler
 from fdn.values.backoff import Backoff
 from fdn.values.durations import NO_LIMIT_S, Duration, to_seconds

@@ -24,9 +24,9 @@ from fdn.client.addresses import SeedAddresses
 from fdn.client.client_send_queue import QueuedEnvelope
 from fdn.client.codec import Kind, Meta, ReceivedEnvelope, encode, meta_of
 from fdn.client.connection import ClientConnection, CloseSocket, ConnectionListener, DrainSockets, LogNotice, OpenSocket
-from fdn.client.failover import PartitionFailover
 from fdn.client.inbox import ClientEvent, Inbox, event_of
 from fdn.client.overload_throttle import OverloadThrottle
+from fdn.client.partition_failover import PartitionFailover
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.serving import CancelJob, ClientJob, ServedName, StartJob
 from fdn.errors import (

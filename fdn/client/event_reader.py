@@ -148,19 +148,19 @@ class EventReader(Generic[_Event]):
             run(enter, meta)
         while True:
             try:
-                done = run(self._handler, event)
-                if done is None or self._BLOCKS:
+                result = run(self._handler, event)
+                if result is None or self._BLOCKS:
                     return
-                if type(done) is not CoroutineType:
-                    if not isinstance(done, Awaitable):
+                if type(result) is not CoroutineType:
+                    if not isinstance(result, Awaitable):
                         return
-                    done = resolved(done)
+                    result = resolved(result)
                 try:
                     # Run the first step by hand. `SteppedCoroutine` runs the remaining steps in the same context.
-                    waits_for = run(done.send, None)
+                    waits_for = run(result.send, None)
                 except StopIteration:
                     return
-                await SteppedCoroutine(done, run, waits_for)
+                await SteppedCoroutine(result, run, waits_for)
                 return
             except BaseException as error:  # `sys.exit()` would end the loop, and the subscription with it
                 if self._ends_task(error):

@@ -81,17 +81,17 @@ def event_of(received: ReceivedEnvelope) -> ClientEvent:
     """Convert an EVENT envelope to a `ClientEvent`. Malformed meta values are ignored."""
     meta = received.meta
     origin, missed, headers = meta.get(Meta.ORIGIN), meta.get(Meta.MISSED), meta.get(Meta.HEADERS)
-    before = meta.get(Meta.ATTEMPT)
+    earlier_attempts = meta.get(Meta.ATTEMPT)
     event = ClientEvent(
         received.to,
         received.body,
         origin if isinstance(origin, str) else "",
         missed if isinstance(missed, int) else 0,
         headers if isinstance(headers, dict) else {},
-        bool(before),
+        bool(earlier_attempts),
     )
-    if before and isinstance(before, int):
-        event.attempt += before
+    if earlier_attempts and isinstance(earlier_attempts, int):
+        event.attempt += earlier_attempts
     if Meta.SEQUENCE in meta and isinstance(number := meta[Meta.SEQUENCE], int):
         event._number = number
     if headers or Meta.TRACE in meta:

@@ -13,7 +13,7 @@ import collections
 import contextvars
 from typing import TYPE_CHECKING, Final
 
-from fdn.client.jobs import serve_job
+from fdn.client.handler_coroutines import serve_job
 from fdn.client.scopes import needs_scope
 from fdn.client.serving import ClientJob
 from fdn.errors import Error

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from fdn.client.port import ClientPort
-from fdn.client.sessions import EphemeralSessions, WriteSessions, call_with_retries
+from fdn.client.write_sessions import EphemeralSessions, WriteSessions, call_with_retries
 from fdn.coordination.key_value.kv_validation import guard_of, ttl_seconds
 from fdn.coordination.key_value.results import RowList
 from fdn.coordination.key_value.verbs import KvMethods

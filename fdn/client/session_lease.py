@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from fdn.client.client_operations import Steps
 from fdn.client.port import ClientPort
 from fdn.client.request_limiter import ConsensusRequestLimiter
-from fdn.client.sessions import call_with_retries
 from fdn.client.signals import Signal
+from fdn.client.write_sessions import call_with_retries
 from fdn.coordination.locks.lease import HeldLease, Lease
 from fdn.errors import Error, is_outage
 from fdn.system_requests.retry import RetryClock, with_retries

@@ -16,7 +16,7 @@ from fdn.errors import BadRequest
 from fdn.messages.decodability import undecodable_class
 from fdn.messages.payloads import decode, decoder_for, encode, received_form
 from fdn.messages.post_decode import with_validators
-from fdn.registry.matching import parse_match
+from fdn.registry.match_expressions import parse_match
 from fdn.runtime.membership.view import Member
 from fdn.values.tables import TableTuple
 from fdn.values.unset_marks import with_unset_keys

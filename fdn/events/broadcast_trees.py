@@ -15,7 +15,7 @@ from fdn._dataclass import dataclass
 from fdn.errors import Unreachable
 from fdn.events.reorder_buffer import EventReorderBuffer
 from fdn.runtime.data.data_plane import DataPlane, Origin, Ticket
-from fdn.runtime.loops.pump import CorePump
+from fdn.runtime.loops.core_pump import CorePump
 from fdn.scopes.background import start_task
 from fdn.settings import EventSettings
 from fdn.topologies import plumtree

@@ -15,7 +15,7 @@ from fdn.events.flows import ClientSender
 from fdn.events.pubsub import Events
 from fdn.events.stream_gate import RunEvent
 from fdn.messages.payloads import encode
-from fdn.messages.subjects import valid_event_id
+from fdn.messages.subject_matching import valid_event_id
 from fdn.runtime.data.send_options import NO_OPTIONS, key_of, options_from_wire
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.context import Scope, scope_var

@@ -32,7 +32,7 @@ from fdn.events.pubsub import Events
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
 from fdn.messages.published import ID_REUSED, Published
-from fdn.messages.subjects import valid_event_id, valid_subject
+from fdn.messages.subject_matching import valid_event_id, valid_subject
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, options_from_wire
 from fdn.runtime.links.sessions import Session

@@ -29,7 +29,7 @@ from fdn.handlers.worker_tasks import WorkerTasks
 from fdn.messages.delivery_receipt import attempt_of
 from fdn.messages.holdups import Holdup
 from fdn.messages.interceptors import Dispatch, Incoming
-from fdn.messages.meters import Recorder
+from fdn.messages.message_metrics import Recorder
 from fdn.messages.observers import Activity, Observer, observe_instant
 from fdn.messages.payloads import DECODE_ERRORS, PLAIN, Signature, is_async_handler, signature_of, validation_error
 from fdn.runtime.data.data_plane import Ticket

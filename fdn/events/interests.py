@@ -12,7 +12,7 @@ from typing import Final
 from fdn.errors import Error
 from fdn.messages.offers import Interest, decode_interests, sections
 from fdn.messages.route_directory import BalancingPolicy
-from fdn.messages.subjects import PatternTrie, is_pattern
+from fdn.messages.subject_matching import PatternTrie, is_pattern
 from fdn.runtime.membership.view import EMPTY_VIEW, Member, NodeState, View
 
 __all__ = ("Interests", "QueueGroup", "SubjectRoute")

@@ -13,7 +13,7 @@ from msgspec import Raw
 
 from fdn.events.subscriptions import Subscription
 from fdn.messages.offers import Interest
-from fdn.messages.subjects import PatternTrie
+from fdn.messages.subject_matching import PatternTrie
 
 __all__ = ("LocalQueueGroup", "LocalSubscriptions", "SubjectSubscriptions")
 

@@ -36,11 +36,11 @@ from fdn.handlers.worker_tasks import yield_to_loop
 from fdn.messages.borrowed_sends import send_borrowed, send_with_options
 from fdn.messages.completed_future import CompletedFuture, completed_future
 from fdn.messages.delivery_receipt import Receipt
-from fdn.messages.meters import Recorder
+from fdn.messages.message_metrics import Recorder
 from fdn.messages.node_allowances import NodeAllowances
 from fdn.messages.payloads import encode, prepare_local_delivery
 from fdn.messages.published import ID_REUSED, Published
-from fdn.messages.subjects import valid_subject
+from fdn.messages.subject_matching import valid_subject
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.data_plane import NoTicket
 from fdn.runtime.data.outlets import does_not_fit_frame

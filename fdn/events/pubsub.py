@@ -36,7 +36,7 @@ from fdn.messages.delivery_receipt import Receipt
 from fdn.messages.dispatch_outcome import DispatchOutcome
 from fdn.messages.holdups import Holdup
 from fdn.messages.interceptors import Incoming, Interceptor, compose_dispatch
-from fdn.messages.meters import Recorder
+from fdn.messages.message_metrics import Recorder
 from fdn.messages.observers import Observer
 from fdn.messages.offers import Interest
 from fdn.messages.retries_argument import valid_retries

@@ -11,7 +11,7 @@ from typing import Any, Final
 from fdn.errors import BadRequest, Error
 from fdn.events.pubsub import Events
 from fdn.messages.route_directory import Directory
-from fdn.messages.subjects import valid_subject
+from fdn.messages.subject_matching import valid_subject
 from fdn.runtime.loops.loop_call import run_there
 
 __all__ = ("receiver_count_handlers",)

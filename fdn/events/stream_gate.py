@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from fdn.errors import DeadlineExceeded, Error, NotFound, Unreachable
 from fdn.events.early_events import EarlyEventBuffer
 from fdn.messages.published import Published
-from fdn.messages.subjects import PatternTrie
+from fdn.messages.subject_matching import PatternTrie
 from fdn.runtime.links.greeter import Greeter
 from fdn.runtime.loops.loop_call import run_there
 from fdn.runtime.loops.plane_thread import PlaneHost
@@ -226,10 +226,10 @@ class StreamGate:
         if self._lacks_records and not self._is_joining:
             others = [each for each in view.members.values() if each.status == "alive" and not each.me]
             others = [each for each in others if each.node not in self._known]
-            silent = [each for each in others if each.standing is None]
+            without_record = [each for each in others if each.standing is None]
             # A member that died before it sent its record must not hold up ordinary events.
-            self._lacks_records = any(each.reachable or len(silent) == len(others) for each in silent)
-            if self._lacks_records and len(silent) < len(others) and self._stragglers_timer is None:
+            self._lacks_records = any(each.reachable or len(without_record) == len(others) for each in without_record)
+            if self._lacks_records and len(without_record) < len(others) and self._stragglers_timer is None:
                 self._stragglers_timer = self._loop.call_later(_STRAGGLERS_S, self._skip_stragglers)
             if self._alone_timer is not None:
                 # The wait for a former cluster ends when another member is alive, or this node leads.

@@ -26,10 +26,10 @@ from fdn.messages.drop_log import EXPIRED
 from fdn.messages.failure_log import FailureLog
 from fdn.messages.holdups import Holdup
 from fdn.messages.loop_ack_warning import report_new_loop
-from fdn.messages.meters import Recorder
+from fdn.messages.message_metrics import Recorder
 from fdn.messages.observers import Observer, observe_instant
 from fdn.messages.payloads import DECODE_ERRORS, decode, open_parcel
-from fdn.messages.subjects import valid_pattern, valid_queue
+from fdn.messages.subject_matching import valid_pattern, valid_queue
 from fdn.runtime.data.data_plane import Ticket
 from fdn.runtime.data.send_options import clusters_of
 from fdn.scopes.context import Scope, inherited_meta, unpack_headers, unpack_trace, unpack_tracestate

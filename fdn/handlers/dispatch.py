@@ -41,7 +41,7 @@ from fdn.messages.delivery_receipt import Receipt
 from fdn.messages.dispatch_outcome import DispatchOutcome
 from fdn.messages.holdups import Holdup
 from fdn.messages.interceptors import Interceptor
-from fdn.messages.meters import Recorder, RunTimer
+from fdn.messages.message_metrics import Recorder, RunTimer
 from fdn.messages.name_hints import NameHints
 from fdn.messages.observers import Observer, observe_instant
 from fdn.messages.offers import Offers

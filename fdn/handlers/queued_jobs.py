@@ -36,7 +36,7 @@ from fdn.handlers.worker_tasks import WorkerTasks
 from fdn.messages.conflation import series_of
 from fdn.messages.delivery_receipt import Receipt
 from fdn.messages.drop_log import EXPIRED
-from fdn.messages.meters import Recorder
+from fdn.messages.message_metrics import Recorder
 from fdn.messages.observers import Observer, observed_items
 from fdn.messages.payloads import DECODE_ERRORS, validation_error
 from fdn.runner.call_admission import WAITED_SHARE, admission_refusal

@@ -287,16 +287,18 @@ class Service:
             for attribute in found:
                 full = f"{name}.{attribute}"
                 self.methods[full] = Method(full, getattr(instance, attribute), self)
-        obstacles = [method.signature.config_error for method in self.methods.values() if method.signature.config_error]
-        if len(obstacles) == len(self.methods):
-            raise obstacles[0]
+        signature_errors = [
+            method.signature.config_error for method in self.methods.values() if method.signature.config_error
+        ]
+        if len(signature_errors) == len(self.methods):
+            raise signature_errors[0]
         if timeout_s is not None and not any(method.is_limited for method in self.methods.values()):
             raise ConfigError(
                 f"service {name!r} has a handler_timeout, and only plain `def`s that run on the event loop",
                 hint="make them `async def`, or pass threads= or processes=",
             )
-        for obstacle in obstacles:  # such a method may be a local helper, and the other methods work
-            _log.warning("%s, or begin the method's name with _", obstacle)
+        for signature_error in signature_errors:  # such a method may be a local helper, and the other methods work
+            _log.warning("%s, or begin the method's name with _", signature_error)
 
     @property
     def offer(self) -> Offer:

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from fdn.handlers.callees import callees_var
 from fdn.messages import observers
 from fdn.messages.holdups import Holdup
-from fdn.messages.meters import RunTimer
+from fdn.messages.message_metrics import RunTimer
 from fdn.messages.observers import Observer, report_fault
 from fdn.messages.timing_wheel import TICK_S, TimingWheel
 from fdn.scopes.background import start_task

@@ -9,7 +9,7 @@ import itertools
 from collections.abc import Callable
 from typing import Any, Final
 
-from fdn.messages.subjects import PatternTrie, is_pattern
+from fdn.messages.subject_matching import PatternTrie, is_pattern
 
 __all__ = ("Allowances",)
 

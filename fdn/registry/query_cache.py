@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from fdn.registry.index import Change, InstanceIndex
 from fdn.registry.instance import Instance
-from fdn.registry.matching import Match, parse_match
+from fdn.registry.match_expressions import Match, parse_match
 from fdn.values.tables import TableTuple
 
 __all__ = ("QueryCache",)

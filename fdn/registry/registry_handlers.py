@@ -11,9 +11,9 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, Unreachable
-from fdn.registry.directory import RegistryDirectory
 from fdn.registry.instance import Instance
 from fdn.registry.own_services import OwnServices
+from fdn.registry.routing_table import RegistryDirectory
 from fdn.registry.service import Registry
 from fdn.runtime.control.control_plane import ControlPlane
 from fdn.runtime.control.control_requests import SystemRequestHandler

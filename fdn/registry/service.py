@@ -7,9 +7,9 @@ from fdn.handlers.services import valid_name
 from fdn.messages.offers import Offer
 from fdn.registry.check import CheckSpec, checks_of
 from fdn.registry.description import ServiceDescription
-from fdn.registry.directory import RegistryDirectory
 from fdn.registry.instance import Instance
 from fdn.registry.own_services import OwnServices
+from fdn.registry.routing_table import RegistryDirectory
 from fdn.registry.watching import Watch
 from fdn.system_requests.handle import Handle
 

@@ -25,7 +25,7 @@ from fdn.client.client_sockets import ClientSockets
 from fdn.client.core import CancelJob, StartJob
 from fdn.client.decoded import UNTYPED, Decoded
 from fdn.client.driver import converter
-from fdn.client.jobs import Items, feed, send_items, serve_job
+from fdn.client.handler_coroutines import Items, feed, send_items, serve_job
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.scopes import enter, meta_of, within_deadline
 from fdn.client.serving import ClientJob

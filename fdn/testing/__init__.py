@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from fdn.testing.node_process import NodeProcess, eventually, first_line
     from fdn.testing.processes import ProcessCluster
     from fdn.testing.project import follow_project
-    from fdn.testing.relay import Fault, Traffic
+    from fdn.testing.proxied_connection import Fault, Traffic
     from fdn.testing.replays import replay
     from fdn.testing.trials import under_faults
 
@@ -37,11 +37,11 @@ __all__ = (
 
 _MODULE_BY_NAME: Final = {
     "Cluster": "cluster",
-    "Fault": "relay",
+    "Fault": "proxied_connection",
     "FaultProxy": "fault_proxy",
     "NodeProcess": "node_process",
     "ProcessCluster": "processes",
-    "Traffic": "relay",
+    "Traffic": "proxied_connection",
     "eager_tasks": "eager",
     "eventually": "node_process",
     "first_line": "node_process",

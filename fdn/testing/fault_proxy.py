@@ -17,7 +17,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final, TypeVar
 
 from fdn.scopes.background import TaskSet, cancel_all
-from fdn.testing.relay import Fault, Relay, Traffic
+from fdn.testing.proxied_connection import Fault, Relay, Traffic
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
 from fdn.values.durations import to_seconds

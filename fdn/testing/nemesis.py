@@ -570,10 +570,10 @@ class Nemesis:
 
         A metadata record that still waits for consensus may list only one replica.
         """
-        hosts = [self.cluster[name]._parts for name in self._nodes() if self.cluster.is_up(name)]
-        turns = [part._declarations._lock for it in hosts if (part := it.get("streaming"))]
-        turns += [part._controller._create_lock for it in hosts if (part := it.get("partitions"))]
-        return any(it.locked() for it in turns)
+        node_parts = [self.cluster[name]._parts for name in self._nodes() if self.cluster.is_up(name)]
+        locks = [part._declarations._lock for it in node_parts if (part := it.get("streaming"))]
+        locks += [part._controller._create_lock for it in node_parts if (part := it.get("partitions"))]
+        return any(it.locked() for it in locks)
 
     async def _until_repaired(self, timeout_s: float) -> bool:
         ends_at = self._loop.time() + timeout_s

@@ -19,7 +19,7 @@ from fdn.messages.record_acks import KNOWS
 from fdn.testing.fault_proxy import FaultProxy
 from fdn.testing.node_process import LaunchPlan, NodeProcess, eventually, sigint_enabled, tail_of
 from fdn.testing.project import strictness
-from fdn.testing.relay import Traffic
+from fdn.testing.proxied_connection import Traffic
 from fdn.transports.channel import Channel
 from fdn.transports.endpoint import Endpoint
 from fdn.values.durations import Duration, to_seconds
@@ -124,8 +124,8 @@ class ProcessCluster:
             self._started += 1
             fresh.append(self._make(names[index] if names else f"n{self._started}", arguments, app or ""))
         # If there is no seed yet, start one node first. The remaining nodes then start together.
-        waits = [] if join is not None or self._running() else fresh[:1]
-        for group in (waits, fresh[len(waits) :]):
+        first = [] if join is not None or self._running() else fresh[:1]
+        for group in (first, fresh[len(first) :]):
             for node in group:
                 node.launch(self._seeds(node) if join is None else [join] if join else [])
             for node in group:

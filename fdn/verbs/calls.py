@@ -27,7 +27,7 @@ from fdn.events.delivery.guarantees import DeliveryClass, DeliveryGuarantees, de
 from fdn.messages.interceptors import Outgoing, compose_one_way, compose_send
 from fdn.messages.observers import observed, observed_eagerly
 from fdn.messages.payloads import PLAIN, decode, decoder_for
-from fdn.registry.matching import parse_match
+from fdn.registry.match_expressions import parse_match
 from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.scopes.context import nested, scope_var
 from fdn.scopes.scope_blocks import ScopeBlock

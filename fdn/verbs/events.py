@@ -21,7 +21,7 @@ from fdn.messages.interceptors import Outgoing, compose_one_way, compose_send
 from fdn.messages.observers import observed, observed_eagerly
 from fdn.messages.payloads import PLAIN, decoder_for, signature_of
 from fdn.messages.published import Published
-from fdn.messages.subjects import valid_event_id
+from fdn.messages.subject_matching import valid_event_id
 from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.runtime.diagnostics.call_site import call_site
 from fdn.transports.buffer_ownership import in_sockets

@@ -181,10 +181,10 @@ class NodeMembershipMethods(Assembly):
             await self.ask(member.node, "fdn.node.ping", timeout=timeout)
         elif channel == Channel.GOSSIP.value:
             # Fetch a fresh view, because the control plane publishes none when only a round-trip time changes.
-            now = (await self._host.call(self._control.view)).members.get(member.node, member)
-            if now.rtt_us is None:
+            current = (await self._host.call(self._control.view)).members.get(member.node, member)
+            if current.rtt_us is None:
                 raise NotFound(f"{node} has not been probed yet", hint="try again in a second")
-            return now.rtt_us / 1e6
+            return current.rtt_us / 1e6
         else:
             await self._caller.ping(member.node, Channel(channel), timeout)
         return self._loop.time() - started

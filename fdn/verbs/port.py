@@ -68,8 +68,8 @@ class NodePort(Port):
         node = self._node
         if (found := typed_request(name)) is None:
             return await node._host.run(node._control.requests.handle_locally(name, payload))
-        part, kind = found
-        is_checked = not kind.TRUSTS_OWN_NODE
+        part, request_class = found
+        is_checked = not request_class.TRUSTS_OWN_NODE
         if is_checked and node._access and (denied := node._access.permissions.request_denial(node.id, name, payload)):
             raise denied
-        return plain(await node._parts.respond(part.name, kind.from_payload(payload), timeout_s))
+        return plain(await node._parts.respond(part.name, request_class.from_payload(payload), timeout_s))

@@ -210,8 +210,9 @@ class ChunkScheduler:
             gives_up_at = self._loop.time() + self._node.settings.calls.timeout_s
             while True:
                 self._poll_members()
-                ahead = self.chunk_items > 1  # queue one more chunk of short calls at the node, so that no worker idles
-                free = [node for node, slots in self._slots.items() if self._busy[node] < slots + ahead]
+                # queue one more chunk of short calls at the node, so that no worker idles
+                extra_chunk = self.chunk_items > 1
+                free = [node for node, slots in self._slots.items() if self._busy[node] < slots + extra_chunk]
                 if free:
                     node = min(free, key=lambda node: (self._busy[node] + 1) / self._slots[node])
                     self._busy[node] += 1

@@ -122,13 +122,15 @@ class MappedFunction:
         )
         kinds = {name: kind for name, kind, *_ in (*self._fields, *self._rest.values())}
         positional = [kinds[it.name] for it in given.parameters.values() if it.kind <= it.POSITIONAL_OR_KEYWORD]
-        further, named = (self._rest.get(it, ("", Any))[1] for it in _VARIADIC)
+        args_type, kwargs_type = (self._rest.get(it, ("", Any))[1] for it in _VARIADIC)
         shapes = decode(body, _read_raw_calls).calls
-        positional += [further] * (max((len(args) for args, _ in shapes), default=0) - len(positional))
+        positional += [args_type] * (max((len(args) for args, _ in shapes), default=0) - len(positional))
         names = sorted({name for _, keywords in shapes for name in keywords})
         own = {name: kind for name, kind, _ in self._fields}
         calls = []
-        for args, keywords in decode(body, _chunk_decoder(positional, {it: own.get(it, named) for it in names})).calls:
+        for args, keywords in decode(
+            body, _chunk_decoder(positional, {it: own.get(it, kwargs_type) for it in names})
+        ).calls:
             by_name = zip(names, msgspec.structs.astuple(keywords), strict=True)
             bound = given.bind(
                 *(it for it in msgspec.structs.astuple(args) if it is not _UNSET),

@@ -99,7 +99,7 @@ class PooledTarget:
         stubs = {method: self._method_stub(method, function) for method, function in self.functions.items()}
         if "" in stubs:
             return stubs[""]
-        return type(self.name, (), {method: staticmethod(front) for method, front in stubs.items()})()
+        return type(self.name, (), {method: staticmethod(stub) for method, stub in stubs.items()})()
 
     async def run_chunk(self, method: str, calls: Sequence[Call]) -> ChunkOutcome:
         """Run the calls of a chunk in order. Stop early after `_CHUNK_S_MAX`."""

@@ -23,7 +23,7 @@ from fdn.events.patterns.pattern_file import named_sentence
 from fdn.keys.authorized import Authorized
 from fdn.keys.sealed_secrets import seal
 from fdn.registry.instance import Instance
-from fdn.registry.matching import parse_match
+from fdn.registry.match_expressions import parse_match
 from fdn.runtime.clocks.cron import Cron
 from fdn.runtime.diagnostics.journal import Journal, JournalEntry
 from fdn.services.actors.messages import ActorRecord

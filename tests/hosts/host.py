@@ -15,7 +15,7 @@ import time
 
 import fdn
 from fdn.settings import RelaySettings
-from fdn.transports.zmq import retransmission
+from fdn.transports.zmq import tcp_backoff
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
 ORDERED = ("cast", "event", "keyed")
@@ -179,7 +179,7 @@ async def main(settings):
         os.nice(-5)  # a real host does not wait for a processor behind other tests
     asyncio.get_running_loop().add_reader(sys.stdin, os._exit, 0)
     if os.environ.get("HOSTS_OLD_KERNEL"):
-        retransmission._RTO_MAX_MS = 9999  # an unknown option, as before Linux 6.15
+        tcp_backoff._RTO_MAX_MS = 9999  # an unknown option, as before Linux 6.15
     relay = RelaySettings(enabled=not os.environ.get("HOSTS_WITHOUT_RELAYS"))
     async with fdn.Node(**settings, relay=relay) as node, asyncio.TaskGroup() as group:
         await Load(node, group).run()

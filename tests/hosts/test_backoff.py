@@ -11,7 +11,7 @@ from tools.testing.hosts import ROOT, Network, missing
 
 SENDER = """
 import socket, subprocess, sys, time
-from fdn.transports.zmq.retransmission import backoff_s
+from fdn.transports.zmq.tcp_backoff import backoff_s
 server = socket.create_server(("127.0.0.1", 0))
 sender = socket.create_connection(server.getsockname())
 assert backoff_s(sender.fileno()) == 0

@@ -56,7 +56,7 @@ __all__ = ("Member", "MemberSettings")
 _CHANNEL: Final = "gossip"
 _SCHEME: Final = "sim://"
 _PENDING_MAX: Final = 64  # messages for a link that is being dialled; past it the oldest go
-_LATE_S: Final = 0.05  # as in `fdn.runtime.loops.pump`
+_LATE_S: Final = 0.05  # as in `fdn.runtime.loops.core_pump`
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

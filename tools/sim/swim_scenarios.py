@@ -10,7 +10,7 @@ from typing import Final
 
 from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
 from fdn.topologies.swim import MemberClaim, Status, SwimSettings
-from fdn.topologies.swim.suspicion import timeout_min_s
+from fdn.topologies.swim.suspicion_timers import timeout_min_s
 from tools.sim import faults
 from tools.sim.busy_loop import BusyLoop
 from tools.sim.faults import Crash, Cut, Fault, Pause

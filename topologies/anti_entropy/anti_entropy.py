@@ -184,15 +184,15 @@ class AntiEntropy:
         tree, settings = self._tree, self._settings
         deeper: list[tuple[str, bytes]] = []
         listed: list[tuple[str, tuple[EntrySummary, ...]]] = []
-        for part, digest in self._bounded(sender, parts):
-            if not tree.is_subtree(part):
+        for subtree, digest in self._bounded(sender, parts):
+            if not tree.is_subtree(subtree):
                 self._ignored += 1
-            elif tree.digest(part) != digest:
+            elif tree.digest(subtree) != digest:
                 self._parts += 1
-                if len(part) == DEPTH or tree.count(part) <= settings.list_entries_max:
-                    listed.append((part, tuple(tree.summaries(part))))
+                if len(subtree) == DEPTH or tree.count(subtree) <= settings.list_entries_max:
+                    listed.append((subtree, tuple(tree.summaries(subtree))))
                 else:
-                    deeper += ((child, tree.digest(child)) for child in tree.children(part))
+                    deeper += ((child, tree.digest(child)) for child in tree.children(subtree))
         for start in range(0, len(deeper), settings.parts_max):
             self._send(sender, Compare(tuple(deeper[start : start + settings.parts_max])))
         if listed:
@@ -202,12 +202,12 @@ class AntiEntropy:
         """Send the entries that are newer or only here. Request the entries that are newer or only at the peer."""
         to_send: list[EntrySummary] = []
         want: list[bytes] = []
-        for part, theirs in self._bounded(sender, parts):
-            if not self._tree.is_subtree(part):
+        for subtree, theirs in self._bounded(sender, parts):
+            if not self._tree.is_subtree(subtree):
                 self._ignored += 1
                 continue
             remote = {summary.key: summary for summary in theirs}
-            for mine in self._tree.summaries(part):
+            for mine in self._tree.summaries(subtree):
                 other = remote.pop(mine.key, None)
                 if other is None or supersedes(mine.version, mine.digest, other.version, other.digest):
                     to_send.append(mine)

@@ -549,9 +549,9 @@ class RelayRoutes:
         before, target.route, target.why = target.route, route, why
         self._n_changes += 1
         self._out.append(RouteChanged(node, before, route, why))
-        for other, behind in self._targets.items():
-            if route and behind.route[:1] == (node,):
-                self._decide(other, behind, now)
+        for other, dependent in self._targets.items():
+            if route and dependent.route[:1] == (node,):
+                self._decide(other, dependent, now)
 
     def _send(self, peer: NodeId, message: RelayMessage) -> None:
         self._out.append(RelaySend(peer, message))

@@ -15,7 +15,7 @@ from fdn.topologies.swim.interface import Send
 from fdn.topologies.swim.member_table import MemberTable
 from fdn.topologies.swim.messages import Gossip, MemberClaim, Status
 from fdn.topologies.swim.settings import SwimSettings
-from fdn.topologies.swim.suspicion import Suspicions
+from fdn.topologies.swim.suspicion_timers import Suspicions
 
 __all__ = ("Gossiper",)
 
@@ -63,11 +63,14 @@ class Gossiper:
     def claims_for(self, peer: NodeId, now: float) -> tuple[MemberClaim, ...]:
         """Return the claims for one message, first any accusation of `peer` itself (Lifeguard's buddy system)."""
         held = self._membership.get(peer)
-        against = []
+        accusations = []
         if self._settings.tells_suspects and held is not None and held.status is not Status.ALIVE:
-            against = [self._membership.with_age(held, now)]
+            accusations = [self._membership.with_age(held, now)]
         sent_max = transmissions_max(self._settings.retransmit_multiplier, self._membership.live_count + 1)
-        return (*against, *self.queue.pick(peer, self._settings.claims_per_message_max - len(against), sent_max))
+        return (
+            *accusations,
+            *self.queue.pick(peer, self._settings.claims_per_message_max - len(accusations), sent_max),
+        )
 
     def corrections(self, claims: tuple[MemberClaim, ...], sender: NodeId) -> tuple[MemberClaim, ...]:
         """Return the refutations that the sender of `claims` has missed. It would declare those members dead."""

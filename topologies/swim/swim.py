@@ -3,7 +3,7 @@
 The problem: each of n nodes must know which others are alive, without a central monitor, at a cost per node that does
 not grow with n. In SWIM (Das, Gupta, Motivala, DSN 2002), each node probes one member per interval, directly and then
 through helpers (`fdn.topologies.swim.probe`). A member that does not reply gets time to refute
-(`fdn.topologies.swim.suspicion`). Updates are piggybacked on the probes (`fdn.topologies.swim.dissemination`).
+(`fdn.topologies.swim.suspicion_timers`). Updates are piggybacked on the probes (`fdn.topologies.swim.dissemination`).
 
 An update is a *claim*: a member's status and incarnation. `fdn.topologies.swim.member_table` defines their precedence.
 An *accusation* is a SUSPECT or DEAD claim, and a *verdict* is a DEAD claim.
@@ -114,7 +114,7 @@ from fdn.topologies.swim.non_neighbour_probes import NonNeighbourProbes
 from fdn.topologies.swim.probe import PingPeer, ProbeEvent, ProbeFailed, Prober, SendNack, SendPingReqs
 from fdn.topologies.swim.push_pull import PUSH_PULL_SCALE_MEMBERS, PushPullExchange
 from fdn.topologies.swim.settings import SwimSettings
-from fdn.topologies.swim.suspicion import Suspicion, Suspicions
+from fdn.topologies.swim.suspicion_timers import Suspicion, Suspicions
 
 __all__ = ("Swim",)
 

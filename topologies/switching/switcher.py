@@ -332,9 +332,9 @@ class OverlaySwitcher:
         return None if due == math.inf else due
 
     def _on_member_changed(self, change: MemberChanged, now: float) -> None:
-        lived = change.subject in self._layers.members
+        was_live = change.subject in self._layers.members
         self._out += self._layers.handle(change, now)
-        if lived and change.subject not in self._layers.members:
+        if was_live and change.subject not in self._layers.members:
             self._take_over(now)  # only after a departure: a joiner may not know the leader yet
         if self._current != self._settled.layer and self._settled.layer not in self._layers:
             self._adopt("a new member has made it possible", now)  # for example, the first server has joined

@@ -7,7 +7,7 @@ unguessable, and is sent only to the peer in question.
 import contextlib
 import os
 
-from fdn.transports.shm.names import FOLDER, create, is_name, open_shared, remove_unused
+from fdn.transports.shm.file_locks import FOLDER, create, is_name, open_shared, remove_unused
 
 __all__ = ("ProbeFile", "can_open_probe")
 

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Final
 
 from fdn.transports.errors import SegmentUnavailable
-from fdn.transports.shm.names import create, new_name, open_shared, remove_unused
+from fdn.transports.shm.file_locks import create, new_name, open_shared, remove_unused
 
 __all__ = (
     "Segment",

@@ -24,7 +24,7 @@ import msgspec
 from fdn.transports.buffer_ownership import RECEIVED_MEMORY
 from fdn.transports.detours import STAGED, STAGING_OFFER, StagingBudget
 from fdn.transports.parcel import Buffer
-from fdn.transports.shm.names import FOLDER, create, is_name
+from fdn.transports.shm.file_locks import FOLDER, create, is_name
 from fdn.transports.shm.segment import release_segment
 
 __all__ = ("StagingReader", "StagingWriter", "accept_offer")

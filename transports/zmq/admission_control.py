@@ -163,7 +163,7 @@ class ListenerAdmission:
         self._shut(descriptor)
 
     def _shut(self, descriptor: int) -> str:
-        other = shut_down_connection(descriptor, self._here)
+        peer_address = shut_down_connection(descriptor, self._here)
         # an empty address means that no connection was shut down
-        self.rejected += other != ""
-        return other
+        self.rejected += peer_address != ""
+        return peer_address

@@ -35,8 +35,8 @@ from fdn.transports.zmq.detour_outlets import DialStripe, StagingOutlet, StripeO
 from fdn.transports.zmq.dial_diagnosis import lacks_keys, probe, resolve
 from fdn.transports.zmq.monitor import Monitor
 from fdn.transports.zmq.reactor import Reactor, SocketPump
-from fdn.transports.zmq.retransmission import backoff_s, bound_backoff
 from fdn.transports.zmq.sockets import make_socket, milliseconds, read_message, send_message
+from fdn.transports.zmq.tcp_backoff import backoff_s, bound_backoff
 from fdn.transports.zmq.unread_limit import ConnectionTally, Traffic, received_bytes, shut_down_connection
 
 __all__ = ("ZmqConnection",)

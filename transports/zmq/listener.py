@@ -37,8 +37,8 @@ from fdn.transports.zmq.detour_intake import DetourIntake
 from fdn.transports.zmq.monitor import Monitor
 from fdn.transports.zmq.reactor import Reactor, SocketPump
 from fdn.transports.zmq.reply_backlog import ListenerReplyBacklog
-from fdn.transports.zmq.retransmission import bound_backoff
 from fdn.transports.zmq.sockets import make_socket, milliseconds, read_message, send_message
+from fdn.transports.zmq.tcp_backoff import bound_backoff
 from fdn.transports.zmq.unread_limit import ConnectionTally, ListenerTallies, Traffic, shut_down_connection
 from fdn.transports.zmq.zap import USER_ID, require_curve
 
@@ -187,9 +187,9 @@ class ZmqListener:
 
     def shut(self, descriptor: int) -> str:
         """Shut a connection down for too much unread data, and return the peer's address. Called by another thread."""
-        other = shut_down_connection(descriptor, self._port)
-        self._shut_unread += other != ""
-        return other
+        peer_address = shut_down_connection(descriptor, self._port)
+        self._shut_unread += peer_address != ""
+        return peer_address
 
     def stats(self) -> ListenerStats:
         """See `Listener.stats`."""

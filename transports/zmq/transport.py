@@ -141,26 +141,26 @@ class ZmqTransport:
         """See `WatchedTransport.close_flooders`."""
         owners: dict[int, ZmqListener | ZmqConnection] = {}
         waiting: dict[int, int] = {}
-        left = 0
+        ended_total = 0
         sockets: list[ZmqListener | ZmqConnection] = [*tuple(self._listeners), *tuple(self._connections)]
         for each in sockets:
             unread, ended_bytes = each.unread(found)
             owners |= dict.fromkeys(unread, each)
             waiting |= unread
-            left += ended_bytes
-        for descriptor in self._unread.choose_to_close(waiting, left):
+            ended_total += ended_bytes
+        for descriptor in self._unread.choose_to_close(waiting, ended_total):
             owner = owners[descriptor]
-            other = owner.shut(descriptor)
-            self._floods += other != ""  # otherwise the peer has already disconnected
+            peer_address = owner.shut(descriptor)
+            self._floods += peer_address != ""  # otherwise the peer has already disconnected
             # log the 1st, 2nd, 4th... time only, because the peer may redial
-            if other and self._floods & (self._floods - 1) == 0:
+            if peer_address and self._floods & (self._floods - 1) == 0:
                 logger.warning(
                     "closed the connection between %s and %s: some %d MiB of it were not read yet, of %d MiB in all "
                     "(%d so far)",
                     owner.endpoint,
-                    other,
+                    peer_address,
                     waiting[descriptor] >> 20,
-                    (left + sum(waiting.values())) >> 20,
+                    (ended_total + sum(waiting.values())) >> 20,
                     self._floods,
                 )
 

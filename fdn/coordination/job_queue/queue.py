@@ -191,14 +191,14 @@ class Queue(Claimable):
     async def _wait_for_item(self) -> Hold | None:
         """Wait through idle times and outages. Return None when the node drains, or the client is closed."""
         service = self._claim_service
-        problem: type = DeadlineExceeded
+        last_error_type: type = DeadlineExceeded
 
         def should_retry(error: Error) -> bool:
-            nonlocal problem
+            nonlocal last_error_type
             if service.is_ending() or not self._is_retryable(error):
                 return False
             # Log only when the type of the error changes. The walrus stores the new type after the old one is read.
-            if not isinstance(error, DeadlineExceeded) and problem is not (problem := type(error)):
+            if not isinstance(error, DeadlineExceeded) and last_error_type is not (last_error_type := type(error)):
                 _log.warning("the worker of %s waits: %s", self._spec, error)
             return service.ends_at(_IDLE_S) > service.port.steady() + _RETRY_S  # a handler's deadline ends the wait
 

@@ -26,7 +26,7 @@ from fdn.coordination.leaderless.crdts import CrdtKind, ObjectUpdate
 from fdn.errors import Overloaded
 from fdn.runtime.clocks.hybrid_clock import wall_ms_of
 from fdn.runtime.control.control_plane import ControlPlane
-from fdn.runtime.loops.pump import CorePump
+from fdn.runtime.loops.core_pump import CorePump
 from fdn.settings import ReplicaSettings
 from fdn.topologies.anti_entropy import (
     AntiEntropyReceived,

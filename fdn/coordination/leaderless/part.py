@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn.consensus.storage import Copy, CopyStorage, Forget, StorageError
-from fdn.consensus.storage.mark import Trust
+from fdn.consensus.storage.rollback_mark import Trust
 from fdn.coordination.leaderless.crdt_driver import SPACE, EventualDriver
 from fdn.coordination.leaderless.crdts import CrdtKind, ObjectUpdate
 from fdn.coordination.leaderless.registers import RegisterNetwork, RegisterRequest, Registers

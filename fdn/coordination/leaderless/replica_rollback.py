@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final
 
 from fdn.consensus.storage import Copy
-from fdn.consensus.storage.mark import Trust
+from fdn.consensus.storage.rollback_mark import Trust
 from fdn.coordination.leaderless.crdt_driver import PersistWrite
 from fdn.errors import Error, Unreachable
 from fdn.scopes.background import cancel_all, start_task

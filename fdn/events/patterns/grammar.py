@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from fdn.errors import Error
 from fdn.events.patterns.sentences import FieldTest, SentenceReader
-from fdn.messages.subjects import valid_pattern
+from fdn.messages.subject_matching import valid_pattern
 from fdn.values.text import unquote
 
 __all__ = ("ABSENT", "PatternForm", "PatternStep", "field_of", "parse_pattern")

@@ -16,7 +16,7 @@ import msgspec
 
 from fdn.events.patterns.grammar import ABSENT, PatternForm, field_of
 from fdn.events.patterns.sentences import FieldTest
-from fdn.messages.subjects import PatternTrie
+from fdn.messages.subject_matching import PatternTrie
 
 __all__ = ("PatternMatch", "PatternMatcher")
 

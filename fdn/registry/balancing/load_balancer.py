@@ -15,9 +15,9 @@ from fdn.errors import DeadlineExceeded, RemoteError, Unreachable, WorkerDied
 from fdn.messages.route_directory import BalancingPolicy
 from fdn.registry.balancing.backend import Backend
 from fdn.registry.balancing.pool import BackendPool, BackendTraits, InstancePicker
-from fdn.registry.directory import RegistryDirectory
 from fdn.registry.index import Change
 from fdn.registry.instance import Instance
+from fdn.registry.routing_table import RegistryDirectory
 from fdn.runtime.diagnostics.facts import Fact, InstanceEjected, InstanceReturned
 from fdn.runtime.membership.view import EMPTY_VIEW, View
 from fdn.settings.policy import Policy

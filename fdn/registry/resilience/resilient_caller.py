@@ -20,10 +20,10 @@ from fdn.messages.observers import observe_instant
 from fdn.messages.route_directory import Route
 from fdn.registry.balancing.load_balancer import LoadBalancer
 from fdn.registry.balancing.pool import InstancePicker, InstanceStats
-from fdn.registry.directory import RegistryDirectory
 from fdn.registry.resilience.circuit_breaker import BreakerState
 from fdn.registry.resilience.error_classification import is_failure, may_retry
 from fdn.registry.resilience.policy_state import PolicyState, SafeguardStats
+from fdn.registry.routing_table import RegistryDirectory
 from fdn.runtime.data.send_options import SendOptions
 from fdn.runtime.diagnostics.facts import BreakerChanged, Fact
 from fdn.runtime.membership.view import EMPTY_VIEW, View
@@ -225,12 +225,12 @@ class ResilientCaller:
         safeguard, policy = call.guarded.safeguard, call.guarded.safeguard.policy
         tries = retry or Retry(policy.retries, policy.retry_pause_s, max(1.0, policy.retry_pause_s))
         may_run_twice = call.guarded.idempotent or retry is not None
-        made = 0
+        failed_attempts = 0
         while True:
             before = len(call.tried)
             try:
                 hedge_after_s = safeguard.hedge_after_s() if call.guarded.idempotent else 0.0
-                has_retry = may_run_twice and made < tries.attempts
+                has_retry = may_run_twice and failed_attempts < tries.attempts
                 if hedge_after_s:
                     return await self._hedged(call, hedge_after_s, has_retry)
                 return await self._attempt(call, has_retry)
@@ -238,11 +238,13 @@ class ResilientCaller:
                 now = self._now()
                 if not error.node and len(call.tried) > before and was_not_begun(error, "") and self._has_untried(call):
                     continue  # the request never reached the instance, so another is tried without counting a retry
-                made += 1
+                failed_attempts += 1
                 # `tries.attempts` is the number of retries after the first attempt.
-                if made > tries.attempts or not may_retry(error, call.tried[-1] if call.tried else "", may_run_twice):
+                if failed_attempts > tries.attempts or not may_retry(
+                    error, call.tried[-1] if call.tried else "", may_run_twice
+                ):
                     raise
-                backoff_s = tries.pause(made, self._caller.rng)
+                backoff_s = tries.pause(failed_attempts, self._caller.rng)
                 if now + backoff_s + retry_needs_s(error) >= call.deadline_at:
                     raise
                 # Each retry needs the retry budget, unless this node abandoned the attempt because its target became

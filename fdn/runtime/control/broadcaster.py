@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from fdn.runtime.loops.pump import CorePump
+from fdn.runtime.loops.core_pump import CorePump
 from fdn.topologies import plumtree
 from fdn.topologies.identity import NodeId
 from fdn.topologies.records import RecordsSettings

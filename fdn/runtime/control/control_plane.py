@@ -4,8 +4,8 @@ It never runs user code, so that heartbeats continue while the user's loop is bl
 
 This module wires the pure cores together. SWIM detects failures, and anti-entropy replicates each node's *record* of
 services and state. The overlay chooses neighbours, Plumtree broadcasts over them, and the relay core chooses routes.
-`fdn.runtime.loops.pump` drives all of them. Here their effects become messages, or inputs of another core. The plane
-publishes the result as immutable views of the cluster, and watches the user's loop for stalls.
+`fdn.runtime.loops.core_pump` drives all of them. Here their effects become messages, or inputs of another core. The
+plane publishes the result as immutable views of the cluster, and watches the user's loop for stalls.
 
 Two states of load slow the plane's reactions, because reacting would add to the load; see `docs/explanation/crowds.md`.
 In a *join storm*, many members have arrived at once. A *starved* machine has far more runnable threads than processors.
@@ -34,7 +34,7 @@ from fdn.runtime.diagnostics.stall_watch import LoopStall
 from fdn.runtime.links.greeter import Greeter
 from fdn.runtime.links.link import Link
 from fdn.runtime.links.sessions import Session
-from fdn.runtime.loops.pump import CorePump, DrivenCore
+from fdn.runtime.loops.core_pump import CorePump, DrivenCore
 from fdn.runtime.membership.advisor_driver import AdvisorDriver
 from fdn.runtime.membership.batch_admission import RECORDS, SWIM, BatchAdmission
 from fdn.runtime.membership.cluster_view import DecodedRecords, make_view

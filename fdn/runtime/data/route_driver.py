@@ -7,7 +7,7 @@ from typing import Any, assert_never
 
 from fdn.runtime.control.control_links import ControlLinks
 from fdn.runtime.diagnostics import facts
-from fdn.runtime.loops.pump import CorePump
+from fdn.runtime.loops.core_pump import CorePump
 from fdn.runtime.membership.member_claims import is_live
 from fdn.settings import RelaySettings
 from fdn.topologies import relay, swim

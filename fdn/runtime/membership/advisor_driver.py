@@ -13,7 +13,7 @@ import msgspec
 
 from fdn.errors import Conflict
 from fdn.runtime.diagnostics.facts import Fact, TopologyRecommended
-from fdn.runtime.loops.pump import CorePump
+from fdn.runtime.loops.core_pump import CorePump
 from fdn.runtime.membership.overlay_driver import OverlayDriver
 from fdn.settings import OverlaySettings
 from fdn.topologies.advisor import (

@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from fdn.runtime.loops.pump import CorePump
+from fdn.runtime.loops.core_pump import CorePump
 from fdn.runtime.membership.join_attempt import VACANT, JoinAttempt, coordination_endpoint
 from fdn.runtime.membership.member_claims import is_live
 from fdn.settings import Settings

@@ -17,7 +17,7 @@ from typing import Any, Protocol
 from fdn.errors import BadRequest, Conflict
 from fdn.runtime.control.control_links import ControlLinks
 from fdn.runtime.diagnostics import facts
-from fdn.runtime.loops.pump import CorePump
+from fdn.runtime.loops.core_pump import CorePump
 from fdn.scopes.background import settle
 from fdn.settings import Settings
 from fdn.topologies import overlay, switching

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable
 
 from fdn.runtime.diagnostics.facts import Fact
-from fdn.runtime.loops.pump import CorePump
+from fdn.runtime.loops.core_pump import CorePump
 from fdn.scopes.background import settle
 
 __all__ = ("ViewPacer",)

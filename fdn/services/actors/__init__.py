@@ -1,7 +1,7 @@
 """Virtual actors: objects with a key and saved state, which run one call at a time on one node.
 
 An actor is *activated* in a node's memory by its first call, as in Orleans. That node is its *holder*. A *turn* is one
-call or alarm. An actor is *saved* if its class declares `state_codec`.
+call or alarm. An actor is *saved* if its class declares `state`.
 
 - `fdn.services.actors.api` is the caller's side.
 - `fdn.services.actors.actor_host` routes calls to the holder, on each node that has the class.

@@ -14,7 +14,7 @@ from fdn.messages.lossy_values import report_changes
 from fdn.messages.payloads import DECODE_ERRORS, decoder_for, validation_error
 from fdn.messages.post_decode import with_validators
 from fdn.messages.type_descriptions import describe
-from fdn.registry.matching import parse_match
+from fdn.registry.match_expressions import parse_match
 from fdn.runner.run_hooks import node_classes, wraps_async
 from fdn.scopes.context import Context
 from fdn.scopes.scope_blocks import warn_in_process

@@ -292,10 +292,10 @@ class ActorsPart(Part):
     async def request_node(self, node: str, request: Request[A]) -> A:
         """Send a request to a member, over the relays that its calls take."""
         via = member.via if (member := self.kernel.view().members.get(node)) else ()
-        passed = RelayActorRequest(
+        relayed = RelayActorRequest(
             [*via, node], cast("Any", request.NAME), request.to_payload(), self._timeout_s(request)
         )
-        return request.read_reply(await self._while_alive(node, lambda: self._relay(passed), via))
+        return request.read_reply(await self._while_alive(node, lambda: self._relay(relayed), via))
 
     async def _while_alive(self, node: str, send: Callable[[], Any], via: Sequence[str] | None = None) -> Any:
         """Run `send`, and raise `Unreachable` as soon as the node becomes suspect or its relays differ from `via`."""
@@ -335,9 +335,11 @@ class ActorsPart(Part):
     async def _relay(self, request: RelayActorRequest) -> Any:
         first, *rest = request.path
         name, payload = request.passed, request.payload
-        passed = (request.NAME, msgspec.structs.replace(request, path=rest).to_payload()) if rest else (name, payload)
+        next_request = (
+            (request.NAME, msgspec.structs.replace(request, path=rest).to_payload()) if rest else (name, payload)
+        )
         requests = self.kernel.control.requests
-        return await self.kernel.host.run(requests.request_retryable(first, *passed, request.timeout_s))
+        return await self.kernel.host.run(requests.request_retryable(first, *next_request, request.timeout_s))
 
     @responds_to(ProbeActors)
     async def _probe(self, request: ProbeActors) -> list[str]:

@@ -138,17 +138,19 @@ class StateCodec:
             BadRequest: The state could not be loaded again.
         """
         value, notes = state.value, state.notes
-        own = _pack(value, actor)
-        encoded = _with_unknown(own, state.unknown) if state.unknown else own
+        known_fields = _pack(value, actor)
+        encoded = _with_unknown(known_fields, state.unknown) if state.unknown else known_fields
         is_changed = encoded != state.encoded
-        if not (is_changed or self._hides_fields or (self._is_loose and len(own) <= _SMALL_BYTES)):
+        if not (is_changed or self._hides_fields or (self._is_loose and len(known_fields) <= _SMALL_BYTES)):
             return None
         try:
             copy = _decoder(self._kind).decode(encoded)
         except DECODE_ERRORS as error:
             raise _unloadable(actor, str(error)) from None
         types = None
-        if type(value) is not type(copy) or (type(value) not in SCALARS and self._may_differ(value, copy, own)):
+        if type(value) is not type(copy) or (
+            type(value) not in SCALARS and self._may_differ(value, copy, known_fields)
+        ):
             types = describe(value, copy, "state", state.losses)
             if state.losses and (erased := _dropped_fields(encoded, copy, actor)[1]):
                 raise _unloadable(actor, f"the type lacks the field {min(erased)}")

@@ -33,11 +33,18 @@ from fdn.values.unset_marks import SCALARS, copy_marks
 __all__ = ("SCALARS", "TypeNote", "decode_writable", "describe", "drop_outdated", "restore")
 
 _ENCODING_ERRORS: Final = (TypeError, ValueError, OverflowError, RuntimeError)
-_TEXTS: Final = (decimal.Decimal, uuid.UUID, datetime.datetime, datetime.date, datetime.time, datetime.timedelta)
+_TEXT_ENCODED_TYPES: Final = (
+    decimal.Decimal,
+    uuid.UUID,
+    datetime.datetime,
+    datetime.date,
+    datetime.time,
+    datetime.timedelta,
+)
 _SEQUENCES: Final = (list, tuple, set, frozenset, collections.deque)
 _MAPPINGS: Final = (dict, collections.Counter, collections.OrderedDict, collections.defaultdict)
 _KINDS: Final[dict[str, Any]] = {
-    it.__name__: it for it in (*_TEXTS, *_SEQUENCES, *_MAPPINGS, bytearray, int, float, str)
+    it.__name__: it for it in (*_TEXT_ENCODED_TYPES, *_SEQUENCES, *_MAPPINGS, bytearray, int, float, str)
 }
 _NAMES: Final = {kind: name for name, kind in _KINDS.items()}
 _ZONE: Final = "zone"
@@ -92,7 +99,7 @@ def describe(value: Any, copy: Any, path: str, losses: list[str]) -> TypeNote | 
         return None
     if kind is datetime.datetime and type(copy) is kind:
         return _describe_zone(value, copy, path, losses)
-    if (kind in _TEXTS and type(copy) is str) or (kind is bytearray and type(copy) is bytes):
+    if (kind in _TEXT_ENCODED_TYPES and type(copy) is str) or (kind is bytearray and type(copy) is bytes):
         return TypeNote(_NAMES[kind])
     if isinstance(value, dict) and isinstance(copy, dict):
         note = _describe_mapping(value, copy, path, losses)
@@ -239,7 +246,7 @@ def _restore_parts(copy: Any, note: TypeNote, declared: Any, path: str, losses: 
 
 
 def _rebuilt(value: Any, kind: Any, detail: Any) -> Any:
-    if kind in _TEXTS:
+    if kind in _TEXT_ENCODED_TYPES:
         return msgspec.convert(value, kind)
     if isinstance(value, str):
         raise TypeError

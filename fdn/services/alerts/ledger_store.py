@@ -93,9 +93,9 @@ class LedgerStore:
             written, stored = self.ledger.copy(), StoredEntry(_LEDGER, revision=self._revision)
             changes = self._archive_changes(written)
             archive = {key: it for key, it in (self._archive | changes).items() if it or key not in changes}
-            rest = {key: it for key, it in written.history.items() if archive.get(key) != it}
+            unarchived = {key: it for key, it in written.history.items() if archive.get(key) != it}
             values = {_HISTORY + key: msgspec.json.encode(it) if it else None for key, it in changes.items()}
-            values[_LEDGER] = msgspec.json.encode(msgspec.structs.replace(written, history=rest))
+            values[_LEDGER] = msgspec.json.encode(msgspec.structs.replace(written, history=unarchived))
             if not (revision := await self._lease.write([stored], values, take=lease)):
                 raise Conflict("another node has changed the alerts", hint="try again")
             self._archive = archive

@@ -96,8 +96,8 @@ def outboxes_without_relay(kernel: "Kernel") -> Iterator[Problem]:
     if not runs or kernel.host.loop.time() - kernel.started_at < _RESTART_S:
         return
     # members whose membership has just changed may be restarting, so their relays still count
-    moved = {it.subject for it in kernel.journal.recent(("member",), kernel.wall() - _RESTART_S)}
-    relayed = {it for run in runs if run.name in moved or _is_running(kernel, run) for it in run.outboxes}
+    recently_changed = {it.subject for it in kernel.journal.recent(("member",), kernel.wall() - _RESTART_S)}
+    relayed = {it for run in runs if run.name in recently_changed or _is_running(kernel, run) for it in run.outboxes}
     for outbox in sorted({it for run in runs for it in run.outboxes} - relayed):
         names = sorted({run.name for run in runs if outbox in run.outboxes})
         dismissal = shlex.join(["fdn", "alerts", "ack", f"{WITHOUT_RELAY}:{outbox}", "--close"])

@@ -256,19 +256,19 @@ class ProblemCollector:
         interval_s = max(_INTERVAL_S, len(self._kernel.control.last_view.members) / _MEMBERS_PER_S)
         if self._now() - self._ended_at["vitals"] > interval_s + _FORGET_S and self._collected_at:
             self.vitals, self._reported, self._silent, self.missing, self._collected_at = {}, [], {}, {}, 0.0
-        late = []
+        overdue_rounds = []
         for name in ("alerts", "vitals"):
             age_s = math.inf if force else self._now() - self._ended_at[name]
             if age_s >= interval_s and (name not in self._rounds or self._rounds[name].done()):
                 services = self._alerts.services or self._services or self.services_from_journal()
                 work = self._read_alerts(evaluates=evaluates) if name == "alerts" else self.read_vitals(list(services))
                 self._rounds[name] = start_task(work, name="fdn-problems", context=contextvars.Context())
-            late += [self._rounds[name]] if age_s > interval_s + _STALE_S else []
+            overdue_rounds += [self._rounds[name]] if age_s > interval_s + _STALE_S else []
         # Wait briefly even if the evidence is not stale, so that a reader who polls every second is not a second
         # behind.
-        in_flight = late or [task for task in self._rounds.values() if not task.done()]
+        in_flight = overdue_rounds or [task for task in self._rounds.values() if not task.done()]
         if in_flight:
-            await asyncio.wait(in_flight, timeout=min(ends_at - self._now(), math.inf if late else 0.2))
+            await asyncio.wait(in_flight, timeout=min(ends_at - self._now(), math.inf if overdue_rounds else 0.2))
 
     async def _read_alerts(self, *, evaluates: bool) -> None:
         control = self._kernel.control

@@ -53,16 +53,16 @@ def crash_loops(me: str, entries: Sequence[JournalEntry], members: int, now: flo
     # A "deployment" entry marks a start. Two starts without a "member" entry between them count as a crash.
     own = [it for it in entries if it.subject == me and it.kind in ("deployment", "member") and it.actor == me]
     crashes[me] = [after.at for before, after in itertools.pairwise(own) if before.kind == after.kind == "deployment"]
-    for name, given in restarts.items():
-        times = [it.at for it in given.values()]
+    for name, commands in restarts.items():
+        times = [it.at for it in commands.values()]
         returns = [*crashes[name], *(it.at for it in entries if it.event == "left" and it.subject == name)]
         # The first return after each restart command of the healer is no crash.
-        ordered = {
+        commanded = {
             min((at for at in returns if 0 <= at - order_at < _ORDERED_RESTART_S), default=0.0) for order_at in times
         }
-        crashes[name] = [at for at in crashes[name] if at not in ordered]
+        crashes[name] = [at for at in crashes[name] if at not in commanded]
         if is_recurring(times, now, _CRASHES_MIN, _QUIET_S):
-            what, reason = "was restarted by the healer", f"the last time, {[*given.values()][-1].cause}"
+            what, reason = "was restarted by the healer", f"the last time, {[*commands.values()][-1].cause}"
             yield _recurring_problem("restart_loop", name, what, reason, times, now, "restarts")
     silences = _without_mass_returns(silences, members)
     flapping = {name: times for name, times in silences.items() if is_recurring(times, now, _CRASHES_MIN, _QUIET_S)}

@@ -164,8 +164,8 @@ class MetricRule:
         value *= _PER_S.get(self._per, 1)
         per = f" per {self._per or 'second'}" if not divisor and self._terms[0].function == "slope" else ""
         figure = f"{100 * value:.4g}%" if self._test.written.endswith("%") else f"{value:.6g}"
-        is_present = all(not term.function for term in self._terms) and all(it.kind == "gauge" for it in series)
-        stated = f"{self._test.field} is {figure}{per}{'' if is_present else period}"
+        is_instantaneous = all(not term.function for term in self._terms) and all(it.kind == "gauge" for it in series)
+        stated = f"{self._test.field} is {figure}{per}{'' if is_instantaneous else period}"
         if not math.isnan(value) and self._test.passes(value):
             return True, stated, value
         return None if any(map(math.isnan, (value, *(each.value for each in series)))) else False, stated, value

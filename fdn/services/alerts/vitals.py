@@ -13,7 +13,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from fdn.messages.meters import OTHER, Meter
+from fdn.messages.message_metrics import OTHER, Meter
 from fdn.metrics.distribution import Distribution
 from fdn.metrics.error_share import HANDLER_FAULTS, is_in_share
 from fdn.metrics.query import MetricSeries

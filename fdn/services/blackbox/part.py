@@ -131,10 +131,10 @@ class BlackBoxPart(Part):
             del stack.frames[:-_FRAMES_MAX]
         notable, offset_s = list(kernel.recorder.spans.notable), now - kernel.loop.time()
         # memory counts in steps of 4 MiB, and the last element changes every `_MEMORY_STEP` ticks
-        state = recipients, stacks, notable[-1:], resident >> 22, count // _MEMORY_STEP
-        if state == self._sent:
+        fingerprint = recipients, stacks, notable[-1:], resident >> 22, count // _MEMORY_STEP
+        if fingerprint == self._sent:
             return
-        self._sent = state
+        self._sent = fingerprint
         box = _Box(now, memory, list(stacks), [], generation=kernel.identity.generation)
         for entry in reversed(notable):
             meter, began, seconds, *_, failure = entry

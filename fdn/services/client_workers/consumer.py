@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fdn.calls.client_workers import RemoteWorker, WorkerGone, WorkerRun
 from fdn.errors import BadRequest
-from fdn.messages.subjects import valid_pattern
+from fdn.messages.subject_matching import valid_pattern
 from fdn.services.client_workers.client_task_runner import refuse_unknown
 from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.options import durable_options

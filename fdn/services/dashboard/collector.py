@@ -23,7 +23,7 @@ from typing import Annotated, Any, Final, Protocol, TypeVar
 import msgspec
 
 from fdn.errors import BadRequest, Overloaded
-from fdn.registry.directory import RegistryDirectory
+from fdn.registry.routing_table import RegistryDirectory
 from fdn.runtime.control.ask_all import ClusterAnswers, MissingAnswer
 from fdn.runtime.diagnostics.journal import JournalEntry
 from fdn.runtime.membership.view import Member, View

@@ -18,7 +18,7 @@ import msgspec
 
 from fdn.errors import Denied, NotFound
 from fdn.messages.offers import Beyond, Offer
-from fdn.messages.subjects import PatternTrie
+from fdn.messages.subject_matching import PatternTrie
 from fdn.settings.federation import FederationSettings
 
 __all__ = (

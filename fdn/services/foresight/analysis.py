@@ -37,10 +37,12 @@ def period_for(ahead_s: float) -> tuple[float, float]:
 
 def forecast_of(series: SignalSeries, step_s: float, ahead_s: float, *, peak: bool) -> SeriesForecast:
     """Forecast a series at several steps up to the horizon."""
-    idle = next((at for at, it in enumerate(series.values) if it), len(series.values) - 1)
-    if idle and series.signal.unit == "per_s":
-        history_s = series.times[-1] - series.times[idle - 1]  # a counter reads 0 before its service exists
-        series = series._replace(times=series.times[idle:], values=series.values[idle:], history_s=history_s)
+    first_active = next((at for at, it in enumerate(series.values) if it), len(series.values) - 1)
+    if first_active and series.signal.unit == "per_s":
+        history_s = series.times[-1] - series.times[first_active - 1]  # a counter reads 0 before its service exists
+        series = series._replace(
+            times=series.times[first_active:], values=series.values[first_active:], history_s=history_s
+        )
     steps = max(1, round(ahead_s / step_s))
     past = list(zip(series.times, series.values, strict=True))[-max(_PAST_HORIZONS * steps, 12) :]
     result = SeriesForecast(

@@ -18,7 +18,7 @@ from fdn.events.queue import Gap
 from fdn.handlers.services import valid_name
 from fdn.keys.request_permissions import is_audited
 from fdn.messages.payloads import decode
-from fdn.messages.subjects import valid_pattern, valid_subject
+from fdn.messages.subject_matching import valid_pattern, valid_subject
 from fdn.parts import DURABLE_PREFIX, TASK_PREFIX
 from fdn.scopes.context import current_scope
 from fdn.services.gateway.bodies import base64_as_text, from_json, has_secret, input_of, write_json
@@ -191,7 +191,8 @@ class GatewayOperations:
         )
         await self._kernel.parts.respond(
             # The round trip through the payload validates the request's fields.
-            "tasks", self._authorize(incoming, SignalWorkflow.from_payload(request.to_payload()))
+            "tasks",
+            self._authorize(incoming, SignalWorkflow.from_payload(request.to_payload())),
         )
         return {"id": signal_id}
 

@@ -60,8 +60,8 @@ def plan(invocation: Invocation, /) -> None:
     if (running := found.running) is not None:
         lines += _lines(running, f"action {running.number} runs since {_clock(running.at)}")
     for step in found:
-        unless = "is next" if step.enabled else f"would run after `fdn heal enable {step.remedy}`"
-        lines += _lines(step, f"waits: {step.obstacle}" if step.obstacle else unless)
+        readiness = "is next" if step.enabled else f"would run after `fdn heal enable {step.remedy}`"
+        lines += _lines(step, f"waits: {step.obstacle}" if step.obstacle else readiness)
     _write([*lines, *["nothing to do"] * (not found and running is None)])
 
 

@@ -166,20 +166,20 @@ class ReplaceRemedy(Remedy):
     KIND = "replace"
 
     async def propose_steps(self, situation: Situation) -> list[HealingStep]:
-        steps, living = [], [it.standing for it in situation.members.values() if it.reachable and it.standing]
+        steps, raft_statuses = [], [it.standing for it in situation.members.values() if it.reachable and it.standing]
         for gone in situation.of_kind("node_gone"):
             if (member := situation.members.get(gone.node)) is None or member.status != "dead":
                 continue
-            short = [it for it in situation.of_kind(*_UNDER_REPLICATION) if gone.id in it.causes]
-            curable = [it for it in short if self._has_spare_store(it)]
+            under_replicated = [it for it in situation.of_kind(*_UNDER_REPLICATION) if gone.id in it.causes]
+            curable = [it for it in under_replicated if self._has_spare_store(it)]
             has_vote = member.node in _voters(situation)
-            has_learner = any(it.role == "learner" for it in living)
+            has_learner = any(it.role == "learner" for it in raft_statuses)
             # What other members can take over. Each list is empty if its factor is false.
-            lost = ["vote"] * (has_vote and has_learner) + ["copies"] * bool(curable)
-            if lost or short or (has_vote and "consensus:margin" in situation.problems):
-                what = " and ".join(lost or ["vote"] * has_vote + ["copies"] * bool(short))
+            movable = ["vote"] * (has_vote and has_learner) + ["copies"] * bool(curable)
+            if movable or under_replicated or (has_vote and "consensus:margin" in situation.problems):
+                what = " and ".join(movable or ["vote"] * has_vote + ["copies"] * bool(under_replicated))
                 step = self.step(
-                    [gone, *(curable or short)],
+                    [gone, *(curable or under_replicated)],
                     situation,
                     0.0,
                     self._explanations(gone, situation),
@@ -188,7 +188,9 @@ class ReplaceRemedy(Remedy):
                     basis=process_of(member),
                     action=f"give the {what} of {member.name} to other members",
                     expect=f"the cluster has its full redundancy without {member.name}",
-                    obstacle="" if lost else "no spare member can take over; start another state node with a data_dir",
+                    obstacle=""
+                    if movable
+                    else "no spare member can take over; start another state node with a data_dir",
                 )
                 steps.append(step)
         return steps
@@ -319,8 +321,10 @@ def _living(situation: Situation) -> list[str]:
 
 def _voters(situation: Situation) -> tuple[str, ...]:
     """Return the voters that the reachable member with the highest Raft term reports."""
-    leaders = [it.standing for it in situation.members.values() if it.reachable and it.standing and it.standing.voters]
-    return max(leaders, key=lambda it: it.term).voters if leaders else ()
+    raft_statuses = [
+        it.standing for it in situation.members.values() if it.reachable and it.standing and it.standing.voters
+    ]
+    return max(raft_statuses, key=lambda it: it.term).voters if raft_statuses else ()
 
 
 def _give_up_replicas(remedy: Remedy, node: str) -> None:

@@ -124,21 +124,23 @@ class HealingPart(Part):
             remedy_kinds(request.kinds),
             (self.requester_name(request.by) or self.kernel.identity.name)[:_BY_MAX],
         )
-        is_on = isinstance(request, requests.EnableHealing)
+        is_enabling = isinstance(request, requests.EnableHealing)
         # Disabling no remedy in particular, or all of them, also stops the dry run.
-        is_off = not is_on and kinds in ((), REMEDY_KINDS)
+        stops_healing = not is_enabling and kinds in ((), REMEDY_KINDS)
 
         def change(former: HealingPolicy | None) -> HealingPolicy:
             former = former or self._first_policy()
-            enabled = {*former.enabled, *kinds} if is_on else set() if is_off else {*former.enabled} - {*kinds}
+            enabled = (
+                {*former.enabled, *kinds} if is_enabling else set() if stops_healing else {*former.enabled} - {*kinds}
+            )
             ordered = tuple(kind for kind in REMEDY_KINDS if kind in enabled)
-            return HealingPolicy(ordered, is_on or (former.watching and not is_off), by, request.why)
+            return HealingPolicy(ordered, is_enabling or (former.watching and not stops_healing), by, request.why)
 
         policy = await self._store.change_policy(change)
         text = f"enabled remedies: {', '.join(policy.enabled) or 'none'}" if policy.watching else "healing is off"
         self.kernel.journal.write("healing", "policy", text, cause=request.why, actor=by)
         self._on_policy(policy)
-        if not is_on:
+        if not is_enabling:
             # the policy is already stored, and the next round would also end the actions
             with contextlib.suppress(Error):
                 await self._healer.stop_disabled()

@@ -113,15 +113,17 @@ def plan_of(steps: Iterable[HealingStep], situation: Situation, settings: Healin
         if running is not None and (running.remedy, running.target) == (step.remedy, step.target):
             continue
         enabled = step.remedy in situation.policy.enabled
-        own = (
+        step_obstacle = (
             step.obstacle
             or _silence_obstacle(step, situation)
             or _futility_obstacle(step, situation)
             or _backoff_obstacle(step, situation, settings)
         )
-        own_spent = "" if budgets[step.remedy] else f"{spent} for {step.remedy}"
-        obstacle = (own if step.is_stopped else halt or own) or ((busy or own_spent) if enabled else "")
-        is_stopped = step.is_stopped or obstacle.startswith(spent) or bool(halt and not own)
+        budget_obstacle = "" if budgets[step.remedy] else f"{spent} for {step.remedy}"
+        obstacle = (step_obstacle if step.is_stopped else halt or step_obstacle) or (
+            (busy or budget_obstacle) if enabled else ""
+        )
+        is_stopped = step.is_stopped or obstacle.startswith(spent) or bool(halt and not step_obstacle)
         if step.command and _silence_obstacle(step, situation):
             is_stopped = False  # the operator has silenced the problem, and needs no alert about the proposal
         planned.append(replace(step, enabled=enabled, obstacle=obstacle, is_stopped=is_stopped))
@@ -245,14 +247,14 @@ def _futility_obstacle(step: HealingStep, situation: Situation) -> str:
 
 def _tries_max(step: HealingStep, last: HealingAction, worse_instances: int) -> int:
     """Return how many attempts an experiment gets in one incident, based on the figures of its last attempt."""
-    one, other = last.with_remedy, last.without_remedy
-    if not (one and other and one.calls and other.calls):  # it was interrupted
+    with_remedy, other = last.with_remedy, last.without_remedy
+    if not (with_remedy and other and with_remedy.calls and other.calls):  # it was interrupted
         return _TRIES_MAX
     if worse_instances > 1:  # the other bad instances go on failing
         return 1
-    share = (one.bad + other.bad) / (one.calls + other.calls)
-    noise = math.sqrt(share * (1 - share) * (1 / one.calls + 1 / other.calls))
-    if last.recoveries or abs(one.bad / one.calls - other.bad / other.calls) > _DEVIATIONS * noise:
+    share = (with_remedy.bad + other.bad) / (with_remedy.calls + other.calls)
+    noise = math.sqrt(share * (1 - share) * (1 / with_remedy.calls + 1 / other.calls))
+    if last.recoveries or abs(with_remedy.bad / with_remedy.calls - other.bad / other.calls) > _DEVIATIONS * noise:
         return _TRIES_MAX  # the remedy had an effect, or another fault interfered
     if share >= _NEARLY_ALL:  # an outage may have hidden the effect, and the outage's end may not be visible
         figure = "median_s" if "median_s" in last.numbers else "error_share"

@@ -275,8 +275,8 @@ class RollbackRemedy(ExperimentRemedy, _ConfigRemedy):
             if gauges
             else f"no code of {blamed[0].service} or its callers has read"
         )
-        of_one_node = next((change.path for it in suspects for change in it.changes if "@" in change.path), "")
-        obstacle = "" if of_one_node else _ejection_first(situation)
+        node_path = next((change.path for it in suspects for change in it.changes if "@" in change.path), "")
+        obstacle = "" if node_path else _ejection_first(situation)
         if trial is not None and trial.experiment is None:
             obstacle = f"release {trial.release.number} is on trial"
         elif situation.now - min(it.evidence_age_s for it in blamed) < newest.by.at + _ONSET_ERROR_S:
@@ -287,7 +287,7 @@ class RollbackRemedy(ExperimentRemedy, _ConfigRemedy):
             _CONFIRM_S,
             [Explanation("a failure outside the release", f"{fact} {fields['target']}", bool(gauges))],
             service=blamed[0].service,
-            path=of_one_node,
+            path=node_path,
             numbers=blamed[0].numbers | {"last_release": self._config.head.last},
             basis=str(situation.release),
             within_s=self._within_s(blamed[0]),
@@ -323,8 +323,10 @@ class RollbackRemedy(ExperimentRemedy, _ConfigRemedy):
 
     async def _compare(self, action: HealingAction, situation: Situation) -> HealingAction:
         config, base = self._config, int(action.basis)
-        in_force = functools.partial(self.send_request, ExecuteHealingAction(action.number, self.kernel.identity.node))
-        await in_force()
+        confirm_current = functools.partial(
+            self.send_request, ExecuteHealingAction(action.number, self.kernel.identity.node)
+        )
+        await confirm_current()
         await config.end("a new healer begins the experiment again")
         regressions = [situation.problems[key] for key in action.problems if key in situation.problems]
         stopped = replace(action, outcome="stopped", result="its problem or its release is gone")
@@ -337,7 +339,7 @@ class RollbackRemedy(ExperimentRemedy, _ConfigRemedy):
             return stopped
 
         async def switch(numbers: Sequence[int], nodes: Collection[str]) -> None:
-            await in_force()
+            await confirm_current()
             why, lease_s = f"action {action.number}: {action.why}"[:400], 2 * self.settings.check_s
             await config.run(history, numbers, nodes, base=base, why=why, lease_s=lease_s)
 
@@ -352,7 +354,7 @@ class RollbackRemedy(ExperimentRemedy, _ConfigRemedy):
         action = await self._run(action, gauges, switch, rounds)
         if action.outcome != "helped":
             return action
-        await in_force()
+        await confirm_current()
         await config.keep(base, f"with this release {action.with_remedy}, and without it {action.without_remedy}")
         return replace(action, **_release_fields([it for it in suspects if it.number in action.releases]))
 

@@ -16,7 +16,7 @@ from fdn.transports.endpoint import Endpoint
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
-    from fdn.services.http.dns.service import DnsService
+    from fdn.services.http.dns.server import DnsService
     from fdn.services.http.service import HttpService
 
 __all__ = ("HttpDns", "OutsideStats")
@@ -68,7 +68,7 @@ class HttpDns(Part):
                 await open_first_free(self._http.open, self._settings.http)
                 _log.info("node %s answers HTTP at %s", node, self.http, extra={"node": node_id})
             if self._settings.dns:
-                from fdn.services.http.dns.service import DnsService
+                from fdn.services.http.dns.server import DnsService
                 from fdn.services.http.dns.zone import DnsZone
 
                 self._dns = DnsService(self._catalog, DnsZone(self._catalog, random.Random(seed)), self._loop)

@@ -20,7 +20,7 @@ import msgspec
 
 from fdn.coordination.key_value.metadata_store import MetadataStore, StoredEntry
 from fdn.errors import Denied, Error
-from fdn.messages.subjects import PatternTrie
+from fdn.messages.subject_matching import PatternTrie
 from fdn.services.log.forks import descends, with_history, write_back_record
 from fdn.services.log.records import LogMetadata
 from fdn.values.entropy import wall_ms
@@ -132,12 +132,12 @@ class LogCatalog:
             is_credible = is_stored or is_later or is_harmless or not former.history.written_ms
             # `descends` returns None if the records prove nothing, hence `is False`.
             is_behind = descends(record, former) is False
-            is_foreign = is_behind and descends(former, record) is False
+            is_forked = is_behind and descends(former, record) is False
             if record.version > former.version and is_credible and not is_behind:
                 self._adopt(record)
-            elif record.version > former.version or is_later or is_foreign:
+            elif record.version > former.version or is_later or is_forked:
                 self._verify_later(record.name)
-                if is_foreign and is_later and is_harmless:
+                if is_forked and is_later and is_harmless:
                     self._adopt(record)
         if serial > self.serial:
             self.serial = serial

@@ -33,7 +33,7 @@ _decode = msgspec.msgpack.Decoder().decode
 
 
 class LogRecord(msgspec.Struct, frozen=True):
-    """A row of the table `part`.
+    """A row of the table `logs`.
 
     Attributes:
         base: The header of the newest removed batch.
@@ -73,7 +73,7 @@ def encode_log(log: LogRecord) -> bytes:
 
 
 def decode_log(slot: int, name: str, uid: str, base: bytes, applied: int) -> tuple[LogRecord, bool]:
-    """Return a row of the table `part`, and whether it has a checksum."""
+    """Return a row of the table `logs`, and whether it has a checksum."""
     header = msgspec.msgpack.decode(base, type=EventBatch)
     if len(_decode(base)) == _HEADER_FIELDS:
         return LogRecord(slot, name, uid, header, applied), False

@@ -35,11 +35,11 @@ async def pending_moves(part: "LogsPart[Any]") -> list[PendingMove]:
     }
     # `standing` is a member's gossiped Raft status.
     has_consensus = any(it.standing and it.standing.role == "leader" for it in part.kernel.view().members.values())
-    lack = "" if has_consensus else "consensus has no leader"
+    consensus_obstacle = "" if has_consensus else "consensus has no leader"
     return [
         PendingMove(
             f"the copy of {part.NOUN} {metadata.name}",
-            _obstacle(part, metadata) or lack,
+            _obstacle(part, metadata) or consensus_obstacle,
             progress.get(metadata.name, ""),
         )
         for metadata in records

@@ -3,7 +3,7 @@
 A request goes to the leader of a stream or a partition, and is retried until some leader replies. Delivery is at least
 once.
 
-A message with `is_long_poll` is a long poll. Once its leader has confirmed it, it has no retries and no deadline: one
+A message with `stands` is a long poll. Once its leader has confirmed it, it has no retries and no deadline: one
 periodic *renewal* per leader keeps all long polls open. A leader of an earlier release refuses the renewal, and replies
 to the poll soon. `fdn.services.log.long_polls` is the leader's side.
 """

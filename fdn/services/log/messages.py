@@ -49,7 +49,7 @@ class SealedLog(_ReplicaMessageHeader, tag=2, frozen=True):
 
     end: tuple[int, int]
     boot: int
-    trust: int = 0  # a `fdn.consensus.storage.mark.Trust`
+    trust: int = 0  # a `fdn.consensus.storage.rollback_mark.Trust`
     is_unchecked: bool = False  # whether the replica has restarted, and no leader has checked it since
     follows: LogLeadership | None = None  # the last leadership in the replica's metadata
     forked_epoch: int = 0  # the replica has discarded its log, and had acknowledged nothing from this epoch on

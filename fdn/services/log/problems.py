@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.consensus.storage.mark import Trust
+from fdn.consensus.storage.rollback_mark import Trust
 from fdn.services.log.disk import StoreFault, StreamDisk
 from fdn.services.log.placement import is_majority
 from fdn.services.log.records import LogMetadata, node_of
@@ -144,7 +144,11 @@ def slow_store_problems(part: "LogsPart[Any]", disk: StreamDisk) -> Iterator[Pro
 
 def stream_problems(part: "LogsPart[Any]") -> Iterator[Problem]:
     """Yield the problems of the streams that this node holds, cannot reach, or knows without a running copy."""
-    me, health, left = part.kernel.identity.node, part.health, {"critical": _STREAMS_MAX, "warning": _STREAMS_MAX}
+    me, health, reports_left = (
+        part.kernel.identity.node,
+        part.health,
+        {"critical": _STREAMS_MAX, "warning": _STREAMS_MAX},
+    )
     for metadata in () if is_joining(part) else part.catalog.records.values():
         if (
             health.fit.issuperset(metadata.copies)
@@ -156,27 +160,27 @@ def stream_problems(part: "LogsPart[Any]") -> Iterator[Problem]:
         is_mine = me in nodes or health.up.isdisjoint(metadata.copies) or not part.watchdog.silent.isdisjoint(nodes)
         if not metadata.uid or not is_mine or not (reason := describe_degradation(part, metadata)):
             continue
-        stopped = describe_outage(part, metadata)
+        outage = describe_outage(part, metadata)
         working = len(working_replicas(part, metadata))
         wanted = max(len(metadata.copies), metadata.policy.copies)
         if working == wanted:  # the store reports its own condition
             continue
-        left[level := "critical" if stopped else "warning"] -= 1
-        if left[level] < 0:
+        reports_left[level := "critical" if outage else "warning"] -= 1
+        if reports_left[level] < 0:
             continue
         names = [part.name_of(it) for it in metadata.copies]
         causes = absent_node_causes(part, metadata.copies)
         causes += [f"resource_full:descriptors@{name}" for name in names]
         causes += [f"store_{kind}:streams@{name}" for name in names for kind in ("damaged", "hanging", "full")]
         yield Problem(
-            kind="stream_majority" if stopped else "stream_copies",
+            kind="stream_majority" if outage else "stream_copies",
             subject=metadata.name,
-            level="critical" if stopped else "warning",
+            level="critical" if outage else "warning",
             sentence=f"Stream {metadata.name} has no working majority of its copies"
-            if stopped
+            if outage
             else f"Stream {metadata.name} has {working} of {wanted} copies in working order",
-            reason=f"{stopped}; if copies are gone for good, run `fdn stream recover {metadata.name}`"
-            if stopped
+            reason=f"{outage}; if copies are gone for good, run `fdn stream recover {metadata.name}`"
+            if outage
             else reason,
             look=f"fdn stream info {metadata.name}",
             numbers={"working_copies": working, "wanted_copies": wanted},

@@ -18,7 +18,7 @@ import math
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-from fdn.consensus.storage.mark import Trust
+from fdn.consensus.storage.rollback_mark import Trust
 from fdn.errors import Error
 from fdn.scopes.background import cancel, done_within
 from fdn.services.log.disk import StreamDisk

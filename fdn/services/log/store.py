@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from fdn.consensus.storage import device
 from fdn.consensus.storage.database import IN_MEMORY, open_database, transaction
-from fdn.consensus.storage.mark import ProgressMark, Trust
+from fdn.consensus.storage.rollback_mark import ProgressMark, Trust
 from fdn.errors import ConfigError, Corrupt
 from fdn.services.log import checksums
 from fdn.services.log.batch_table import ROW_BYTES, BatchTable

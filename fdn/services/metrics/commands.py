@@ -114,8 +114,8 @@ def query(
 @click.pass_obj
 def export(invocation: Invocation, /, names: Sequence[str], scale: int) -> int:
     """Print every node's metrics in Prometheus' text format, or with --json as an OTLP request."""
-    from fdn.services.metrics.exposition import as_text, with_coverage
     from fdn.services.metrics.otlp import as_otlp
+    from fdn.services.metrics.prometheus_formats import as_text, with_coverage
 
     with connected(invocation) as client:
         result = _check_names(client, query_cluster(client, names=names, by=["*", "node"]), names)

@@ -12,8 +12,8 @@ from aiohttp import web
 
 from fdn.errors import BadRequest, Denied, Unreachable
 from fdn.metrics.query import MetricSeries, MetricsQuery, MetricsResult
-from fdn.services.metrics.exposition import PROTOBUF, TEXT, as_protobuf, as_text, with_coverage
 from fdn.services.metrics.otlp import as_otlp
+from fdn.services.metrics.prometheus_formats import PROTOBUF, TEXT, as_protobuf, as_text, with_coverage
 from fdn.transports.offload import offload
 from fdn.values.addresses import parse_listen
 

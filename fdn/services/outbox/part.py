@@ -36,9 +36,9 @@ class OutboxPart(Part):
         tasks = await kernel.load(TasksPart)
         for table in declarations:
             self._addresses.add((table.name, table.address))
-            self._places.append(place := FunctionExecutor(kernel.runner, "outbox", threads=1))
+            self._places.append(executor := FunctionExecutor(kernel.runner, "outbox", threads=1))
             self._relays.append(
-                OutboxRelay(table, place, tasks.add_once, kernel.settings.section("outbox"), kernel.wall)
+                OutboxRelay(table, executor, tasks.add_once, kernel.settings.section("outbox"), kernel.wall)
             )
         return ()
 
@@ -55,8 +55,8 @@ class OutboxPart(Part):
 
     async def close(self) -> None:
         await self.leave()
-        for place in self._places:
-            await place.close()
+        for executor in self._places:
+            await executor.close()
 
     def problems(self) -> Iterator[Problem]:
         for relay in self._relays:

@@ -31,9 +31,9 @@ from fdn.runtime.parts.backup_hooks import (
 from fdn.services.log.backup import LogBackupRequest, LogBackupServer, LogsBackup, gather_bounded
 from fdn.services.log.records import LogMetadata
 from fdn.services.log.replica_driver import ReplicaDriver
-from fdn.services.partitions.outbox import OUTBOX
 from fdn.services.partitions.part import PartitionsPart
 from fdn.services.partitions.partition_leader import PartitionLeader
+from fdn.services.partitions.partition_outbox import OUTBOX
 from fdn.services.partitions.requests import NAMES, AwaitPartitions, CreatePartitions
 from fdn.services.partitions.store import PartitionStore
 from fdn.services.partitions.tenant import REPLY_CACHE_PREFIX, scan_in_pages

@@ -181,7 +181,7 @@ class PartitionController:
         return True
 
     async def _transfer_leadership(self, leader: PartitionLeader, fit: Collection[str]) -> None:
-        """Transfer a leadership: pause the writes, and seal the log once its `successor` has every batch.
+        """Transfer a leadership: pause the writes, and seal the log once its `heir` has every batch.
 
         If the heir is not a replica yet, the leader's repair first makes it one.
         """

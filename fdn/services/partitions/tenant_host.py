@@ -20,8 +20,8 @@ from fdn.services.log.long_polls import LeaderLongPolls
 from fdn.services.log.reply_cache import LogReplyCache
 from fdn.services.log.settings import StreamingSettings
 from fdn.services.partitions.messages import MessageBatcher, TenantReplies, TenantRequest
-from fdn.services.partitions.outbox import OUTBOX, PartitionOutbox, RequestTenant
 from fdn.services.partitions.partition_leader import PartitionLeader
+from fdn.services.partitions.partition_outbox import OUTBOX, PartitionOutbox, RequestTenant
 from fdn.services.partitions.tenant import PARTITIONS, REPLY_CACHE_PREFIX, OutboxEntry, Table, Tenant
 
 __all__ = ("HostedPartition", "TenantHost")

@@ -155,9 +155,9 @@ class StreamsPart(LogsPart[StreamLeader]):
         await super().close()
 
     def stats(self) -> StreamsStats:
-        holder = self._driver
-        replicas, led_count = (len(holder.replicas), len(holder.leaders)) if holder else (0, 0)
-        disk = (holder.disk.syncs, holder.disk.used_bytes) if holder else (0, 0)
+        driver = self._driver
+        replicas, led_count = (len(driver.replicas), len(driver.leaders)) if driver else (0, 0)
+        disk = (driver.disk.syncs, driver.disk.used_bytes) if driver else (0, 0)
         return StreamsStats(len(self.catalog), replicas, led_count, self.unfinished(), self._messages_sent, *disk)
 
     async def respond(self, request: Request[A], timeout_s: float | None) -> A:

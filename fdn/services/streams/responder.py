@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from fdn.errors import BadRequest, Error, NotLeader, Overloaded, to_wire
-from fdn.messages.subjects import valid_pattern
+from fdn.messages.subject_matching import valid_pattern
 from fdn.services.log.catalog import PREFIX
 from fdn.services.log.long_polls import LeaderLongPolls
 from fdn.services.log.messages import LeaderReply, LeaderRequest, ReadRange, Submission

@@ -131,11 +131,11 @@ class Sequencer:
         """Forget the ids of the oldest batches that have left the dedup window, or that exceed `ids_max`."""
         while self._id_keys:
             key, time = next(iter(self._id_keys.items()))
-            is_early = time > wall - window_s
-            if is_early and len(self._ids) <= self._ids_max:
+            is_in_window = time > wall - window_s
+            if is_in_window and len(self._ids) <= self._ids_max:
                 break
             digests = _read_ids(self.state[key])[1]
-            self.forgotten += is_early * len(digests)
+            self.forgotten += is_in_window * len(digests)
             for digest in digests:
                 self._ids.pop(digest, None)
             del self._id_keys[key]

@@ -159,9 +159,9 @@ class ChildHost:
             # The lease ends an isolated child's worker process if this node freezes.
             lease = WorkerLease(declared.function, self._settings.silence_s) if declared.is_isolated else None
             function, pool = (lease.function, {"processes": 1}) if lease else (declared.function, None)
-            place = FunctionExecutor(self._runner, declared.name, pool=pool, function=function)
+            executor = FunctionExecutor(self._runner, declared.name, pool=pool, function=function)
             try:
-                await place.run(FunctionRun("child", declared.name, wanted.path), function, (), arguments)
+                await executor.run(FunctionRun("child", declared.name, wanted.path), function, (), arguments)
             except WorkerDied:
                 if lease is None or not lease.has_lapsed:
                     raise
@@ -169,7 +169,7 @@ class ChildHost:
             finally:
                 if lease is not None:
                     lease.close()
-                await place.close()
+                await executor.close()
         except BaseException as error:
             if ends_task(error):
                 raise

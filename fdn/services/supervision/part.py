@@ -14,7 +14,7 @@ from fdn.errors import BadRequest, NotFound, VersionMismatch
 from fdn.parts import PartOf
 from fdn.registry.description import ServiceDescription
 from fdn.registry.instance import Instance
-from fdn.registry.matching import parse_match
+from fdn.registry.match_expressions import parse_match
 from fdn.runtime.membership.view import View
 from fdn.runtime.parts.part import Part
 from fdn.services.partitions.part import PartitionsPart

@@ -5,8 +5,8 @@ the keys of `unique=` and `per=`. `QueuePolicy` gives it the parameters' names, 
 
 Large arguments are stored in a file. The record then holds only an *outline*, with nil for each large argument.
 
-One value can have several encodings; see `fdn.services.tasks.equality`. So a key has two digests: one of the value as
-it was encoded, which every version of fdn computes alike, and one of its canonical form.
+One value can have several encodings; see `fdn.services.tasks.canonical_values`. So a key has two digests: one of the
+value as it was encoded, which every version of fdn computes alike, and one of its canonical form.
 """
 
 import contextlib
@@ -17,7 +17,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from fdn.messages.legacy_encodings import legacy_variants
-from fdn.services.tasks.equality import COMPARED_BYTES_MAX, canonical, plain_value, read_shape
+from fdn.services.tasks.canonical_values import COMPARED_BYTES_MAX, canonical, plain_value, read_shape
 from fdn.services.tasks.records import HEADER, QueuePolicy, TaskRecord
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewTask
 

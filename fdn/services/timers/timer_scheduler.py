@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.handlers.injection import injectable_parameters
-from fdn.messages.meters import Meter
+from fdn.messages.message_metrics import Meter
 from fdn.messages.spans import SpanRing
 from fdn.runtime.clocks.schedule import Schedule
 from fdn.runtime.parts.part_stats import TimersStats

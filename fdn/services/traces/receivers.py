@@ -8,7 +8,7 @@ import itertools
 from collections.abc import Collection
 
 from fdn.messages.offers import decode_offers
-from fdn.messages.subjects import PatternTrie, is_pattern
+from fdn.messages.subject_matching import PatternTrie, is_pattern
 from fdn.runtime.membership.view import View
 
 __all__ = ("possible_receivers",)

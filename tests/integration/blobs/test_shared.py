@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from fdn.testing import NodeProcess, ProcessCluster, eventually
-from fdn.transports.shm.names import FOLDER, is_name, sweep
+from fdn.transports.shm.file_locks import FOLDER, is_name, sweep
 
 APP = "tests.integration.blobs.apps:app"
 MIB = 1 << 20

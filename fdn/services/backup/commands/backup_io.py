@@ -129,21 +129,21 @@ def verified(reader: BackupReader, passphrase: bytes, only: Collection[str] = ()
         NotFound: A pattern for keys selects none.
     """
     parser, unmatched = RecordParser(), {it for it in only if it.startswith(f"{KEYS}/")}
-    # `some_keys` has the patterns for single keys. It is empty if another pattern selects all keys.
-    some_keys, count, size = set() if any(is_named(KEYS, it) for it in only) else {*unmatched}, 0, 0
+    # `key_patterns` has the patterns for single keys. It is empty if another pattern selects all keys.
+    key_patterns, count, size = set() if any(is_named(KEYS, it) for it in only) else {*unmatched}, 0, 0
     with TransferProgress("verifying") as progress:
         for block in reader.blocks(passphrase):
             for record in parser.feed(block):
                 if unmatched and record.name == KEYS:
                     names = [f"{KEYS}/{key}" for key, _ in record.rows]
                     unmatched = {it for it in unmatched if not any(is_named(name, it) for name in names)}
-                for key, value in record.rows if some_keys and record.name == KEYS else ():
-                    if any(is_named(f"{KEYS}/{key}", it) for it in some_keys):
+                for key, value in record.rows if key_patterns and record.name == KEYS else ():
+                    if any(is_named(f"{KEYS}/{key}", it) for it in key_patterns):
                         count, size = count + 1, size + len(key) + len(value or b"")
             progress.show(reader.size)
     manifest = parser.manifest()
     for item in manifest.items:
-        if some_keys and item.name == KEYS:
+        if key_patterns and item.name == KEYS:
             item.count, item.size = count, size
     if unmatched:
         hint = "name a key, a folder of keys, or a glob such as 'kv/order*'"

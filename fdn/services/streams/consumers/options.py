@@ -5,7 +5,7 @@ from typing import Any, Final, NamedTuple
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.messages.retries_argument import subscription_retries
-from fdn.messages.subjects import valid_pattern, valid_queue
+from fdn.messages.subject_matching import valid_pattern, valid_queue
 from fdn.services.streams.consumers.moments import Moment, read_moment
 from fdn.services.streams.consumers.requests import PULL_EVENTS_MAX
 from fdn.values.durations import Duration, to_seconds

@@ -13,7 +13,7 @@ from fdn.declarations import DeclaredSubscription
 from fdn.errors import ConfigError, DeadlineExceeded, NotFound, NotLeader, Unreachable
 from fdn.handlers.holdup_watch import WatchedReceiver, holdup_problem
 from fdn.keys.request_permissions import acts_of
-from fdn.messages.subjects import PatternTrie, valid_pattern
+from fdn.messages.subject_matching import PatternTrie, valid_pattern
 from fdn.parts import typed_request
 from fdn.runtime.control.request_dispatch import dispatch
 from fdn.runtime.parts.part import Part
@@ -87,7 +87,7 @@ class ConsumersPart(Part):
             ConfigError: Two subscriptions share a durable name and a stream, and differ in pattern or order.
         """
         declared = dict.fromkeys((it.durable, it.pattern, it._options.ordered_by) for it in self._unstarted)
-        for (group, pattern, order), (other_group, other, other_order) in itertools.combinations(declared, 2):
+        for (group, pattern, ordered_by), (other_group, other, other_ordered_by) in itertools.combinations(declared, 2):
             if group != other_group:
                 continue
             streams = await self.kernel.load(StreamsPart)
@@ -96,7 +96,7 @@ class ConsumersPart(Part):
             for stream in set(streams.overlapping(pattern)).intersection(streams.overlapping(other)):
                 raise ConfigError(
                     f"two subscriptions have durable={group!r} in stream {stream}: {pattern!r} with "
-                    f"ordered_by={order or None!r}, and {other!r} with ordered_by={other_order or None!r}",
+                    f"ordered_by={ordered_by or None!r}, and {other!r} with ordered_by={other_ordered_by or None!r}",
                     hint="a durable name has one pattern and one order; give each subscription its own name",
                 )
 

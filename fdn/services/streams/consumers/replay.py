@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from fdn.client.decoded import Decoded
 from fdn.errors import BadRequest, Error, NotFound
 from fdn.messages.payloads import PLAIN, decoder_for
-from fdn.messages.subjects import valid_pattern
+from fdn.messages.subject_matching import valid_pattern
 from fdn.scopes.context import loop_time
 from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.event import DurableEvent, decode_event, unpack_events

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from fdn.errors import BadRequest, Conflict, NotFound, Overloaded
-from fdn.messages.subjects import valid_pattern, valid_queue
+from fdn.messages.subject_matching import valid_pattern, valid_queue
 from fdn.runtime.control.request_dispatch import responds_to
 from fdn.services.log.records import includes, overlap
 from fdn.services.streams.consumers.durable_group import DurableGroup, GroupPosition

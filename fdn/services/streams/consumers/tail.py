@@ -7,7 +7,7 @@ import asyncio
 import itertools
 from typing import TYPE_CHECKING, Final
 
-from fdn.messages.subjects import PatternTrie
+from fdn.messages.subject_matching import PatternTrie
 from fdn.services.log.records import EventBatch, events_of
 
 if TYPE_CHECKING:

@@ -5,13 +5,13 @@ Its driver is `TaskLeader`, which commits the changed rows before it sends any r
 | module | job |
 |---|---|
 | `task_queue` | the entry point for one task name: admission, run outcomes, retries and expiry |
-| `task_store`, `write_buffer`, `time_index`, `task_files` | the stored rows of one name, their indexes, and the write
-buffer | | `workflow_store`, `workflow_inbox`, `child_tasks` | the histories, signals and child tasks of workflows | |
-`task_assignment`, `key_limits`, `shared_limits`, `parked_tasks` | which task starts on which node, and when | |
-`unique_keys`, `key_aliases`, `periodic_scheduler` | unique and debounced tasks, aliases of keys, and schedules | |
-`crashes`, `false_deaths` | tasks that kill their nodes, and nodes that were wrongly declared dead | | `reindexing`,
-`clock_correction` | repairs after a change of options, and after a clock error | | `task_views`, `ignored_options` |
-results of queries, and warnings about submissions |
+| `task_store`, `write_buffer`, `time_index`, `task_files` | the stored rows of one name, and their indexes |
+| `workflow_store`, `workflow_inbox`, `child_tasks` | the histories, signals and child tasks of workflows |
+| `task_assignment`, `key_limits`, `shared_limits`, `parked_tasks` | which task starts on which node, and when |
+| `unique_keys`, `key_aliases`, `periodic_scheduler` | unique and debounced tasks, aliases of keys, and schedules |
+| `crashes`, `false_deaths` | tasks that kill their nodes, and nodes that were wrongly declared dead |
+| `reindexing`, `clock_correction` | repairs after a change of options, and after a clock error |
+| `task_views`, `ignored_options` | results of queries, and warnings about submissions |
 """
 
 __all__ = ()

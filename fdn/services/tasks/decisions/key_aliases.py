@@ -1,7 +1,7 @@
-"""Aliases that give all encodings of one value the same `per` or `unique_keys` key. Pure.
+"""Aliases that give all encodings of one value the same `per` or `unique` key. Pure.
 
-One value can have several encodings, such as a set in any order; see `fdn.services.tasks.equality`. A stored key is the
-digest of the value as it was encoded, because leaders of every version compute that digest alike.
+One value can have several encodings, such as a set in any order; see `fdn.services.tasks.canonical_values`. A stored
+key is the digest of the value as it was encoded, because leaders of every version compute that digest alike.
 
 While a key with a non-canonical encoding is in use, two rows link it to the digest of the canonical form, one in each
 direction. Another encoding of the value then finds the key in use through that link. The rows are deleted when the key
@@ -16,10 +16,10 @@ __all__ = ("KeyAliases",)
 
 
 class KeyAliases:
-    """The aliases of one task name's `per` keys, or of its `unique_keys` keys.
+    """The aliases of one task name's `per` keys, or of its `unique` keys.
 
     Args:
-        kind: `per` or `unique_keys`.
+        kind: `per` or `unique`.
         is_used: Returns whether a task or a limit still depends on a key.
     """
 

@@ -196,14 +196,14 @@ class Granter:
             if row.next_start_at > now:
                 row.next_start_at = row.policy.clamp_next_start(row.next_start_at, now)
             # Alternate between parked and ready tasks. Skip parked tasks while a timer is due: one may have expired.
-            routes = bool(self.parked) and store.timers.earliest > now
+            may_grant_parked = bool(self.parked) and store.timers.earliest > now
             steps = (
                 (self._grant_parked, self._grant_waiting)
                 if self._is_parked_first
                 else (self._grant_waiting, self._grant_parked)
             )
             # A list, not `any`, so that every granting function runs. Each returns whether work is left.
-            if [step for step in (steps if routes else (self._grant_waiting,)) if step(now)]:
+            if [step for step in (steps if may_grant_parked else (self._grant_waiting,)) if step(now)]:
                 self.step_at = now
             elif row.next_start_at > now:
                 self.step_at = min(self.step_at, row.next_start_at)

@@ -13,7 +13,7 @@ from fdn.messages.post_decode import FILLED
 from fdn.scopes.context import scope_var
 from fdn.scopes.scope_blocks import warn_in_process
 from fdn.services.tasks.arguments import apply_declared_times, unique_key
-from fdn.services.tasks.equality import COMPARED_BYTES_MAX
+from fdn.services.tasks.canonical_values import COMPARED_BYTES_MAX
 from fdn.services.tasks.face.definition import (
     TaskDefinition,
     definition_of,

@@ -1,7 +1,7 @@
 """Derivation of a `ValueShape` from the type annotations of a task's parameters.
 
 The partition's leader lacks the function. The shape gives it the rules by which to compare arguments: which arrays are
-sets, which scalars are converted, and which fields have defaults. See `fdn.services.tasks.equality`.
+sets, which scalars are converted, and which fields have defaults. See `fdn.services.tasks.canonical_values`.
 """
 
 import contextlib
@@ -13,7 +13,7 @@ import msgspec
 from msgspec import inspect as types
 
 from fdn.errors import BadRequest
-from fdn.services.tasks.equality import ValueShape
+from fdn.services.tasks.canonical_values import ValueShape
 from fdn.services.tasks.value_encoding import pack_value
 from fdn.values.unset_marks import without_marks
 

@@ -36,7 +36,7 @@ from fdn.errors import (
     to_wire,
 )
 from fdn.messages.interceptors import FunctionRun, RunKind
-from fdn.messages.meters import Meter
+from fdn.messages.message_metrics import Meter
 from fdn.runner.function_executor import FunctionExecutor
 from fdn.runner.slot_lending import holding_var
 from fdn.runner.slots import HeldSlots, Slots

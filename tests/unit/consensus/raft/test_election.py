@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from fdn.consensus.raft.election import ElectionTimer
+from fdn.consensus.raft.election_timer import ElectionTimer
 from fdn.consensus.raft.settings import RaftSettings
 
 T = 0.25

@@ -4,7 +4,7 @@ import sqlite3
 import pytest
 
 from fdn.consensus.storage import Copy, CopyStorage, Forget, StorageFailed
-from fdn.consensus.storage.mark import Trust
+from fdn.consensus.storage.rollback_mark import Trust
 
 
 def test_keeps_the_later_ones_over_a_restart(tmp_path):

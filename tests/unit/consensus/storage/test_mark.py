@@ -4,7 +4,7 @@ from pathlib import Path
 import pytest
 
 from fdn.consensus.identity import LogIndex, Term
-from fdn.consensus.storage.mark import Mark, MarkFile
+from fdn.consensus.storage.rollback_mark import Mark, MarkFile
 
 
 def mark(sequence: int) -> Mark:

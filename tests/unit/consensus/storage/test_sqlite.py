@@ -312,7 +312,7 @@ def test_after_a_failed_sync_nothing_is_written_any_more(disk: Disk, monkeypatch
     def fails(_descriptor: int) -> None:
         raise OSError(5, "Input/output error")
 
-    monkeypatch.setattr("fdn.consensus.storage.mark.sync", fails)
+    monkeypatch.setattr("fdn.consensus.storage.rollback_mark.sync", fails)
     disk.append(1, 1)
     with pytest.raises(StorageFailed, match="Input/output error"):
         disk.storage.keep_up()

@@ -14,7 +14,7 @@ from fdn.bridge.options import KINDS, parse_socket, read_sockets
 from fdn.bridge.state_requests import REQUESTS
 from fdn.cli.root import run
 from fdn.errors import ConfigError, Conflict
-from fdn.messages.subjects import PatternTrie, valid_subject
+from fdn.messages.subject_matching import PatternTrie, valid_subject
 
 KEY = "rq:rM>}U?@Lns47E1%kR.o@n%Fc=msL/@{H8]y#7"
 

@@ -21,7 +21,7 @@ async def lock(client, number):
 @virtual
 async def test_a_burst_gets_replies_or_stays_unsent_and_frees_its_slots(monkeypatch, work):
     monkeypatch.setattr("fdn.runtime.control.control_requests._HANDLERS_RUNNING_MAX", 32)
-    monkeypatch.setattr("fdn.client.sessions._WRITES_MAX", 2)
+    monkeypatch.setattr("fdn.client.write_sessions._WRITES_MAX", 2)
     monkeypatch.setattr("fdn.client.session_lease._OPENINGS_MAX", 2)
     async with Cluster(1) as cluster:
         client = cluster.client()

@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 import fdn
-from fdn.messages.meters import Meter, MeterTable
+from fdn.messages.message_metrics import Meter, MeterTable
 from fdn.messages.spans import SpanRing
 from fdn.metrics.settings import MetricsSettings
 from fdn.testing import Cluster, virtual

@@ -4,7 +4,7 @@ from unittest import mock
 import pytest
 
 import fdn
-from fdn.messages.meters import Meter
+from fdn.messages.message_metrics import Meter
 from fdn.messages.spans import SpanRing, _failure_of
 from fdn.scopes.context import Scope
 

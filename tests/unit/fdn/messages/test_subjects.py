@@ -3,7 +3,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import fdn
-from fdn.messages.subjects import PatternTrie, is_pattern, valid_pattern, valid_queue, valid_subject
+from fdn.messages.subject_matching import PatternTrie, is_pattern, valid_pattern, valid_queue, valid_subject
 
 TOKENS = st.sampled_from(["a", "b", "c", "fdn"])
 SUBJECTS = st.lists(TOKENS, min_size=1, max_size=5).map(".".join)

@@ -7,7 +7,7 @@ import pytest
 from fdn.errors import BadRequest, NotFound, Unreachable
 from fdn.messages.offers import Offer, Offers, encode_offers
 from fdn.messages.route_directory import Route
-from fdn.registry.directory import RegistryDirectory
+from fdn.registry.routing_table import RegistryDirectory
 from fdn.runtime.membership.view import Member, NodeState, View
 
 MATH = Offers((Offer("math", ("add", "sub")), Offer("who")))

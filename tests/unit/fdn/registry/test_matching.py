@@ -2,7 +2,7 @@ import pytest
 
 from fdn.errors import BadRequest
 from fdn.registry.instance import Health, Instance
-from fdn.registry.matching import parse_match
+from fdn.registry.match_expressions import parse_match
 
 ONE = Instance(
     "math",

@@ -5,7 +5,7 @@ import pytest
 from fdn.errors import BadRequest
 from fdn.registry.index import InstanceIndex
 from fdn.registry.instance import Health, Instance
-from fdn.registry.matching import parse_match
+from fdn.registry.match_expressions import parse_match
 from fdn.registry.query_cache import QueryCache
 
 MATCHES = ("gpu", "gpu & ssd?", "!gpu | load<0.5", "service=m & health=passing")

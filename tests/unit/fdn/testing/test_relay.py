@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from fdn.testing.clock import virtual
-from fdn.testing.relay import BUFFERED_BYTES_MAX, Fault, Relay, Traffic
+from fdn.testing.proxied_connection import BUFFERED_BYTES_MAX, Fault, Relay, Traffic
 from fdn.transports.wire.batch import encode_batch
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Hello, Identity

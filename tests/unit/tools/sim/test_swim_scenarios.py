@@ -2,7 +2,7 @@ import pytest
 
 from fdn.topologies.swim import Swim, SwimSettings
 from fdn.topologies.swim.member_table import MemberTable
-from fdn.topologies.swim.suspicion import Suspicion
+from fdn.topologies.swim.suspicion_timers import Suspicion
 from tools.sim import swim_scenarios
 from tools.sim.report import run_seeds
 

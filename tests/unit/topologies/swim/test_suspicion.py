@@ -4,7 +4,7 @@ import pytest
 
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.settings import SwimSettings
-from fdn.topologies.swim.suspicion import Suspicion, Suspicions, confirmations_wanted, timeout_min_s, timeout_s
+from fdn.topologies.swim.suspicion_timers import Suspicion, Suspicions, confirmations_wanted, timeout_min_s, timeout_s
 
 LOCAL = SwimSettings.local()
 

@@ -3,7 +3,7 @@ import os
 import pytest
 
 from fdn.transports.errors import SegmentUnavailable
-from fdn.transports.shm.mappings import MappingCache
+from fdn.transports.shm.mapping_cache import MappingCache
 from fdn.transports.shm.segment import Segment, make_segment, release_segment, rename_unused
 
 MIB = 1 << 20

@@ -3,7 +3,7 @@ import stat
 
 import pytest
 
-from fdn.transports.shm.names import create, is_name, open_shared, remove_unused, sweep
+from fdn.transports.shm.file_locks import create, is_name, open_shared, remove_unused, sweep
 
 
 @pytest.fixture
@@ -78,7 +78,7 @@ def test_a_sweep_between_creation_and_lock_makes_another(folder, monkeypatch):
             assert sweep(folder) == 1
         real(fd, operation)
 
-    monkeypatch.setattr("fdn.transports.shm.names.fcntl.flock", flock)
+    monkeypatch.setattr("fdn.transports.shm.file_locks.fcntl.flock", flock)
     fd, name = create(folder)
     assert os.listdir(folder) == [name]
     os.close(fd)

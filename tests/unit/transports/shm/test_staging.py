@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from fdn.transports.detours import STAGED, STAGING_OFFER, StagingBudget
-from fdn.transports.shm.names import FOLDER, create
+from fdn.transports.shm.file_locks import FOLDER, create
 from fdn.transports.shm.staging import StagingWriter, accept_offer
 
 MIB = 1 << 20

@@ -13,7 +13,7 @@ from fdn.hosting.processes.ports import free_port
 from fdn.settings import DataSettings, SharedSettings
 from fdn.testing import FaultProxy
 from fdn.transports.channel import Channel
-from fdn.transports.shm.names import FOLDER
+from fdn.transports.shm.file_locks import FOLDER
 from fdn.transports.transport import ConnectionEvent, EventKind
 from fdn.transports.zmq.connection import ZmqConnection
 from fdn.transports.zmq.detour_outlets import StripeOutlet

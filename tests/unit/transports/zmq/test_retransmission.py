@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from fdn.transports.zmq.retransmission import backoff_s, bound_backoff
+from fdn.transports.zmq.tcp_backoff import backoff_s, bound_backoff
 
 THIN_LINEAR_TIMEOUTS = 16
 

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from fdn.runtime.control.broadcaster import BROADCAST, Broadcaster
-from fdn.runtime.loops.pump import CorePump
+from fdn.runtime.loops.core_pump import CorePump
 from fdn.topologies import plumtree
 from fdn.topologies.errors import RemoteProtocolError
 from fdn.topologies.identity import NodeId

@@ -16,7 +16,7 @@ from fdn.runtime.data.shared_memory import SHM
 from fdn.settings import SharedSettings
 from fdn.transports.errors import SegmentUnavailable
 from fdn.transports.parcel import EXT_BUFFER
-from fdn.transports.shm.names import FOLDER, is_name
+from fdn.transports.shm.file_locks import FOLDER, is_name
 from fdn.transports.shm.same_host_probe import ProbeFile
 from fdn.transports.shm.segment import segment_of
 from fdn.transports.wire.batch import encode_batch

@@ -3,7 +3,7 @@ from typing import Any
 
 import pytest
 
-from fdn.runtime.loops.pump import CorePump
+from fdn.runtime.loops.core_pump import CorePump
 from fdn.topologies.swim import Tick
 from tests.unit.fdn.harness import VirtualLoop, until, virtual
 

@@ -3,7 +3,7 @@ import asyncio
 import msgspec
 import pytest
 
-from fdn.runtime.loops.pump import CorePump
+from fdn.runtime.loops.core_pump import CorePump
 from fdn.runtime.membership.view_pacer import ViewPacer
 from fdn.transports.memory import MemoryNetwork
 from tests.unit.fdn.harness import virtual

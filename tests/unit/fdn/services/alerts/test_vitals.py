@@ -3,7 +3,7 @@ import types
 
 import pytest
 
-from fdn.messages.meters import Meter
+from fdn.messages.message_metrics import Meter
 from fdn.messages.spans import SpanRing
 from fdn.metrics.distribution import Distribution
 from fdn.metrics.query import MetricPoint, MetricSeries

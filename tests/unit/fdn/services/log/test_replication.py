@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from fdn.consensus.storage.mark import Trust
+from fdn.consensus.storage.rollback_mark import Trust
 from fdn.services.log.messages import Replicate, Replicated, SealedLog, SealLog
 from fdn.services.log.placement import ReplicaHealth
 from fdn.services.log.records import EventBatch, LogMetadata

@@ -7,8 +7,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from fdn.metrics.distribution import Distribution
 from fdn.metrics.query import MetricSeries
-from fdn.services.metrics import exposition
-from fdn.services.metrics.exposition import as_text
+from fdn.services.metrics import prometheus_formats
+from fdn.services.metrics.prometheus_formats import as_text
 
 
 @pytest.mark.parametrize("scale", [0, 2, 6])
@@ -52,9 +52,9 @@ def test_nodes_that_disagree_on_a_kind_do_not_break_the_page():
 def test_protobuf_bytes_of_a_gauge():
     gauge = MetricSeries(at=0, name="g", kind="gauge", labels={"a": "b"}, value=1, help="h" * 128)
     wanted = "9d01 0a0167 128001" + "68" * 128 + "1801 2213 0a06 0a0161 120162 1209 09000000000000f03f"
-    assert exposition.as_protobuf([gauge]) == bytes.fromhex(wanted)
+    assert prometheus_formats.as_protobuf([gauge]) == bytes.fromhex(wanted)
 
 
 def test_native_buckets_are_runs_and_differences():
     wanted = "6204 0801 1002  6204 0806 1001  6806 6803 6802"
-    assert b"".join(exposition._spans(12, {4: 2, -1: 3, 0: 1})) == bytes.fromhex(wanted)
+    assert b"".join(prometheus_formats._spans(12, {4: 2, -1: 3, 0: 1})) == bytes.fromhex(wanted)

@@ -9,7 +9,7 @@ import uuid
 import pytest
 
 import fdn
-from fdn.messages.meters import MeterTable
+from fdn.messages.message_metrics import MeterTable
 from fdn.messages.spans import SpanRing
 from fdn.testing import Cluster, virtual
 

@@ -10,8 +10,8 @@ import dns.message
 import pytest
 
 from fdn.errors import Conflict
-from fdn.services.http.dns import service as service_module
-from fdn.services.http.dns.service import DnsService
+from fdn.services.http.dns import server as service_module
+from fdn.services.http.dns.server import DnsService
 from fdn.services.http.dns.zone import DnsZone
 from fdn.transports.endpoint import Endpoint
 from tests.unit.fdn.services.around import catalog, instance

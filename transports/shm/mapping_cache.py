@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Sequence
 from typing import Final
 
-from fdn.transports.shm.names import remove_unused
+from fdn.transports.shm.file_locks import remove_unused
 from fdn.transports.shm.segment import Retire, Segment, map_segment, open_segment
 
 __all__ = ("MappingCache",)

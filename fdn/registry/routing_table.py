@@ -18,7 +18,7 @@ from fdn.messages.offers import Offer, decode_offer, decode_offers, sections, sp
 from fdn.messages.route_directory import BalancingPolicy, Route
 from fdn.registry.index import Change, InstanceIndex
 from fdn.registry.instance import Instance, instance_of, targets_of, unavailable_reason
-from fdn.registry.matching import Match, parse_match
+from fdn.registry.match_expressions import Match, parse_match
 from fdn.registry.query_cache import QueryCache
 from fdn.registry.watching import Watches
 from fdn.runtime.membership.view import EMPTY_VIEW, Member, NodeState, View

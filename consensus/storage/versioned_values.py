@@ -18,7 +18,7 @@ import msgspec
 
 from fdn.consensus.storage.database import is_mostly_free, open_database, rebuild, transaction
 from fdn.consensus.storage.errors import StorageFailed
-from fdn.consensus.storage.mark import ProgressMark, Trust
+from fdn.consensus.storage.rollback_mark import ProgressMark, Trust
 
 __all__ = ("Copy", "CopyStorage", "Forget")
 

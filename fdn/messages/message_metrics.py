@@ -28,7 +28,7 @@ __all__ = ("OTHER", "FoldedSubject", "Meter", "MeterTable", "Recorder", "RunTime
 T = TypeVar("T")
 OTHER: Final = "(other)"
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("fdn.messages.meters")
 _MAY_BE_SLOW: Final = ("call.out", "call.in", "cast.in", "event.in")
 _P99_SAMPLES_MIN: Final = 1000
 _ERROR_KINDS_MAX: Final = 16
@@ -322,7 +322,7 @@ class Recorder(Observer):
     Attributes:
         now: The loop's clock, without the method call around it where that is possible.
         drops: Takes the casts and events that this node drops, also while the recorder is off.
-        superseded: The number of waiting casts and events that a newer one with `conflation=` has replaced.
+        superseded: The number of waiting casts and events that a newer one with `latest=` has replaced.
     """
 
     def __init__(
