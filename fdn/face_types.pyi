@@ -1,5 +1,5 @@
 # mypy: disable-error-code="overload-overlap"
-"""The types of the members that `fdn.faces` and `fdn.sync.blocking` add at run time.
+"""The types of the members that `fdn.system_requests.api_variants` and `fdn.sync.blocking` add at run time.
 
 `python3 -m tools docs --write` generates this file. Change the asyncio classes instead.
 """
@@ -379,7 +379,7 @@ class NodeHandles:
     async def submit(
         self, task: Callable[[*_Ts_], Coroutine[Any, Any, _R]], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self,
@@ -388,7 +388,7 @@ class NodeHandles:
         *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self,
@@ -397,7 +397,7 @@ class NodeHandles:
         *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self,
@@ -406,12 +406,12 @@ class NodeHandles:
         *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self, task: Callable[_P, Coroutine[Any, Any, _R]], /, *args: _P.args, **kwargs: _P.kwargs
     ) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self,
@@ -424,30 +424,30 @@ class NodeHandles:
         priority: Option = ...,
         **keywords: Keyword,
     ) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self, task: Callable[[*_Ts_], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self, task: Callable[[*_Ts_, Supplied], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self, task: Callable[[*_Ts_, Supplied, Supplied], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self, task: Callable[[Supplied, *_Ts_], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(self, task: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self,
@@ -460,10 +460,10 @@ class NodeHandles:
         priority: Option = ...,
         **keywords: Keyword,
     ) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(self, task: str, /, *args: Any, **options: Any) -> TaskRun[Any]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @property
     def tasks(self) -> Tasks:
         """Finds, counts, cancels and retries the cluster's stored tasks: `node.tasks`."""
@@ -579,7 +579,7 @@ class ClientHandles:
     async def submit(
         self, task: Callable[[*_Ts_], Coroutine[Any, Any, _R]], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self,
@@ -588,7 +588,7 @@ class ClientHandles:
         *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self,
@@ -597,7 +597,7 @@ class ClientHandles:
         *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self,
@@ -606,12 +606,12 @@ class ClientHandles:
         *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self, task: Callable[_P, Coroutine[Any, Any, _R]], /, *args: _P.args, **kwargs: _P.kwargs
     ) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self,
@@ -624,30 +624,30 @@ class ClientHandles:
         priority: Option = ...,
         **keywords: Keyword,
     ) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self, task: Callable[[*_Ts_], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self, task: Callable[[*_Ts_, Supplied], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self, task: Callable[[*_Ts_, Supplied, Supplied], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self, task: Callable[[Supplied, *_Ts_], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(self, task: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(
         self,
@@ -660,10 +660,10 @@ class ClientHandles:
         priority: Option = ...,
         **keywords: Keyword,
     ) -> TaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     async def submit(self, task: str, /, *args: Any, **options: Any) -> TaskRun[Any]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @property
     def tasks(self) -> Tasks:
         """Finds, counts, cancels and retries the cluster's stored tasks: `node.tasks`."""
@@ -994,7 +994,7 @@ class BlockingNodeVerbs:
     ) -> BlockingChildTree:
         """Start a supervision tree, or one child under a default supervisor. The tree outlives this node or client."""
     def stats(self) -> NodeStats:
-        """Counters of every component."""
+        """Return a snapshot of every component's counters."""
     def stream(
         self,
         target: str,
@@ -1017,7 +1017,7 @@ class BlockingNodeVerbs:
     def submit(
         self, task: Callable[[*_Ts_], Coroutine[Any, Any, _R]], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self,
@@ -1026,7 +1026,7 @@ class BlockingNodeVerbs:
         *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self,
@@ -1035,7 +1035,7 @@ class BlockingNodeVerbs:
         *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self,
@@ -1044,12 +1044,12 @@ class BlockingNodeVerbs:
         *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self, task: Callable[_P, Coroutine[Any, Any, _R]], /, *args: _P.args, **kwargs: _P.kwargs
     ) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self,
@@ -1062,30 +1062,30 @@ class BlockingNodeVerbs:
         priority: Option = ...,
         **keywords: Keyword,
     ) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self, task: Callable[[*_Ts_], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self, task: Callable[[*_Ts_, Supplied], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self, task: Callable[[*_Ts_, Supplied, Supplied], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self, task: Callable[[Supplied, *_Ts_], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(self, task: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self,
@@ -1098,10 +1098,10 @@ class BlockingNodeVerbs:
         priority: Option = ...,
         **keywords: Keyword,
     ) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(self, task: str, /, *args: Any, **options: Any) -> BlockingTaskRun[Any]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @property
     def tasks(self) -> BlockingTasks:
         """Finds, counts, cancels and retries the cluster's stored tasks: `node.tasks`."""
@@ -1192,7 +1192,7 @@ class BlockingClientVerbs:
     ) -> bytes:
         """Run `work` once in the cluster, and return its stored result. See `fdn.Node.once`."""
     def ping(self, channel: str = ..., timeout: Duration | None = ...) -> float:
-        """Round trip to the node on one channel, in seconds."""
+        """Return the round-trip time to the connected node on one channel, in seconds."""
     @property
     def problems(self) -> BlockingProblemReader:
         """The list of problems that the overview, `fdn doctor` and the alerts show."""
@@ -1303,7 +1303,7 @@ class BlockingClientVerbs:
     def submit(
         self, task: Callable[[*_Ts_], Coroutine[Any, Any, _R]], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self,
@@ -1312,7 +1312,7 @@ class BlockingClientVerbs:
         *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self,
@@ -1321,7 +1321,7 @@ class BlockingClientVerbs:
         *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self,
@@ -1330,12 +1330,12 @@ class BlockingClientVerbs:
         *args: *_Ts_,
         **options: Unpack[_SubmitOptions],
     ) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self, task: Callable[_P, Coroutine[Any, Any, _R]], /, *args: _P.args, **kwargs: _P.kwargs
     ) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self,
@@ -1348,30 +1348,30 @@ class BlockingClientVerbs:
         priority: Option = ...,
         **keywords: Keyword,
     ) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self, task: Callable[[*_Ts_], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self, task: Callable[[*_Ts_, Supplied], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self, task: Callable[[*_Ts_, Supplied, Supplied], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self, task: Callable[[Supplied, *_Ts_], _R], /, *args: *_Ts_, **options: Unpack[_SubmitOptions]
     ) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(self, task: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(
         self,
@@ -1384,10 +1384,10 @@ class BlockingClientVerbs:
         priority: Option = ...,
         **keywords: Keyword,
     ) -> BlockingTaskRun[_R]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def submit(self, task: str, /, *args: Any, **options: Any) -> BlockingTaskRun[Any]:
-        """Store a task, and return when a majority of its copies has it on disk. No node has to run the task yet."""
+        """Store a task, and return when a majority of its replicas has it on disk. No node has to run the task yet."""
     @overload
     def subscribe(
         self,
@@ -1428,7 +1428,7 @@ class BlockingActors:
     def move(self, kind: type | str, key: str | int | uuid.UUID, to: str = ...) -> str:
         """Move an actor after its running call, and return the name of its new node. Waiting calls follow the actor."""
     def stop(self, kind: type | str, key: str | int | uuid.UUID, *, delete: bool = ...) -> None:
-        """Put an actor away after its running call. With `delete`, also delete its state and its alarms."""
+        """Remove an actor from memory after its running call. With `delete`, also delete its state and alarms."""
 
 class BlockingBarrier:
     def acquire(self, *, timeout: Duration | None = ...) -> BlockingHold:
@@ -1635,7 +1635,7 @@ class BlockingKv:
     def wait(
         self, key: str, wanted: Callable[[KeyValue | None], bool], *, timeout: Duration | None = ...
     ) -> KeyValue | None:
-        """Return the row of `key` as soon as `wanted(row)` is true. The row of a missing key is None."""
+        """Return the row of `key` as soon as `wanted(entry)` is true. The row of a missing key is None."""
 
 class BlockingLatch:
     def count_down(self, *, timeout: Duration | None = ...) -> int:
@@ -1706,7 +1706,7 @@ class BlockingModels:
 
 class BlockingProblemReader:
     def ls(self, *, timeout: Duration | None = ...) -> ProblemList:
-        """Return what is wrong now, the worst first. The result is false while all is well."""
+        """Return the current problems, the worst first. The result is falsy while the cluster is healthy."""
     def watch(self, *, interval: Duration = ...) -> Generator[ProblemList]:
         """Yield the list now, and again whenever a problem begins, ends, or changes its level, cause or alert."""
 
@@ -2174,7 +2174,7 @@ class BlockingClientKv:
     def wait(
         self, key: str, wanted: Callable[[ClientRow | None], bool], *, timeout: Duration | None = ...
     ) -> ClientRow | None:
-        """Return the row of `key` as soon as `wanted(row)` is true. The row of a missing key is None."""
+        """Return the row of `key` as soon as `wanted(entry)` is true. The row of a missing key is None."""
 
 class BlockingLiveConfig(Generic[_C_]):
     now: _C_
@@ -2278,6 +2278,6 @@ class BlockingTaskGroup(Generic[_R__]):
     def results(self, timeout: Duration | None = ...) -> list[_R__]:
         """Wait until all tasks have ended, and return their results in the order of submission."""
     def cancel(self) -> int:
-        """Cancel the unfinished tasks, and return their number. A task with another submitter's merge goes on."""
+        """Cancel the unfinished tasks, and return their number."""
     def retry(self) -> int:
         """Run the failed tasks again, and return their number."""
