@@ -107,18 +107,22 @@ def costs(seen: ClusterMeasurements, settings: AdvisorSettings) -> list[OverlayC
     others = max(0, seen.members - 1)
     views = min(settings.active_max, others)
     found = [
+        # the three numbers are the busiest member's peers and copies, and the hops
         _cost(Shape.FULL_MESH, others, others, min(1, others), seen, settings),
         _cost(Shape.HYPARVIEW, views, views, _hops(seen.members, settings.active_max), seen, settings),
     ]
     if seen.servers:
+        # the clients of one server
         attached = (seen.members - seen.servers) * min(settings.homes, seen.servers) / seen.servers
         busiest = seen.servers - 1 + attached
+        # three hops: client, server, server, client
         found.append(_cost(Shape.CLIENT_SERVER, busiest, busiest, min(3, others), seen, settings))
     return sorted(found, key=lambda cost: cost.total_us)
 
 
 def _hops(members: int, active_max: int) -> float:
     """Return the hops to the last member, when each member forwards to all neighbours but the sender."""
+    # with at most two neighbours, the overlay is a chain
     return max(1.0, math.log(members) / math.log(active_max - 1)) if members > 1 and active_max > 2 else members - 1.0
 
 
@@ -201,6 +205,7 @@ class OverlayAdvisor:
 
     def updates_per_s(self, now: float) -> float:
         """Return the recent rate of updates that every member must receive."""
+        # at a steady rate, the decaying count tends to that rate times `news_s`
         return self._decayed(now) / self._settings.news_s
 
     def _decayed(self, now: float) -> float:

@@ -119,6 +119,7 @@ class PartitionHealer:
         self._rng = rng
         self._seeds: dict[str, NodeId | None] = dict.fromkeys(seeds)  # seed -> the node that last replied there
         self._discovered: frozenset[str] = frozenset()  # seeds from discovery, kept only while it finds them
+        # `_live` and `_dead` hold each member's endpoint on the channel; a member that has left is in neither
         self._live: dict[NodeId, str] = {}
         self._dead: dict[NodeId, str] = {}
         self._dialled: dict[str, int] = {}  # endpoint -> sequence number of its last dial
@@ -190,6 +191,7 @@ class PartitionHealer:
             else:
                 self._live[peer] = endpoint
                 self._listeners[endpoint] += 1
+        # nothing needed dialling before this change, so `_next_at` is stale
         if idle:
             self._next_at = now + self._next_interval_s()
 
@@ -201,6 +203,7 @@ class PartitionHealer:
             return []
         self._next_at = now + self._next_interval_s()
         order = self._rng.sample(list(wanted), len(wanted))  # members break ties differently
+        # the endpoints that were dialled least recently, or never (0), go first
         chosen = sorted(order, key=lambda endpoint: self._dialled.get(endpoint, 0))[: self._fan_out()]
         self._dialled = {endpoint: at for endpoint, at in self._dialled.items() if endpoint in wanted}
         for endpoint in chosen:

@@ -94,6 +94,7 @@ _ID_BYTES_MAX: Final = 256
 _ENTRY_OVERHEAD_BYTES: Final = 32  # encoding overhead of a record, beyond its key and payload
 _WIDE_ROUND_EVERY = 6  # one round in this many may pick a non-neighbour, which costs a connection
 _BATCH_S: Final = 0.2  # time between two batches of forwarded records
+# replaces `_BATCH_S` while the machine is short of processor time
 _STARVED_BATCH_S: Final = 1.5
 _LISTED_MAX: Final = 128  # up to this cluster size, one listing finds all differences, at 60 bytes per node
 
@@ -259,6 +260,7 @@ class Records:
         rng: random.Random,
         is_starved: Callable[[], bool] = bool,
     ) -> None:
+        # the default, `bool`, returns False
         self._is_starved = is_starved
         self._me = me
         self._version: Version = (generation, 0)
@@ -274,11 +276,13 @@ class Records:
             rng,
         )
         self._held: dict[NodeId, Record] = {}  # mirrors `_replica`, because views read all records often
+        # the linked peers, as an ordered set
         self._peers: dict[NodeId, None] = {}
         self._alive: dict[NodeId, None] = {}  # all live members, including `_peers`
         self._gone: dict[NodeId, Record | None] = {}  # departed members, oldest first, with their hidden records
         self._unsent: dict[NodeId, dict[NodeId, None]] = {}  # neighbour -> owners of the records to forward
         self._batch_at = -math.inf
+        # the bytes of the hidden records in `_gone`
         self._hidden_bytes = 0
         # True under a partial overlay; see `SetBroadcastMode`
         self._broadcasts = False
@@ -389,6 +393,7 @@ class Records:
                 owner = NodeId(entry.key.decode(errors="replace"))
                 if owner in unsent and (held := self._held.get(owner)) and held.version <= entry.version:
                     del unsent[owner]
+        # `_out` holds only this input's effects, so these are the records that the message has changed
         self._forward([effect.owner for effect in self._out if isinstance(effect, RecordChanged)], but=sender)
 
     def _forward(self, owners: list[NodeId], but: NodeId | None) -> None:
@@ -447,6 +452,7 @@ class Records:
             self._forget(next(iter(self._gone)))
         self._gone[peer] = record = self._drop(peer)
         self._hidden_bytes += _size(record)
+        # discard the oldest hidden records until the rest fit; their owners stay departed
         for departed, hidden in self._gone.items():
             if self._hidden_bytes <= self._settings.total_bytes_max:
                 break
@@ -474,6 +480,7 @@ class Records:
         if isinstance(message, Entries):
             known = self._replica.get
             # A correct peer sends one entry for each key.
+            # Entries that the replica holds already are skipped.
             each = {entry.key: entry for entry in message.entries if known(entry.key) != entry}
             self._store(sender, tuple(entry for entry in each.values() if self._should_accept(sender, entry)))
         else:
@@ -511,6 +518,7 @@ class Records:
             if sender != owner:
                 is_jump = _is_version_jump(entry.version, None if held is None else held.version)
                 self._ignored_count += is_jump
+                # a record from a third party counts only if its version is credible
                 return not is_jump
             if held is not None and _is_version_jump(held.version, entry.version):
                 self._feed(DropEntry(entry.key))  # the stored record was forged: the owner's record overrides it
@@ -549,6 +557,7 @@ class Records:
         """Choose the peers for the next anti-entropy round."""
         # The cluster's total of wide rounds stays the same.
         every = _WIDE_ROUND_EVERY * max(1, min(len(self._alive), _LISTED_MAX) // LARGE_MEMBERS)
+        # `_tick_count` counts the due ticks of the replica
         is_wide = self._broadcasts and (not self._peers or self._tick_count % every == every - 1)
         self._feed(SetSyncPeers(frozenset(self._alive if is_wide else self._peers)))
 

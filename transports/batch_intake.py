@@ -49,11 +49,13 @@ class Intake:
         self._frame_bytes_max = limits.frame_bytes_max
         self._envelopes_max = limits.envelopes_max
         self._with_parcels = with_parcels
+        # public, because a closed connection replaces it
         self.receive = receive
         self.batches = 0
         self.messages = 0
         self.bytes = 0
         self.malformed = 0
+        # frames above `frame_bytes_max`; `malformed` counts invalid frames and invalid envelopes
         self.oversized = 0
 
     def take(

@@ -35,6 +35,7 @@ __all__ = (
 
 # the types that own received messages; nothing writes to them while a view exists
 RECEIVED_MEMORY: Final[set[type]] = set()
+# the most links that are followed from a view or an array to the owner of its memory
 _BASES_MAX: Final = 32
 
 # Views by `id()`, for the whole process. A socket's thread removes entries; each operation on a dict is atomic.
@@ -128,6 +129,7 @@ def _tracked_view(part: Buffer, views: _Views) -> memoryview:
 
 
 def _is_shared(memory: object) -> bool:
+    """Return whether the memory belongs to a shared buffer, also one that has fallen back to private memory."""
     for _ in range(_BASES_MAX):
         if memory is None or type(memory) in (Segment, PrivateSegment):
             return memory is not None

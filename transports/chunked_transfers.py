@@ -133,6 +133,7 @@ class TransferScheduler:
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
+        # the transfers that have begun, oldest first; `_waiting` holds those that have not
         self._active: list[Transfer] = []
         self._waiting: deque[Transfer] = deque()
         # ids of transfers that began and were aborted; the receiver must be notified
@@ -146,6 +147,7 @@ class TransferScheduler:
         self._small_bytes_due = 0  # bytes of small messages that go before the next chunk
         self._ungrouped = 0  # transfers that must still leave singly
         self._resumes_at = 0.0  # pacing: when the next chunk may leave
+        # 0.0 means no pacing
         self._s_per_byte = 0.0 if limits.bulk_bytes_per_s == float("inf") else 1 / limits.bulk_bytes_per_s
         self.full = False
         self.queued_bytes = 0
@@ -290,8 +292,10 @@ class TransferScheduler:
             end, failure = self._end(transfer, now)
             return TransferChunk(join_batch((end,)), (), transfer, failure)
         size, length = len(transfer.parts[transfer.part]), self._limits.chunk_bytes
+        # a part that goes through shared memory leaves as one chunk
         if not transfer.offset and length < size and not self._s_per_byte and takes_whole(size + META_BYTES_MAX):
             length = size
+        # 0 is the index of the chunk's attachment in its message
         chunk, view = self._cut(transfer, length, 0)
         self._small_bytes_due = len(view)
         if self._s_per_byte:
@@ -321,6 +325,7 @@ class TransferScheduler:
                 break
             group.append(transfer)
             size, begun = larger, begun + is_waiting * transfer.size
+            # shortly after small messages, a group holds only one transfer
             if self._ungrouped:
                 break
         if not group or not takes_whole(size):
@@ -359,6 +364,7 @@ class TransferScheduler:
         """Return the encoded end of a transfer, and the error text if an encoding failure turns it into an abort."""
         envelope = transfer.envelope
         if transfer.deadline_at:
+            # at least 1, because 0 would mean the receiver's default
             envelope.deadline_ms = max(1, int((transfer.deadline_at - now) * 1000))
         transfer.parts = ()
         self.order.remove(transfer)
@@ -371,6 +377,7 @@ class TransferScheduler:
             inner = encode_batch((envelope,))[2:]  # without the version byte and the header of the array
         except LocalProtocolError as error:
             failure = str(error)
+        # an envelope is (kind, to, id, deadline_ms, meta, body); without a body, the end aborts the transfer
         return encode_envelope(Envelope(_CHUNK, "", transfer.id, 0, None, inner)), failure
 
     def _pick(self, departed: int) -> Transfer | None:
@@ -414,6 +421,7 @@ def encode_transfer(transfer_id: int, envelope: Envelope, chunk_bytes: int) -> t
     envelopes: list[bytes] = []
     views: list[Buffer] = []
     for index, part in enumerate(parts):
+        # an empty part still needs one chunk
         for offset in range(0, len(part) or 1, chunk_bytes):
             envelopes.append(_encode_chunk(transfer_id, (total, index, len(part), offset), len(views)))
             views.append(slice_of(part, offset, offset + chunk_bytes))

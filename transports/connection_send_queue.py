@@ -86,6 +86,7 @@ class SendQueue(SendQueueDrain):
             if len(envelopes) >= self._batch_messages_max:
                 self._seal()
         if not self._deferred:
+            # the argument is `may_be_lone`: only a message with a deadline, such as a call, may leave alone
             self._begin_pass(bool(deadline_at))
 
     def send_cast(self, to: str, body: Any) -> OpenRun:
@@ -95,6 +96,7 @@ class SendQueue(SendQueueDrain):
             OversizedEnvelope: The body does not fit into one frame.
         """
         run = self._run
+        # `add` returns False if the body does not fit into the run; `CLOSED_RUN` stands for "no open run"
         if to is run.to and run.add(body):
             return run
         batch = self._open
@@ -108,6 +110,7 @@ class SendQueue(SendQueueDrain):
             size = batch.size + len(body) + _ENVELOPE_BYTES
             # an inlined `_join`
             if size < batch.joined_bytes_max and self._batch_bytes_max <= len(body) <= _JOINED_BYTES_MAX:
+                # an envelope is (kind, to, id, deadline_ms, meta, body)
                 batch.envelopes.append(Envelope(_CAST, to, 0, 0, None, body))
                 batch.size = size
                 return CLOSED_RUN
@@ -140,6 +143,7 @@ class SendQueue(SendQueueDrain):
         """
         if self._ended:
             return
+        # a cancelled call that is still queued here need not be sent
         if self._bulk is not None and envelope.kind == Kind.CANCEL:
             self.withdraw((Kind.CALL, Kind.ITEM), envelope.id)
         body = envelope.body
@@ -184,6 +188,7 @@ class SendQueue(SendQueueDrain):
         if self._messages_queued >= limits.outbox_messages_max or self._bytes_queued >= limits.outbox_bytes_max:
             self.full = True
         if self._writable and (not self._pass_ends or len(batch.envelopes) >= self._early_flush_at):
+            # True is `may_be_lone`
             self._begin_pass(True)
 
     def _is_staging(self) -> bool:
@@ -289,6 +294,7 @@ class SendQueue(SendQueueDrain):
         """Queue an envelope as a transfer, as a follower behind a transfer with the same order key, or in a batch."""
         body = envelope.body
         size = _ENVELOPE_BYTES if body is None else len(body) + _ENVELOPE_BYTES
+        # `rank[1]` is the `latest` name
         if self._bulk is not None and rank is not None and rank[1]:
             self._supersede(self._bulk.order.named((envelope.to, rank[1])))
         if size > self._batch_bytes_max and self._put_bulk(envelope, deadline_at, on_expired, rank=rank):
@@ -323,6 +329,7 @@ class SendQueue(SendQueueDrain):
             self._count(*self._ranked.put(envelope, size, rank[0], rank[1], deadline_at, on_expired, attachments))
             return
         if size > self._batch_bytes_max:
+            # a large payload shares the batch frame if it qualifies, and otherwise gets a batch of its own
             envelope, size = self._join(envelope, size) or self._isolate(envelope, size)
         batch = self._open
         batch.envelopes.append(envelope)
@@ -366,6 +373,7 @@ class SendQueue(SendQueueDrain):
         keys = order_keys(envelope, rank, self.receivers)
         transfer = transfers.put(Envelope(*fields, body), deadline_at, on_expired, is_reply, keys, rank)
         self._end_run()
+        # 0 sends every message through `_queue`, which checks its order keys against the transfers
         self._bulk, self._slow_path_bytes = transfers, 0
         if keys:
             self._hold_end(transfer)
@@ -382,6 +390,7 @@ class SendQueue(SendQueueDrain):
             return False
         if self._lender is None or len(parcel.body) > self._limits.body_bytes_max:
             return True
+        # `_lender` is set for a peer on this host; `as_handles` replaces the shared parts with small handles
         return any(len(part) > whole_bytes_max for part in as_handles(parcel.attachments)[0])
 
     def _is_exempt_queue_tight(self) -> bool:

@@ -13,6 +13,7 @@ MIB = 1024 * KIB
 FRAME_SLACK_BYTES = 128 * KIB
 
 
+# in these fields 0 turns the feature off; all others must be positive
 _MAY_BE_ZERO = ("spin_s", "io_nice")
 
 

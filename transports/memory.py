@@ -99,6 +99,7 @@ class MemoryListener:
         self.links: dict[bytes, _Link] = {}
         self._in_flight: dict[bytes, int] = {}  # batches sent to each source that it has not read
         self._sender = ListenerSender(transport.loop, transport.limits, self._write)
+        # whether the last `send` failed because its dialler had no connection
         self._gone = False
         self.open = True
         self._endpoint = transport.network.bind(endpoint, self, transport)
@@ -203,6 +204,7 @@ class MemoryConnection(SendQueue):
         super().__init__(transport.loop, transport.limits)
         keys = transport.keys
         self.key = None if keys is None else keys.public
+        # the public keys that the listener may have
         self._their_keys = () if keys is None else keys.listeners(peer)
         if keys is not None and not self._their_keys:
             raise EndpointInvalid(endpoint, f"cannot be dialled: no key of {peer or 'any node'} is authorised")
@@ -212,10 +214,12 @@ class MemoryConnection(SendQueue):
         self._intake = Intake(endpoint, receive, transport.limits)
         limits = transport.limits
         self._heartbeat_s = limits.heartbeat_stalled_s if channel.carries_payloads else limits.heartbeat_timeout_s
+        # None until the connection is established; `_source` is then its routing id at that listener
         self._listener: MemoryListener | None = None
         self._source = b""
         self._in_flight = 0  # frames that the listener has not read
         self.cable: Cable  # set once the connection is established
+        # the timeout of a dial over a cut link
         self._timer: asyncio.TimerHandle | None = None
         transport.network.post(transport, self._connect)
 
@@ -308,6 +312,7 @@ class MemoryConnection(SendQueue):
 
     def _finish(self, kind: EventKind, detail: str) -> None:
         if not self._ended:
+            # shut down first, so that the owner's callback finds the connection ended
             on_event = self._on_event
             self._shut_down()
             on_event(ConnectionEvent(kind, self._endpoint, detail))

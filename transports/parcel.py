@@ -146,6 +146,7 @@ class Parcel:
         Raises:
             LocalProtocolError: The body violates the specification.
         """
+        # a single buffer becomes a MessagePack binary, without decoding the body
         if self.only is not None:
             return msgspec.Raw(_encoder.encode(self.only))
         try:
@@ -242,6 +243,7 @@ def resolve_attachments(envelopes: Sequence[Envelope], attachments: Sequence[Buf
                 continue
         parts: list[Any] = [attachments[each] for each in indexes]
         try:
+            # it lists the attachments that are handles to shared memory
             if _SHARED in meta:
                 for place in meta.pop(_SHARED):
                     parts[place] = read_handle(parts[place])
@@ -257,6 +259,7 @@ def _inline_extension(code: int, data: memoryview, take: Callable[[int], Buffer]
         return bytes(take(index_of(data)))
     if code == EXT_ARRAY:
         dtype, shape, order, part = _plain.decode(data)
+        # an integer is the index of the attachment with the array's bytes
         if type(part) is int:
             return msgspec.msgpack.Ext(EXT_ARRAY, _encoder.encode((dtype, shape, order, take(part))))
     return msgspec.msgpack.Ext(code, bytes(data))
@@ -267,5 +270,6 @@ Body = msgspec.Raw | Parcel  # the body of a received envelope
 _FIXEXT2: Final = 0xD5
 # The header of extension 3 in each form that MessagePack allows: fixext 2, ext 8, ext 16 and ext 32.
 _NAMES_BODY: Final = tuple(map(bytes.fromhex, ("d503", "c70203", "c8000203", "c90000000203")))
+# this body and `_ONE_BODY` consist of one extension that names attachment 0
 _ONE_BUFFER: Final = msgspec.Raw(bytes((_FIXEXT2, EXT_BUFFER, 0, 0)))
 _ONE_BODY: Final = msgspec.Raw(bytes((_FIXEXT2, EXT_BODY, 0, 0)))

@@ -22,6 +22,7 @@ __all__ = ("ROTATION", "RankedQueue")
 
 ROTATION: Final = 8  # every nth batch goes to a class in rotation, not to the most urgent one
 
+# an envelope, its deadline, and its `on_expired`
 _Timed = tuple[Envelope, float, Callable[[Envelope], None] | None]
 
 
@@ -139,6 +140,7 @@ class RankedQueue:
         if self._turn % ROTATION:
             chosen = order[-1]
         else:
+            # the next class above the last rotation's, wrapping around to the lowest
             chosen = next((each for each in order if each > self._rotated), order[0])
             self._rotated = chosen
         self._chosen = chosen // 2
@@ -186,6 +188,7 @@ class RankedQueue:
         freed = 0
         for each in classes:
             waiting = self._classes[each]
+            # at least one message is dropped, even for a `size` of 0
             while waiting and (freed < size or not dropped):
                 oldest = waiting.popleft()
                 dropped.append(oldest.envelope)

@@ -32,10 +32,13 @@ from fdn.transports.wire.envelope import NIL, Envelope
 
 __all__ = ("Assembled", "AssemblyStats", "BufferPool", "Reassembly", "TransferRefusal")
 
+# a chunk's body: the transfer's total bytes, the part's index and size, and the offset in that part
 _chunk_decoder = msgspec.msgpack.Decoder(tuple[int, int, int, int])
+# an end's body: the message's encoded envelope, or None if the sender has aborted the transfer
 _end_decoder = msgspec.msgpack.Decoder(bytes | None)
 # the header of a batch of one envelope; 0x91 is MessagePack's array of one element
 _ONE_ENVELOPE: Final = bytes((WIRE_VERSION, 0x91))
+# buffers are allocated in multiples of this size
 _ROUNDED_BYTES: Final = 1024 * 1024
 _SLOW_AGE_S_MIN: Final = 1.0  # a younger transfer never counts as slow
 _SLOW_BYTES_PER_S: Final = 64 * 1024
@@ -104,6 +107,7 @@ class BufferPool:
             if size <= length <= 2 * size and _references(self._buffers, at) == _REFERENCES_FREE:
                 return memoryview(self._buffers[at])[:size]
         rounded = -(-size // _ROUNDED_BYTES) * _ROUNDED_BYTES
+        # -1 makes the mapping anonymous
         fresh = _PartBuffer(-1, rounded)
         if sum(map(len, self._buffers)) + rounded <= self._pooled_max:
             self._buffers.append(fresh)
@@ -302,6 +306,7 @@ class Reassembly:
                 f"{self._pool.held_bytes} bytes of large messages wait or are under way here "
                 f"(data.assembly_bytes_max={limits.assembly_bytes_max})"
             )
+        # the sender counts a refused transfer against its window too; a peer's `total` may be negative
         self._begun += max(total, 0)
         if reason:
             self._refused += 1

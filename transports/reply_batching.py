@@ -45,6 +45,7 @@ class SendOutcome(enum.Enum):
 
 
 _SENT: Final = SendOutcome.SENT  # a member of an enum is slow to look up
+# (routing id, batch frame, attachments)
 Write = Callable[[bytes, bytes, Sequence[Buffer]], SendOutcome]
 
 
@@ -85,6 +86,7 @@ class ListenerSender:
         self._loop = loop
         self._frame_bytes_max = limits.frame_bytes_max
         self._body_bytes_max = limits.body_bytes_max
+        # the id of the last chunked transfer
         self._transfers = 0
         self._write = write
         # a dialler has a buffer while its replies are batched or held; without one, a reply leaves at once
@@ -105,6 +107,7 @@ class ListenerSender:
             LocalProtocolError: The envelope cannot be encoded, or does not fit into one frame.
         """
         buffer, body = self._buffers.get(source), envelope.body
+        # `pop` uses the busy mark up, even if it has expired
         if buffer is None and source in self._busy_until and self._loop.time() < self._busy_until.pop(source):
             buffer = self._open_buffer(source)
         is_large = body is not None and (type(body) is Parcel or len(body) >= _BATCH_BYTES_MAX)
@@ -153,6 +156,7 @@ class ListenerSender:
             outcome = self._write(source, frame, attachments)
         if outcome is not _SENT:
             self.refused += 1
+        # the first reply has left alone; the empty buffer batches the further replies of this pass
         elif buffer is None and not self._closed:
             self._open_buffer(source)
         return outcome

@@ -46,6 +46,7 @@ class PeerReceivers(NamedTuple):
         patterns_of: Returns the peer's subscribed patterns that match a subject.
     """
 
+    # by default, the target itself is the service
     service_of: Callable[[str], str] = str
     patterns_of: Callable[[str], Sequence[str]] = lambda subject: ()
 
@@ -54,10 +55,12 @@ def order_keys(envelope: Envelope, rank: SendRank | None, receivers: PeerReceive
     """Return the order keys of a message. The first key of a call is that of its service."""
     kind, meta = envelope.kind, envelope.meta
     if kind in (_ITEM, _END):
+        # the items and the end of one stream share a key, whatever their priority
         return ((_ITEM, envelope.to, envelope.id),)
     priority = 0 if rank is None else rank[0]
     keys: OrderKeys = ()
     if kind in (_CAST, _CALL):
+        # calls use the key of casts, so that they wait for the earlier casts
         keys = ((_CAST, priority, receivers.service_of(envelope.to)),)
     elif kind == _EVENT:
         names = dict.fromkeys((envelope.to, *receivers.patterns_of(envelope.to)))
@@ -111,10 +114,12 @@ class SendOrder:
     """The per-key queues of one connection. A queue exists only while a large message blocks its key."""
 
     def __init__(self) -> None:
+        # by order key: the waiting messages, oldest first
         self._queues: dict[Hashable, OrderedDict[OrderedMessage, None]] = {}
         self._followers: dict[HeldMessage, None] = {}
         self._named: dict[tuple[str, str], OrderedMessage] = {}
         self._calls: set[OrderedMessage] = set()  # the calls that still wait in the queue of their service
+        # the followers that have left their queues, until `take_released` returns them
         self._released: list[HeldMessage] = []
 
     def __bool__(self) -> bool:

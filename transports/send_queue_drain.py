@@ -72,6 +72,7 @@ class QueuedBatch:
         self.size = 0  # estimated bytes
         self.attachments: Sequence[Buffer] = ()  # set only for a batch of one envelope
         self.joined_bytes_max = 0  # the raised size limit of a batch with payloads larger than a usual batch; else 0
+        # the envelopes with a deadline, each with its loop time and `on_expired`
         self.timed: list[tuple[Envelope, float, OnExpired | None]] = []
 
     @property
@@ -139,6 +140,7 @@ class SendQueueDrain(abc.ABC):
         self._bulk: TransferScheduler | None = None  # `_transfers` while a transfer is open, else None
         self._bulk_timer: asyncio.TimerHandle | None = None  # wakes the sender when pacing allows the next chunk
         self._n_sealed = self._n_departed = 0  # batches that were sealed, and sealed batches that have left
+        # the credit that the peer has granted
         self._window = SendWindow()
         self._waiters: dict[asyncio.Future[None], None] = {}  # senders that wait for capacity; they wake in FIFO order
         self._departures: dict[asyncio.Future[None], Callable[[], bool]] = {}  # see `_track_departure`
@@ -170,9 +172,11 @@ class SendQueueDrain(abc.ABC):
         # this many exempt envelopes leave without waiting for the end of the pass
         self._early_flush_at = _EARLY_FLUSH_MIN
         self._sent_before = 0  # `_messages_sent` at the end of the previous pass
+        # the callback of `when_idle`, which runs once
         self._on_idle: Callable[[], None] | None = None
         self._lone_read_count = 0  # the value of `_read_count` when a message last left alone
         self._lone_sent_at = 0.0
+        # the owner of the connection may replace this callback and `receivers`
         self.on_dropped: Callable[[Envelope, str], None] = lambda envelope, reason: None
         self.receivers = PeerReceivers()
         self.full = False
@@ -460,6 +464,7 @@ class SendQueueDrain(abc.ABC):
         before, self._sent_before = self._sent_before, self._messages_sent
         if self._idle and self._sent_before - before < _EARLY_FLUSH_MIN:
             self._early_flush_at = _EARLY_FLUSH_MIN
+            # while the network accepts no frames, `_resume` will flush
             self._deferred = not self._writable
             self._notify_idle()
             return
@@ -500,6 +505,7 @@ class SendQueueDrain(abc.ABC):
                 bulk = self._bulk
                 if self._exempt:
                     self._send_batch(self._uncount(self._exempt.popleft()), needs_credit=False)
+                # the condition itself sends the chunk; if none can leave, the small messages go on
                 elif bulk is not None and self._is_chunk_due(bulk) and self._send_chunk(bulk):
                     pass
                 elif not (self._sealed or self._open.envelopes or self._ranked):
@@ -507,6 +513,7 @@ class SendQueueDrain(abc.ABC):
                 elif not self._window.open:
                     self._credit_stalls += 1
                     break
+                # `choose` returns False when it is the ordinary messages' turn
                 elif self._ranked and self._ranked.choose(bool(self._sealed or self._open.envelopes)):
                     batch = QueuedBatch()
                     batch.envelopes, batch.size, batch.timed, batch.attachments = self._ranked.pop()
@@ -548,6 +555,7 @@ class SendQueueDrain(abc.ABC):
             now = self._now()
             if now - self._clocked_at >= _CLOCK_S:
                 self._clocked_at = now
+                # the stamp's `id` carries the loop time in milliseconds
                 envelopes = [Envelope(Kind.SENT, "", int(now * 1000)), *envelopes]
         try:
             if batch.joined_bytes_max:
@@ -619,6 +627,7 @@ class SendQueueDrain(abc.ABC):
         self._batches_sent += 1
         if not self._writable:
             self._hwm_hits += 1
+        # a transfer has ended, or the last abort has left
         if chunk.done is not None or not bulk:
             self._after_transfer()
         elif was_full and not bulk.full:

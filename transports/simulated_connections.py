@@ -12,6 +12,7 @@ from typing import Any, Protocol
 
 __all__ = ("Cable", "CableEnd", "Cables", "NetworkHost")
 
+# a callback and its arguments
 _Delivery = tuple[Callable[..., None], tuple[Any, ...]]
 
 
@@ -118,7 +119,9 @@ class _Direction:
         self._network = network
         self._sender = sender
         self._receiver = receiver
+        # the delayed deliveries in sending order, each with its time of arrival
         self._in_flight: collections.deque[tuple[float, _Delivery]] = collections.deque()
+        # the deliveries that have arrived during a cut, or behind one that has
         self._held: list[_Delivery] = []
         self._is_dropped = False
 
@@ -128,6 +131,7 @@ class _Direction:
 
     def post(self, callback: Callable[..., None], *arguments: Any) -> None:
         """Run a callback at the receiver, after all earlier ones. A cut holds it back."""
+        # the wrapper `_deliver` checks for a cut on arrival; `end` omits it
         self._send((self._deliver, ((callback, arguments),)))
 
     def end(self, on_closed: Callable[..., None], *arguments: Any) -> None:
@@ -166,6 +170,7 @@ class _Direction:
             _schedule(self._receiver, arrives_at, self._arrive)
 
     def _arrive(self) -> None:
+        # the first delivery is due even if the timer has fired slightly early
         now = max(self._in_flight[0][0], self._receiver.loop.time())
         due = []
         while self._in_flight and self._in_flight[0][0] <= now:
@@ -214,6 +219,7 @@ class Cable:
         self._listener = listener
         self._silence_timeout_s = silence_timeout_s
         self._on_broken = on_broken
+        # when the current cut began; None without one
         self._cut_at: float | None = None
         network.cables[self] = None
         if self.is_cut:
@@ -252,6 +258,7 @@ class Cable:
         self.up.end(on_closed, *arguments)
 
     def _on_silence_timeout(self, cut_at: float) -> None:
+        # the timer is never cancelled, so ignore that of an earlier cut
         if self._cut_at == cut_at:
             self.reset("silent for too long")
 

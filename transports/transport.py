@@ -74,6 +74,7 @@ class Batch(msgspec.Struct, eq=False):
     in_runs: int = 0
 
 
+# called with each received batch; it must not raise
 Receive = Callable[[Batch], None]
 
 

@@ -40,10 +40,12 @@ _WAL_HEADER_BYTES: Final = 32
 _FRAME_HEADER_BYTES: Final = 24
 _FRAME_CHECKSUM_AT: Final = 16
 _WRITES: Final = ("INSERT", "UPDATE", "DELETE", "REPLACE", "CREATE", "DROP", "ALTER", "VACUUM")
+# by condition: the errno of a sync, and the error code and message of a SQLite commit
 _ERRORS: Final = {
     "full": (errno.ENOSPC, sqlite3.SQLITE_FULL, "database or disk is full"),
     "failing": (errno.EIO, sqlite3.SQLITE_IOERR, "disk I/O error"),
 }
+# by the disk's resolved folder
 _mounted: "dict[Path, SimulatedDisk]" = {}
 _executors: "weakref.WeakKeyDictionary[concurrent.futures.Executor, SimulatedDisk]" = weakref.WeakKeyDictionary()
 
@@ -66,6 +68,7 @@ class SimulatedDisk:
         self.torn_writes = 0
         self._machine = machine
         self._rng = rng
+        # each executor's unfinished jobs; the first is in flight, and an empty queue is removed
         self._queues: dict[concurrent.futures.Executor, collections.deque[_Job]] = {}
         self.synced: dict[Path, bytes] = {}
         self._connections: weakref.WeakSet[sqlite3.Connection] = weakref.WeakSet()
@@ -74,6 +77,7 @@ class SimulatedDisk:
         # the content that survives a crash; set only between `crash` and `apply_crash`
         self._survivors: dict[Path, bytes] | None = None
         _mounted[self.folder] = self
+        # from here on, all stores of this process sync and connect through `_Mounts`; `unmount` does not undo it
         device.current = _MOUNTS
 
     def next_job(self) -> "asyncio.Future[None]":
@@ -144,6 +148,7 @@ class SimulatedDisk:
         for path, old in before.items():
             database = path.with_name(path.name.removesuffix("-wal"))
             is_log = database != path and path in self._self_syncing
+            # the interrupted job has written to the write-ahead log, and has not changed the database file
             if is_log and after.get(path, old) != old and after.get(database) == before.get(database):
                 survivors[path] = self._torn_wal(old, after[path])
         self._survivors = survivors
@@ -206,6 +211,7 @@ class SimulatedDisk:
         if commit is None:
             return old
         self.torn_writes += 1
+        # tear before the checksum of the commit frame, so that the frame is invalid
         end = self._rng.randint(changed[0], commit + _FRAME_CHECKSUM_AT)
         return new[:end] + old[end:]
 
@@ -269,6 +275,7 @@ class _Connection(sqlite3.Connection):
         if sql == "PRAGMA synchronous=FULL":
             self._disk._self_syncing |= {self._path, Path(f"{self._path}-wal")}
             if self._disk.latency_s:
+                # the simulated latency replaces the real `fsync`
                 sql = "PRAGMA synchronous=OFF"
         return super().execute(sql, parameters)
 
@@ -283,6 +290,7 @@ class _Connection(sqlite3.Connection):
         return super().executescript(script)
 
     def _refuse_commit(self, sql: str) -> None:
+        # outside a transaction, a write commits itself
         if sql.startswith("COMMIT") or (not self.in_transaction and sql.lstrip().startswith(_WRITES)):
             self.rollback()
             _, code, text = _ERRORS[self._disk.condition]
@@ -295,6 +303,7 @@ class _Mounts(device.Device):
     """The storage device that routes each operation to the simulated disk of its path, or else to the real disk."""
 
     def sync(self, descriptor: int) -> None:
+        # `path` is bound only if a disk is mounted, so use it only where `disk` is not None
         disk = _disk_at(path := _path_of(descriptor)) if _mounted else None
         if disk is not None and disk.condition != "healthy":
             code = _ERRORS[disk.condition][0]
@@ -327,6 +336,7 @@ def disk_of(executor: concurrent.futures.Executor, machine: "SimulatedMachine | 
     if isinstance(executor, DiskExecutor):
         # pin the executor, so that its jobs stay in order even if the test itself submits one
         _executors[executor] = disk
+    # without latency, a job must still wait behind the jobs that the disk has queued
     return disk if disk.latency_s or executor in disk._queues else None
 
 

@@ -44,6 +44,7 @@ class FaultProxy:
 
     def __init__(self, seed: int = 0) -> None:
         self.rng = random.Random(seed)
+        # both are keyed by (sender, receiver, channel)
         self._faults: dict[tuple[str, str, str], Fault] = {}
         self._traffic: dict[tuple[str, str, str], Traffic] = {}
         self._servers: list[asyncio.Server] = []
@@ -162,6 +163,7 @@ class FaultProxy:
         return advertised
 
     def _protocol_factory(self, name: str, channel: str, target: str) -> Callable[[], asyncio.BaseProtocol]:
+        # for an `ipc` endpoint, `host` is the socket's path
         where = Endpoint.parse(target)
 
         async def dial(protocol: asyncio.BaseProtocol) -> None:

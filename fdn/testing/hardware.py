@@ -37,11 +37,14 @@ class Hardware:
         self.network = MemoryNetwork()
         self.nodes: list[Node] = []
         self._seed = seed
+        # by name; the subclass `Cluster` fills this and `_machine_by_node`
         self._machines: dict[str, SimulatedMachine] = {}
         self._machine_by_node: weakref.WeakKeyDictionary[Node, SimulatedMachine] = weakref.WeakKeyDictionary()
         self._rng = random.Random(f"{seed} links")
+        # both are keyed by the names of a link's two machines; a loss is the share of lost packets
         self._delays_s: dict[frozenset[str], float] = {}
         self._losses: dict[frozenset[str], float] = {}
+        # the latencies of a healthy link and a healthy disk, which `Cluster` may draw at random
         self._base_delay_s = 0.0
         self._base_sync_latency_s = 0.0
 
@@ -167,6 +170,7 @@ class Hardware:
         return frozenset((self._machine(one).name, self._machine(other).name))
 
     def _machine(self, which: Which | Client) -> SimulatedMachine:
+        # the name of a machine without a listed node, such as a client's
         if isinstance(which, str) and which in self._machines and self._find_or_none(which) is None:
             return self._machines[which]
         if not isinstance(which, Client):

@@ -54,7 +54,9 @@ _RESULT_DELAY_S_MAX: Final = 2.0  # the virtual time by which the result of an o
 _WRITE_WAIT_S: Final = 1.0
 _REQUEST_TIMEOUT_S: Final = 6.0
 _POLL_S: Final = 0.5
+# the wait for a healthy cluster before a fault destroys data
 _SETTLE_S: Final = 4.0
+# the time that the cluster gets to repair an older copy, and a node to start after `end`
 _REPAIR_S: Final = 20.0
 _REPLICAS_MIN: Final = 3
 _LOOP_CRASHES: Final = 4
@@ -117,6 +119,7 @@ class Trial:
         return () if self.nemesis is None else self.nemesis.injected
 
 
+# `fdn.testing.trials` sets it for each run, and `Cluster` reads it
 TRIAL: Final[contextvars.ContextVar[Trial | None]] = contextvars.ContextVar("fdn_trial", default=None)
 
 
@@ -281,11 +284,13 @@ class Nemesis:
         await fault.wait(fault.plan.for_s / 3)
         previous = self.cluster[name]
         starting = asyncio.create_task(self.revive(name))
+        # each start lists a new `Node` object under the name
         await until(lambda: self.cluster[name] is not previous)
         await asyncio.sleep(fault.rng.choice((0.001, 0.01, 0.1, 1.0)) * fault.rng.random())
         if self.cluster.is_up(name):
             has_started = starting.done()
             self.cluster.crash(name)
+            # a `revive` that is still running retries by itself
             if has_started:
                 starting = asyncio.create_task(self.revive(name))
         await starting
@@ -357,6 +362,7 @@ class Nemesis:
         await self.cluster.wipe(name)
         self._destructive_fault = None
         await fault.wait()
+        # with `expect=0`, a node that joins other nodes takes no part in a bootstrap of consensus
         await self.revive(name, expect=0)
 
     async def older_copy(self, fault: ActiveFault) -> None:
@@ -365,6 +371,7 @@ class Nemesis:
         copy, member = self.cluster.copy_directory(name), self.cluster[name].id
         await fault.wait()
         await self._reserve_redundant_node(fault, name)
+        # the node has a new identity, so the copy is not its own
         if self.cluster[name].id != member:
             raise Skipped
         self._crash(fault, name)
@@ -423,6 +430,7 @@ class Nemesis:
         delay_s = fault.rng.choice((0.05, 0.3, 1.0))
         others = fault.rng.sample(self._hosts(), fault.rng.randint(1, len(self._hosts())))
         one = self._choose(fault, self._hosts())
+        # `Cluster.slow` delays a message by up to 1.5 times `delay_s`
         fault.lingers_s = 1.5 * delay_s
         await self._break_links(fault, functools.partial(self.cluster.slow, delay=delay_s), [one], others)
 
@@ -512,6 +520,7 @@ class Nemesis:
             self.cluster.crash(name)
 
     async def _boot(self, fault: ActiveFault, name: str) -> None:
+        """Heal the node's links, which `crash` may have cut, and restart the node."""
         for other in self._hosts():
             self.cluster.heal(name, other)
         await self.revive(name)
@@ -519,6 +528,7 @@ class Nemesis:
     def _on_links(
         self, fault: ActiveFault, break_with: Callable[[str, str], None], side: Sequence[str], others: Sequence[str]
     ) -> None:
+        """Break each link between `side` and `others` until the fault ends. It neither records the fault nor waits."""
         for link in _links(side, others):
             break_with(*link)
             fault.undo.callback(self.cluster.heal, *link)
@@ -526,6 +536,7 @@ class Nemesis:
     async def _break_links(
         self, fault: ActiveFault, break_with: Callable[[str, str], None], side: Sequence[str], others: Sequence[str]
     ) -> None:
+        """Run a whole link fault: record it, break the links with `_on_links`, and wait for its duration."""
         rest = [name for name in others if name not in side]
         self._record(fault, *side, *(rest if len(rest) == 1 else ()), peers=rest)
         self._on_links(fault, break_with, side, rest)
@@ -543,6 +554,12 @@ class Nemesis:
     async def _reserve_redundant_node(self, fault: ActiveFault, wanted: str = "") -> str:
         """End the other faults, and reserve a node whose data can be lost while every replica set keeps a majority.
 
+        It sets `_destructive_fault`, so no other fault starts until the caller clears that attribute or this fault
+        ends.
+
+        Args:
+            wanted: The only acceptable node; empty for any node with stored data.
+
         Raises:
             Skipped: The cluster cannot safely lose a node's data now.
         """
@@ -554,6 +571,7 @@ class Nemesis:
         ):
             raise Skipped
         since = self._loop.time() - _SETTLE_S  # a leader needs a moment to notice an older copy
+        # skip if an `older_copy` has ended after `since`; one without an end does not count
         if any(it.kind == "older_copy" and (it.ended_at or since) > since for it in self.injected):
             raise Skipped
         self._destructive_fault = fault
@@ -561,6 +579,7 @@ class Nemesis:
         if len(self._stateful_nodes()) < _REPLICAS_MIN or not await self._until_repaired(_SETTLE_S):
             raise Skipped
         name = self._reserve_node(fault, [it for it in self._stateful_nodes() if wanted in ("", it)])
+        # the risks list what the cluster would lose with this node
         if await self.cluster[name]._parts.risks_of_stop() or self._is_declaring():
             raise Skipped
         return name
@@ -577,6 +596,7 @@ class Nemesis:
 
     async def _until_repaired(self, timeout_s: float) -> bool:
         ends_at = self._loop.time() + timeout_s
+        # None, for a member that does not reply, also means "not repaired"
         while await self._problems() != [] or not self._can_lose_voter():
             if self._loop.time() > ends_at:
                 return False
@@ -586,6 +606,7 @@ class Nemesis:
     async def _has_consensus(self, name: str) -> bool:
         """Return whether a node reaches the Raft leader. The first request bootstraps the group."""
         try:
+            # the key is arbitrary: only the success of the read matters
             await self.cluster[name].kv.get("fdn-testing", timeout=_REQUEST_TIMEOUT_S)
         except Error:
             return False

@@ -147,12 +147,14 @@ class NodeProcess:
 
     def client(self, timeout_s: Duration = 20.0) -> Client:
         """Return a blocking client of this node. Use it in `with`."""
+        # the empty `key_file` means no key, even if `FDN_KEY_FILE` is set
         return Client(self.endpoint, cluster=self._plan.cluster, timeout=timeout_s, reconnect=False, key_file="")
 
     def members(self, timeout_s: Duration = 20.0) -> dict[str, dict[str, Any]]:
         """Return the node's view of the members by name. A living member hides a dead namesake."""
         with self.client(timeout_s) as client:
             rows = client.call("fdn.node.members", channel="coordination")
+        # living members sort last, so they overwrite the dead ones
         return {row["name"]: row for row in sorted(rows, key=lambda row: row["status"] in ("alive", "suspect"))}
 
     def statuses(self) -> dict[str, str]:
@@ -239,6 +241,7 @@ class NodeProcess:
         assert self._process is not None
         give_up_at = time.monotonic() + _READY_TIMEOUT_S
         while time.monotonic() < give_up_at:
+            # checked before the read, so that the last output of an exited process is still searched
             ended = not self.runs
             with self.log_file.open("rb") as log:
                 log.seek(self._log_begins_at)
@@ -266,6 +269,7 @@ def sigint_enabled() -> Iterator[None]:
     A child inherits an ignored signal, so the block temporarily installs the default handler.
     """
     ignored = signal.getsignal(signal.SIGINT) is signal.SIG_IGN
+    # only the main thread may install a signal handler
     if not ignored or threading.current_thread() is not threading.main_thread():
         yield
         return

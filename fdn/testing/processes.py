@@ -74,8 +74,11 @@ class ProcessCluster:
         self.nodes: list[NodeProcess] = []
         self._proxy: FaultProxy | None = None
         self._seed = seed
+        # the number of nodes so far, for their default names
         self._started = 0
+        # every node that was made, even if a test removes it from `nodes`
         self._all_nodes: list[NodeProcess] = []
+        # the processes of `spawn`
         self._commands: list[subprocess.Popen[str]] = []
         if faults:
             self.with_faults()
@@ -144,6 +147,7 @@ class ProcessCluster:
                 timeout_s,
             )
         # Nodes that start together may see each other before their services and subscriptions have arrived.
+        # a record is a node's announcement of its services and subscriptions
         versions = {node.id: version for node in running if (version := _record_version(node))}
         for node in running:
             eventually(f"{node.name} knows what all offer", functools.partial(_has_records, node, versions), timeout_s)
@@ -170,6 +174,7 @@ class ProcessCluster:
     def cut_clients(self, *nodes: Which, reset: bool = False) -> None:
         """Partition `nodes` from their clients, including the gateways of other clusters."""
         for which in nodes:
+            # the proxy knows every client under the empty name
             self._change("", self._find(which).name, cut=True, reset=reset)
 
     def slow_clients(self, node: Which, delay: Duration) -> None:
@@ -323,6 +328,7 @@ class ProcessCluster:
         found = [node for node in self.nodes if node.name == which]
         if not found:
             raise KeyError(f"no node is named {which!r}; there are {', '.join(node.name for node in self.nodes)}")
+        # of several nodes with one name, the latest counts
         return found[-1]
 
     def _faults(self) -> FaultProxy:

@@ -123,6 +123,7 @@ class Relay:
         self.channel = channel
         self._owner = owner
         self._loop = asyncio.get_running_loop()
+        # upstream runs from the dialler to the listener, and downstream back
         self._upstream = _Pipe(self, owner.rng, self._on_first_message)
         self._downstream = _Pipe(self, owner.rng, None)
         self.dialler_socket = _RelaySocket(self._upstream, self._downstream)
@@ -273,10 +274,13 @@ class _Pipe:
         self.source_ended = False
         self._relay = relay
         self._rng = rng
+        # gets the first message, which identifies the dialler; None afterwards, and in the downstream pipe
         self._on_first = on_first
         self._loop = asyncio.get_running_loop()
         self._stream = ZmtpStream()
+        # the number of messages that have begun
         self._messages = 0
+        # the segments of the first message so far, for `_on_first`
         self._first: list[ZmtpSegment] = []
         self._offer_segments: list[ZmtpSegment] | None = None  # the current message, while it may be a stripe's offer
         # whether the segments of the current message are dropped
@@ -287,6 +291,7 @@ class _Pipe:
         self._overtaken_timer: asyncio.TimerHandle | None = None
         # The due time and the data. Empty data marks the end of the stream.
         self._queue: collections.deque[tuple[float, bytes]] = collections.deque()
+        # the bytes in `_queue`
         self._buffered_bytes = 0
         self._link_free_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
@@ -361,6 +366,7 @@ class _Pipe:
             self.traffic.bytes += len(data)
             if not sink.is_closing():
                 sink.write(data)
+        # empty data is the end of the stream: a lost sender closes the relay, and an EOF is passed on
         elif self._source.is_lost:
             self._relay.close()
         else:
@@ -382,6 +388,7 @@ class _Pipe:
             chunk = data[begin : begin + size]
             at = now
             if fault.bytes_per_s:
+                # `_link_free_at` is the loop time at which the bandwidth limit has let all earlier chunks pass
                 at = self._link_free_at = max(now, self._link_free_at) + len(chunk) / fault.bytes_per_s
             at += fault.delay_s + self._rng.random() * fault.jitter_s
             if self._queue:
@@ -398,6 +405,7 @@ class _Pipe:
         earlier message that this one has overtaken.
         """
         fault = self.fault
+        # ZMTP's own handshake and the first message, HELLO or WELCOME, pass untouched
         if segment.kind is not ZmtpSegmentKind.MESSAGE or self._messages <= 1:
             return segment.data
         if not self._partial and not (segment.first and (fault.duplication or fault.reordering or self._overtaken)):
@@ -440,6 +448,7 @@ class _Pipe:
             self._messages += 1
             # Never drop the first message, HELLO or WELCOME: the connection would fail instead of being lossy.
             self._is_dropping = self._messages > 1 and not token and self._rng.random() < self.fault.loss
+            # a first message is counted below, after `on_first` has selected the dialler's counters
             if self._on_first is None:
                 self.traffic.messages += 1
                 self.traffic.dropped += self._is_dropping
@@ -447,6 +456,7 @@ class _Pipe:
             self._first.append(segment)
             if segment.last or sum(len(held.data) for held in self._first) > _HELLO_BYTES_MAX:
                 on_first, self._on_first = self._on_first, None
+                # a message that is too large for a HELLO leaves the dialler unidentified
                 on_first(self._first if segment.last else [])
                 self._first = []
                 self.traffic.messages += 1

@@ -81,6 +81,7 @@ def under_faults(
                 trial = Trial(number, faults)
                 _run_and_shrink(functools.partial(play, *arguments, **keywords), trial, may_shrink=only is None)
                 injected += len(trial.injected)
+            # `only=[]` deliberately replays a run without faults
             if not injected and only != []:
                 hint = "let the test work for some seconds before recover(), and check kinds=, duration= and only="
                 raise BadRequest("the test has met no fault", hint=hint)
@@ -114,10 +115,13 @@ def _run_and_shrink(test: Callable[[], object], trial: Trial, *, may_shrink: boo
         return smallest[0] is attempt
 
     happened = {it.number for it in trial.injected}
+    # first drop the faults that were never injected; `fails` keeps the best run in `smallest`, so the result of
+    # `shrink` is not needed
     if may_shrink and happened and fails(faults := [it for it in trial.faults if it.number in happened]):
         shrink(faults, fails, _SHRINK_RUNS_MAX)
     kept, error = smallest
     head = f"seed {trial.seed} fails {'with these faults:' if kept.injected else 'without any fault'}"
+    # the seed's whole schedule replays without `only=`
     only = "" if kept is trial and may_shrink else f", only={[it.number for it in kept.faults]}"
     replay = f"replay it with seed={trial.seed}{only} in @under_faults"
     error.add_note("\n".join([head, *map(str, kept.injected), replay]))
@@ -197,6 +201,7 @@ def shrink(
 
 
 def _without_each_part(indexes: Sequence[int], parts: int) -> Iterator[list[int]]:
+    # divide, rounding up
     size = -(-len(indexes) // parts)
     for start in range(0, len(indexes), size):
         yield [*indexes[:start], *indexes[start + size :]]

@@ -30,7 +30,9 @@ from fdn.values.text_files import user_path
 __all__ = ("DEFAULT_PORT", "KINDS", "Source", "parse_source")
 
 DEFAULT_PORT: Final = 7400  # a node's base port, for an address without a port
+# the options whose values are paths on this machine
 _PATH_OPTIONS: Final = ("account", "ca", "key_file", "token_file")
+# a node uses its base port and the next three
 _PORT_MAX: Final = 65532
 _SERVICE: Final = re.compile(r"[A-Za-z0-9_.-]{1,128}")
 # The default host and port of each scheme. The multicast group has organisation-local scope (RFC 2365).
@@ -65,6 +67,7 @@ class Source:
     @property
     def is_loopback_only(self) -> bool:
         """Whether a gossip source is confined to this machine's loopback interface."""
+        # without the option `interface`, the source's own address decides
         return ipaddress.ip_address(self.options.get("interface", self.host)).is_loopback
 
     @property
@@ -104,6 +107,7 @@ def parse_source(text: str) -> Source:
         if not syntax.options[name](value):
             raise ValueError(f'{name} = "{value}" is invalid; expected {syntax.example}')
     if scheme == "file":
+        # the first segment of a relative path is parsed as the URL's host, so it is put back
         source = dataclasses.replace(source, host="", path=user_path(urllib.parse.unquote(parts.netloc + parts.path)))
     if scheme in _DEFAULTS:
         host, port = _DEFAULTS[scheme]
@@ -158,6 +162,7 @@ def _is_ipv4(text: str) -> bool:
     return True
 
 
+# by scheme; `bool` as an option's check accepts any value that is not empty
 _SYNTAXES: Final[Mapping[str, _SourceSyntax]] = {
     "file": _SourceSyntax("file:///PATH", lambda it: bool(it.path)),
     "dns": _SourceSyntax(

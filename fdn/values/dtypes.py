@@ -17,9 +17,11 @@ FEATURE: Final = "dtypes"  # the feature in a client's HELLO that says that it a
 # The prefix of an extended dtype. An older receiver quotes the dtype in its error, which thus names the remedy.
 _EXTENDED: Final = "needs fdn 0.5: "
 _HEAD_BYTES: Final = 32  # the dtype begins within this many bytes of an array's MessagePack extension
+# a byte order, and then a boolean, integer, float, complex, timedelta (m) or datetime (M) with its size in bytes
 _NUMBER: Final = re.compile(
     r"[|<>](?:b1|[iu][1248]|f[248]|c8|c16|[mM]8(?:\[(?:Y|M|W|D|h|m|s|ms|us|ns|ps|fs|as)\])?)", re.ASCII
 )
+# fixed-width Unicode (U), bytes (S) or raw data (V), with its length
 _TEXT: Final = re.compile(r"(?:[<>]U|\|[SV])[1-9][0-9]{0,7}", re.ASCII)
 _ITEM_BYTES_MAX: Final = 1 << 30  # numpy 1 computes sizes and offsets in 32 bits
 _LENGTH_MAX: Final = 1024 * 1024  # of a wire form, in characters
@@ -96,6 +98,7 @@ def field_mask(dtype: Any) -> Any:
 
     if not is_structure(dtype.base):
         return numpy.full(dtype.itemsize, 255, numpy.uint8)
+    # a field that is itself an array of structures
     if dtype.subdtype is not None:
         return numpy.tile(field_mask(dtype.base), math.prod(dtype.shape))
     mask = numpy.zeros(dtype.itemsize, numpy.uint8)
@@ -115,6 +118,7 @@ def _form_of(dtype: Any, depth: int) -> Any:
     _check_structure(dtype.itemsize, depth)
     fields = []
     for name in dtype.names:
+        # a title is numpy's optional second name of a field
         inner, offset, *title = dtype.fields[name]
         field = {"name": name, "dtype": _form_of(inner.base, depth - 1), "offset": offset}
         if inner.shape:

@@ -28,11 +28,13 @@ _HINT: Final = (
 _START_HINT: Final = (
     'expected a datetime, seconds since 1970, "2030-01-31 12:00", "tomorrow 09:00" or "04:30"; pass a delay as after='
 )
+# seconds since 1970: the year 2286
 _START_MAX: Final = 1e10
 _DAYS_AHEAD: Final = {"yesterday": -1, "today": 0, "tomorrow": 1}
 _EPOCH_MIN: Final = 1e9  # from here on, a number is seconds since 1970; as a duration, it would be 31 years
 _EPOCH_MAX: Final = 1e12
 _YEAR_S: Final = 365 * 86_400.0
+# an id after "journal:", or a bare id: 16 hex digits, a dash and the node
 _JOURNAL_ID: Final = re.compile(r"journal:(.+)|([0-9a-f]{16}-.+)")
 _MONTHS: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _DATE: Final = re.compile(
@@ -106,10 +108,12 @@ def search_journal(name: str, entry_id: str) -> Generator[dict[str, Any], Mappin
         NotFound: No member has the entry.
     """
     query: dict[str, Any] = {"limit": 1000, "nodes": [entry_id.partition("-")[2]] if "-" in entry_id else None}
+    # page backwards in time; the first entry of a page is its oldest
     while entries := (yield query)["entries"]:
         for entry in entries:
             if entry["id"] == entry_id:
                 return float(entry["at"])
+        # the page reaches no further back than the last one
         if entries[0]["at"] == query.get("until"):
             break
         query = query | {"until": entries[0]["at"]}
@@ -117,6 +121,8 @@ def search_journal(name: str, entry_id: str) -> Generator[dict[str, Any], Mappin
 
 
 def _read(value: Any, now: float, is_end: bool) -> float | str:
+    """Return the seconds since 1970 or the journal id of any moment. `is_end` says that the moment ends a period."""
+    # a record, such as a journal entry, stands for its time
     if isinstance(value, Mapping):
         value = value.get("at")
     if isinstance(value, datetime.datetime):
@@ -145,14 +151,17 @@ def _read_text(text: str, now: float, is_end: bool) -> float | str:
         _refuse_partial_date(text, now)
     elif (at := _read_date_and_time(text.lower(), now, is_end=is_end)) is not None:
         return at
+    # an ISO week date, such as 2030-W05-4
     elif re.match(r"\d{4}-W", text):
         return datetime.datetime.fromisoformat(text).timestamp()
     seconds = parse_long_duration(text)
+    # with a unit, the text is always a time ago
     return now - seconds if text[-1].isalpha() else _read_number(seconds, now, is_end)
 
 
 def _read_number(seconds: float, now: float, is_end: bool) -> float:
     """Interpret a number as seconds ago if it is small, and as seconds since 1970 otherwise."""
+    # 0 sets no limit: a period begins in 1970, or ends now (below)
     if seconds == 0 and not is_end:
         return 0.0
     if seconds < _EPOCH_MIN:
@@ -187,7 +196,10 @@ def _refuse_partial_date(digits: str, now: float) -> None:
 
 
 def _read_date_and_time(text: str, now: float, *, is_end: bool = False, is_ahead: bool = False) -> float | None:
-    """Return the seconds since 1970 of a date, a time of day, or both. Return None if `text` has another form."""
+    """Return the seconds since 1970 of a date, a time of day, or both. Return None if `text` has another form.
+
+    `is_end` says that the time ends a period. `is_ahead` resolves a missing date or year into the future.
+    """
     date = _DATE.match(text)
     if date is None and not re.match(r"\d\d?(:\d\d| ?[ap]m)", text):
         return None
@@ -203,6 +215,7 @@ def _read_date_and_time(text: str, now: float, *, is_end: bool = False, is_ahead
         if not 1 <= hour <= 12:
             return None
         hour = hour % 12 + 12 * (time["half"] == "pm")
+    # the named zones z, utc and gmt all mean +00
     offset = time["zone"] and ("+00" if time["zone"].isalpha() else time["zone"])
     zone = datetime.time.fromisoformat(f"00{offset}").tzinfo if offset else None
     if date and date["word"] == "tomorrow" and not is_ahead:

@@ -17,6 +17,7 @@ __all__ = (
     "parse_size",
 )
 
+# the units that `format_duration` writes; `_UNIT_NAMES` has all that are read
 _SECONDS: Final = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 _UNIT_NAMES: Final = {
     name: seconds
@@ -32,15 +33,18 @@ _UNIT_NAMES: Final = {
     for name in names.split()
 }
 _NO_LIMIT: Final = ("inf", "infinity", "forever", "unlimited")
+# digits with optional underscores, and a decimal point or comma; it captures one group
 _NUMBER: Final = r"([0-9]+(?:_[0-9]+)*(?:[.,][0-9]+)?|\.[0-9]+)"
 _DURATION_PART: Final = re.compile(_NUMBER + r"\s*([a-z\u03bc]+)\s*")
 _BYTES: Final = {"B": 1, "KiB": 1024, "MiB": 1024**2, "GiB": 1024**3, "TiB": 1024**4}
+# lower case, with and without the final B: "kib" and "ki"; the empty unit means bytes
 _SIZE_NAMES: Final = {"byte": 1, "bytes": 1} | {
     name.lower(): size for unit, size in _BYTES.items() for name in (unit, unit.removesuffix("B"))
 }
 _SIZE: Final = re.compile(_NUMBER + r"\s*([a-z]*)")
 # A value with more digits than a double holds exactly is a typo or an attack, and is refused.
 _CHARACTERS_MAX: Final = 32
+# these units are refused; their days serve only the suggestion in the error message
 _CALENDAR_DAYS: Final = {"mo": 30, "mon": 30, "month": 30, "months": 30, "y": 365, "yr": 365, "year": 365, "years": 365}
 
 
@@ -101,6 +105,7 @@ def parse_duration(text: str) -> float:
         raise ValueError(f'{expected}; months and years have no fixed length, so write days: "{days:g}d"')
     parts = [(number, _UNIT_NAMES.get(unit, 0.0)) for number, unit in _DURATION_PART.findall(text)]
     units = [unit for _, unit in parts]
+    # refuse leftover text, an unknown unit (0.0), and units that repeat or do not descend
     if _DURATION_PART.sub("", text) or not all(units) or units != sorted(set(units), reverse=True):
         raise ValueError(expected)
     return math.fsum(parse_number(number) * unit for number, unit in parts)
@@ -143,6 +148,7 @@ def parse_size(text: str) -> int:
     # the point in "1.000" may separate thousands
     if not size.is_integer() or (_SIZE_NAMES[unit] == 1 and number.endswith(".000")):
         raise ValueError(expected)
+    # integer arithmetic keeps a size exact that a float would round
     return int(number) * _SIZE_NAMES[unit] if number.isdigit() else int(size)
 
 
@@ -159,6 +165,7 @@ def format_duration(seconds: float) -> str:
                 parts.append(f"{count}{unit}")
         return "".join(parts)
     unit = "s" if seconds >= 1 else "ms" if seconds >= 1e-3 else "us"
+    # the second formatting turns "1e+03" into "1000"
     return f"{float(f'{seconds / _SECONDS[unit]:.3g}'):g}{unit}"
 
 

@@ -53,6 +53,7 @@ class NodeCallMethods(Assembly):
     __slots__ = ()
     _call: _Call
     _inner_call: _Call  # the call that follows the interceptors
+    # `_cast` sends without options, and `_cast_with` with them
     _cast: Callable[[str, Any], Awaitable[None]]
     _cast_with: Callable[[str, Any, SendOptions], Awaitable[None]]
 
@@ -123,6 +124,7 @@ class NodeCallMethods(Assembly):
             Error: As `cast` raises it. The payloads before the failed one were sent.
         """
         self._check_running()
+        # true only if `_enable_calls` has wrapped nothing around the cast
         if self._cast == self._caller.cast:
             await self._caller.cast_many(target, payloads, self.cast)
         else:  # interceptors, observers and the choice of a lane must see each message
@@ -179,6 +181,7 @@ class NodeCallMethods(Assembly):
         if timeout is not None:
             timeout = check_timeout(timeout)
         decoder = PLAIN if returns is None else decoder_for(returns)  # type: ignore[arg-type]
+        # a plain number is the number of retries
         tries = Retry(retry) if isinstance(retry, int) else retry
         options = self._no_options
         if key is not None or priority is not None or when_full is not None or match is not None:
@@ -242,6 +245,7 @@ class NodeCallMethods(Assembly):
         options = self._no_options
         if key is not None or priority is not None or when_full is not None or match is not None:
             options = send_options(key, priority, None, when_full, self.settings.data.when_full, match)
+        # the `Stream` adds each node on which it gives up, and the next opening avoids those nodes
         tried: list[str] = []
         opener = functools.partial(self._open_call, target, payload, items, timeout_s, options, tried)
         if headers:
@@ -319,13 +323,17 @@ class NodeCallMethods(Assembly):
 
     def _enable_calls(self) -> None:
         """Bind `call` and `cast` to the shortest code paths that the settings, observers and interceptors allow."""
+        # both wrappers report to the observer; the eager one adds no coroutine to a send that ends at once
         cast = observed_eagerly(self._observer, "cast.out", self._caller.cast)
         cast_with = observed(self._observer, "cast.out", self._caller.cast_with)
         self._send_acked_cast = observed(
             self._observer, "cast.out", self._recorder.timed("cast.out", self._acked_delivery.cast)
         )
+        # `settings.services` holds the policies by service, which only the resilient caller applies
         self._inner_call = self._resilient_caller.call if self.settings.services else self._caller.call
         self._call, self._cast, self._cast_with = self._inner_call, cast, cast_with
+        # only the path with options chooses a lane; `_no_options` is therefore `NO_OPTIONS` with several lanes, and
+        # otherwise None
         if self.settings.data.parallelism > 1:
             self._cast = lambda target, payload: cast_with(target, payload, NO_OPTIONS)
         if self._interceptors:
@@ -356,6 +364,7 @@ class NodeCallMethods(Assembly):
             if match is not None:
                 raise BadRequest(f"match={match!r} with delivery", hint="leave out one of the two")
             options = send_options(key, priority, latest, when_full, self.settings.delivery.when_full)
+            # a cast has no causal label; the result is None for at-most-once
             guarantees = delivery_guarantees(delivery, None, confirm, options)
             if guarantees is not None:
                 return self._cast_acked(target, payload, guarantees)
@@ -375,6 +384,7 @@ class NodeCallMethods(Assembly):
 
     async def _cast_intercepted(self, target: str, payload: Any, options: SendOptions | None = None) -> None:
         """Send an at-most-once cast through the interceptors."""
+        # `is_call` is False, and a cast has no `timeout_s`
         await self._send(Outgoing(target, payload, False, None, options=options or self._no_options))
 
     async def _call_intercepted(
@@ -417,6 +427,7 @@ class NodeCallMethods(Assembly):
             opened.append(await self._streams.open(out.target, out.payload, items, timeout_s, tried, out.options))
             return opened[-1]
 
+        # True is `is_call`
         outgoing = Outgoing(target, payload, True, timeout_s, is_stream=True, options=options)
         try:
             chosen = await compose_send(self._interceptors, open_stream)(outgoing)

@@ -90,6 +90,7 @@ class NodeConfigMethods(Assembly):
         self._is_joined = False
         self._closers.append(self._close_config)
         if (file := self._config_file()) is not None and os.path.exists(file):
+            # `own_settings` are fdn's settings, as opposed to the application's sections
             self.settings = self._config_holder().tree.own_settings.in_force
 
     def _config_file(self) -> Path | None:
@@ -112,6 +113,7 @@ class NodeConfigMethods(Assembly):
             # a node that is alone waits while members of its earlier cluster may still dial it
             await self._events.gate.redialled()
         self._is_joined = True
+        # this node uses the live configuration, or some member has loaded the config part
         if self._holders or any("config" in parts for parts in self._view.parts.values()):
             await self._host.run((await self._parts.load("config")).catch_up())
         if self._holders:
@@ -141,6 +143,7 @@ class NodeConfigMethods(Assembly):
             with contextlib.suppress(Error):  # the node is stopping
                 getattr(await self._parts.load("config"), method)(*arguments)
 
+        # `keep` tracks the task, so that closing the node cancels it
         self._host.post(lambda: self._consensus.keep(start_task(notify())))
 
     async def _close_config(self) -> None:

@@ -53,6 +53,7 @@ class NodeEventMethods(PoolOwner):
     """The methods of a node that publish and subscribe."""
 
     __slots__ = ()
+    # `_publish` sends without options, and `_publish_with` with them
     _publish: Callable[[str, Any], Awaitable[int]]
     _publish_with: Callable[[str, Any, SendOptions], Awaitable[int]]
 
@@ -191,6 +192,7 @@ class NodeEventMethods(PoolOwner):
         ends_at = self._acked_delivery.ends_at(self.settings.calls.timeout_s if timeout is None else timeout)
         for link in self._data.links.all_links():
             link.copy_lent()  # a slow receiver must not make this sender wait
+        # weak references to the lent buffers that ZeroMQ has not sent yet
         lent = in_sockets()
         abandoned = await self._acked_delivery.flush(timeout)
         # each weak reference dies when its socket has sent the buffer
@@ -303,18 +305,21 @@ class NodeEventMethods(PoolOwner):
             NotFound: With `durable`, no stream stores `pattern`.
             Conflict: The durable group exists with another `pattern` or `ordered_by`.
         """
+        # `pool` holds only the limits, or None without `processes` and `threads`
         if pool := subscription_pool_limits(
             pattern, handler, processes, threads, handler_timeout, memory, recycle_after
         ):
             self._check_running()
             concurrency = pool.size if concurrency == 1 else concurrency
             pooled = self._pooled_handler(pattern, handler, pool, concurrency)
+            # the node subscribes a stub with the handler's signature, which awaits the pool
             handler = inject(pooled.make_stub(), self._injected)
         elif (handler := limited_handler(pattern, handler, handler_timeout)) is not None:
             handler = self._runner.wrap_for_loop("subscription", pattern, handler, has_node=False)
         if handler is not None and payload is not None:
             self._check_payload_option(pattern, handler, payload)
         subscription: Subscription[Any] | DurableSubscription[Any]
+        # `since` and `backoff` are options of durable subscriptions only
         if durable or since is not None or backoff is not None:
             subscription = await self._subscribe_durably(
                 pattern,
@@ -352,6 +357,7 @@ class NodeEventMethods(PoolOwner):
 
     def _check_payload_option(self, pattern: str, handler: Callable[..., Any], payload: Any) -> None:
         """Warn, or refuse under `strict`, if `payload=` differs from the type in the handler's annotation."""
+        # the handler's single payload parameter, or None
         declared = signature_of(f"of {pattern}", handler).single
         if declared is None or declared.type != decoder_for(payload).type:
             detail = "payload= has no effect, because the handler's annotation selects the type"
@@ -369,6 +375,7 @@ class NodeEventMethods(PoolOwner):
 
     def _enable_publish(self) -> None:
         """Bind `publish` to the shortest code path that the settings, observers and interceptors allow."""
+        # both wrappers report to the observer; the eager one adds no coroutine to a send that ends at once
         publish = observed_eagerly(self._observer, "event.out", self._events.publisher.publish)
         publish_with = observed(self._observer, "event.out", self._events.publisher.publish_with)
         self._send_acked_event = observed(
@@ -376,6 +383,7 @@ class NodeEventMethods(PoolOwner):
         )
         self._publish, self._publish_with = publish, publish_with
         if self.settings.events.parallelism > 1:
+            # only the path with options chooses among the parallel connections to a peer
             self._publish = lambda subject, payload: publish_with(subject, payload, NO_OPTIONS)
         if self._interceptors:
             self._send_event = compose_one_way(self._interceptors, publish, publish_with)
@@ -407,6 +415,7 @@ class NodeEventMethods(PoolOwner):
         if delivery is not None or causal is not None or confirm:
             options = send_options(key, priority, latest, when_full, self.settings.delivery.when_full)
             guarantees = delivery_guarantees(delivery, causal, confirm, options if id is None else options.with_id(id))
+            # None means at-most-once
             if guarantees is not None:
                 return self._publish_acked(subject, payload, guarantees)
         if key is None and priority is None and latest is None and when_full is None and id is None and copy:
@@ -427,5 +436,6 @@ class NodeEventMethods(PoolOwner):
         """Publish an at-most-once event through the interceptors."""
         if options is None and self.settings.events.parallelism > 1:
             options = NO_OPTIONS
+        # `is_call` is False, and an event has no `timeout_s`
         sent: int = await self._send_event(Outgoing(subject, payload, False, None, is_event=True, options=options))
         return sent

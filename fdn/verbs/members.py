@@ -52,8 +52,10 @@ class NodeStats:
     timers: TimersStats
     blobs: BlobsStats
     delivery: "fdn.events.delivery.acked_delivery.AckedDeliveryStats"
+    # the pool of shared memory
     shared: PoolStats
     services: "fdn.registry.resilience.resilient_caller.ServicesStats"
+    # the HTTP and DNS servers
     outside: OutsideStats
     parts: Mapping[str, Any] = dataclasses.field(default_factory=dict)  # counters of the loaded parts, by name
 
@@ -148,6 +150,7 @@ class NodeMembershipMethods(Assembly):
 
     async def _query_metrics(self, query: "MetricsQuery") -> "MetricsResult":
         self._check_running()
+        # `_host` is the control plane's loop: `run` awaits a coroutine there, and `call` a plain function
         result: MetricsResult = await self._host.run((await self._parts.load("metrics")).query(query))
         return result
 
@@ -275,6 +278,7 @@ class NodeMembershipMethods(Assembly):
         """Return a snapshot of every component's counters."""
         self._check_running()
         control = await self._host.call(self._control.stats)
+        # the remaining fields of `NodeStats`, by name
         work = await self._work_stats()
         timers, outside = work["parts"].get("timers", TimersStats()), work["parts"].get("http_dns", OutsideStats())
         return NodeStats(control, self._data.stats(), timers=timers, outside=outside, **work)

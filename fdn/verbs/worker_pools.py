@@ -156,12 +156,14 @@ class NodeWorkerPoolMethods(PoolOwner):
         def find(name: str) -> Any:
             tasks = (task for app in cast("Node", self)._apps for task in app.tasks.values() if task.name == name)
             task = next(tasks, None)
+            # the setting `tasks.runs` says whether this node runs tasks at all
             runs = task is not None and self.settings.section("tasks").runs
             return self._pools.function(name, task if runs else None)
 
         async def answer(body: msgspec.Raw, context: Context) -> Any:
             from fdn.workers.map_service import MapService
 
+            # None in a cluster without keys, where every caller is allowed
             access = self._access
             allows = None if access is None else lambda *arguments: access.permissions.denial(*arguments) is None
             return await MapService(find, allows).handle(body, context)
@@ -172,6 +174,7 @@ class NodeWorkerPoolMethods(PoolOwner):
         self._dispatcher.check_access = check_permission
 
     async def _work_stats(self) -> dict[str, Any]:
+        # `_pools` is a lazy attribute of `PoolOwner`, which the check with `vars` below does not create
         stats = await super()._work_stats()
         if "_pools" in vars(self):
             stats["parts"] = {**stats["parts"], "workers": self._pools.stats()}

@@ -74,8 +74,11 @@ class _NodeLink(logging.Handler):
         super().__init__()
         self.pipe = pipe
         self.pid = os.getpid()
+        # True while the worker handles a message of the node; only then may it send requests
         self.is_working = False
+        # the cache of `parent_node`
         self.node: Any = None
+        # replies carry no id, so only one thread at a time may have a request open
         self.request_lock = threading.Lock()
         self._notifications: list[tuple[Any, ...]] = []
         self._flushed_at = 0.0
@@ -118,6 +121,7 @@ class _NodeLink(logging.Handler):
                 raise Error(f"a worker can use {method} only during a call", hint="finish that work before returning")
             self.flush()
             self.pipe.send(dumps(("ask", (key, method, arguments, keywords))))
+            # the node has closed the socket
             if (message := self.pipe.receive()) is None:
                 os._exit(1)
         kind, value = loads(message.buffers)
@@ -126,6 +130,7 @@ class _NodeLink(logging.Handler):
         return value
 
 
+# bound by `work`, so it exists only in a worker process
 _link: _NodeLink
 
 
@@ -137,6 +142,7 @@ class CallbackProxy:
 
     def __call__(self, *arguments: Any) -> None:
         """Run the callback on the node's loop, without waiting."""
+        # the name of the attribute of `fdn.workers.worker_process.Callback` that holds the callback
         _link.notify(self._key, "function", arguments, at_once=True)
 
 
@@ -145,6 +151,7 @@ class MetricProxy:
 
     def __init__(self, key: int) -> None:
         self._key = key
+        # the proxies of derived metrics, by the repr of the call that has returned each
         self._handles: dict[str, Any] = {}
 
     def __getattr__(self, name: str) -> Any:
@@ -229,6 +236,7 @@ class _CallRunner:
         """Unpickle and run one `WorkerCall`, with its scope and the node's clock and log levels."""
         function, arguments, keywords, scope, offset_s, levels = loads(buffers)
         if levels != self._levels:
+            # also reset the loggers that only the previous call has named
             for name in self._levels | levels:
                 logging.getLogger(name).setLevel(levels.get(name, logging.NOTSET))
             self._levels = levels
@@ -243,7 +251,9 @@ def work(pipe: WorkerPipe) -> None:
     """Serve the node's messages until it closes the socket."""
     global _link
     _link, runner = _NodeLink(pipe), _CallRunner()
+    # the import hook then reports new application modules to the node, which pins their version for all workers
     PINNED.report = _link.report_import
+    # the first message is the pool's function; all later ones are calls
     step: Callable[[Sequence[bytes | memoryview]], Any] = runner.load
     while (message := pipe.receive()) is not None:
         _link.is_working = True
@@ -251,6 +261,7 @@ def work(pipe: WorkerPipe) -> None:
         if os.getpid() != _link.pid:  # the function has forked, and its child has returned
             flush_output()
             os._exit(0)
+        # wait for another thread's open request, whose reply this loop must not receive
         with _link.request_lock:
             _link.is_working = False
         _link.flush()

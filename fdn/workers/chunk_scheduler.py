@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 __all__ = ("ChunkScheduler", "ItemFailure", "RegisteredFunction", "registered")
 
 _log = logging.getLogger("fdn.workers")
+# the run time that a chunk should have
 _CHUNK_S: Final = 0.05
 _CHUNK_ITEMS_MAX: Final = 512
 _CHUNK_BYTES_MAX: Final = 1024 * 1024
@@ -185,9 +186,11 @@ class ChunkScheduler:
             ) from None
         body = await self._node.call(f"fdn.map@{node}", request, returns=msgspec.Raw, timeout=math.inf, retry=0)
         reply = decode(body, self._reply)
+        # `results` has only the successes, in order; `errors` has the failures by the call's index
         results, count = iter(reply.results), len(reply.results) + len(reply.errors)
         by_time = count * _CHUNK_S / max(reply.seconds, 1e-6)
         by_size = _CHUNK_BYTES_MAX / max(len(request) / len(calls), len(body) / count)
+        # a chunk grows at most fourfold at a time
         self.chunk_items = max(1, int(min(by_time, by_size, 4 * self.chunk_items, _CHUNK_ITEMS_MAX)))
         return [ItemFailure(_error(reply.errors[at])) if at in reply.errors else next(results) for at in range(count)]
 
@@ -196,10 +199,12 @@ class ChunkScheduler:
         arguments, keywords = calls[0]
         names = [] if self._function is None else _payload_names(self._function)
         named = dict(zip(names, arguments, strict=False)) | dict(keywords)
+        # a handler with several parameters takes a dict, and any other its one value
         payload = named if len(names) > 1 else next(iter((*arguments, *keywords.values())), None)
         try:
             return [await self._node.call(f"{self._name}@{node}", payload, returns=self._returns, timeout=math.inf)]
         except Error as error:
+            # `run` retries these; any other error is the call's own outcome
             if isinstance(error, Unreachable | Overloaded) and (error.retryable or not error.node):
                 raise
             return [ItemFailure(_with_builtin_class(error))]
@@ -217,6 +222,7 @@ class ChunkScheduler:
                     node = min(free, key=lambda node: (self._busy[node] + 1) / self._slots[node])
                     self._busy[node] += 1
                     return node
+                # all workers are busy, and the timeout counts only time without any node
                 if self._slots:
                     gives_up_at = self._loop.time() + self._node.settings.calls.timeout_s
                 elif not self._probes and (self._last_error is None or not self._last_error.transient):
@@ -239,6 +245,7 @@ class ChunkScheduler:
         self._node._check_running()
         # A draining node still works for its own map, which could not finish otherwise.
         nodes = {it.node for it in self._node.reachable() if it.me or it.state != "draining"}
+        # without instances the function may be a task, so every node is probed
         if instances := self._node._directory.index.serving(self._name):
             nodes &= {it.node for it in instances if it.ready or self._node._directory.is_last_resort(it)}
             if not nodes:
@@ -263,6 +270,7 @@ class ChunkScheduler:
             self._slots[node] = max(1, int(reply["slots"]))
         except NotFound:
             self._probe_at[node] = self._loop.time() + _REPROBE_S
+            # the node has the service, but `fdn.map` does not know it, so it gets ordinary calls
             if is_service:
                 self._slots[node] = _PLAIN_SLOTS
                 self._plain.add(node)
@@ -280,6 +288,7 @@ class ChunkScheduler:
         self._slots.pop(node, None)
         self._plain.discard(node)
         self._probe_at[node] = self._loop.time() + _POLL_S
+        # `Unreachable` is transient, so `_acquire` keeps waiting instead of raising at once
         may_return = isinstance(error, Cancelled | NotFound | DeadlineExceeded)
         self._last_error = Unreachable(error.message) if may_return else error
 
@@ -315,6 +324,7 @@ def _error(body: Any) -> Error:
 def _with_builtin_class(error: Error) -> Error:
     """Make a remote `ValueError` also an instance of `ValueError`, as callers of an executor expect."""
     if isinstance(error, RemoteError) and (kind := _remote_class(error.remote_type)) is not None:
+        # skip the constructor, and copy the state instead
         both = kind.__new__(kind)
         both.args = error.args
         vars(both).update(vars(error))

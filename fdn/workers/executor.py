@@ -51,6 +51,7 @@ class NodeExecutor(concurrent.futures.Executor):
 
     def __init__(self, node: "Node", pool: "WorkerPool | None") -> None:
         self._node, self._pool = node, pool
+        # `_thread` is the id of the thread that runs the node's loop
         self._loop, self._thread = node._loop, node._thread
         self._local_slots = asyncio.Semaphore(pool.size if pool else 1)
         self._schedulers: dict[str, ChunkScheduler] = {}
@@ -61,6 +62,7 @@ class NodeExecutor(concurrent.futures.Executor):
         # One thread runs the callbacks in order, as in a `ProcessPoolExecutor`. It ends when no callback is left.
         self._callbacks: collections.deque[Callable[[], object]] = collections.deque()
         self._callback_thread: threading.Thread | None = None
+        # shares `_lock`; notified when a future leaves `_tasks`, and when the callback thread ends
         self._settled = threading.Condition(self._lock)
 
     @property
@@ -81,6 +83,7 @@ class NodeExecutor(concurrent.futures.Executor):
         function = registered(fn)
 
         async def work(begin: Callable[[], bool]) -> Any:
+            # a batch of one call
             return next(iter(await self._run_on_cluster([(function, args, kwargs)], begin)), None)
 
         return self._schedule(work)
@@ -108,6 +111,7 @@ class NodeExecutor(concurrent.futures.Executor):
         with self._lock:
             tasks = {future: task for future, task in self._tasks.items() if futures is None or future in futures}
         for future, task in tasks.items():
+            # a future that has begun cannot be cancelled, so its task is
             if not future.cancel() and task is not None:
                 with contextlib.suppress(RuntimeError):  # the loop is closed
                     self._loop.call_soon_threadsafe(task.cancel)
@@ -121,6 +125,7 @@ class NodeExecutor(concurrent.futures.Executor):
             warn_of_options(self._node._warnings, task.name, ignored)
 
     def _has_called_back(self) -> bool:
+        """Return whether all done callbacks have run. A cancelled future ran its callbacks when it was cancelled."""
         return self._callback_thread is None and all(future.cancelled() for future in self._tasks)
 
     def _call_back(self, callback: Callable[[Any], object], future: concurrent.futures.Future[Any]) -> None:
@@ -193,11 +198,13 @@ class NodeExecutor(concurrent.futures.Executor):
         self, calls: Sequence[tuple[RegisteredFunction, Sequence[Any], Mapping[str, Any]]], begin: Callable[[], bool]
     ) -> list[Any]:
         results: list[Any] = [None] * len(calls)
+        # one chunk for each function name
         for name, first in {function.name: function for function, _, _ in calls}.items():
             scheduler = self._schedulers.get(name) or self._schedulers.setdefault(
                 name, ChunkScheduler(self._node, first)
             )
             chunk = {at: it.call(args, kwargs) for at, (it, args, kwargs) in enumerate(calls) if it.name == name}
+            # not strict: the scheduler returns no outcomes if the future was cancelled
             for at, outcome in zip(chunk, await scheduler.run(list(chunk.values()), begin), strict=False):
                 if type(outcome) is ItemFailure:
                     raise outcome.error

@@ -31,6 +31,7 @@ from fdn.workers.truncation_guard import TruncationGuard
 
 __all__ = ("ForkUnsafeObject", "ImportWatch", "open_descriptors")
 
+# (owner, attribute) of the functions through which an import obtains random values or a unique id
 _ENTROPY: Final = ((os, "urandom"), (random, "_urandom"), (random.Random, "seed"), (uuid, "uuid1"))
 _TEMPORARY_NAMES: Final = vars(tempfile)["_RandomNameSequence"]
 _SHARING_MODULES: Final = frozenset(
@@ -53,11 +54,14 @@ class ImportWatch:
     """
 
     def __init__(self, *, is_worker: bool = False) -> None:
+        # watches the files that the imports open for writing
         self._files = TruncationGuard(appends=is_worker)
+        # this, `_descriptors` and `_random_state` are the state before the imports
         self._modules = set(sys.modules)
         self.made: set[str] = set()
         self._descriptors = open_descriptors()
         self._random_state = random.getstate()
+        # the first line of the application that has drawn entropy or the process id, or empty
         self._id_location = ""
 
     def run(self, modules: Mapping[str, str | None]) -> None:
@@ -85,6 +89,7 @@ class ImportWatch:
             return ForkUnsafeObject("a random generator or an id", self._id_location or "the module random")
         if path := next(filter(os.path.exists, self.made), ""):
             return ForkUnsafeObject("a temporary file", path)
+        # `_thread._count` also sees threads that bypass `threading`
         if _thread._count() or threading.active_count() > 1:
             return ForkUnsafeObject("a thread", self._name_of(threading.enumerate()[::-1]))
         if self._leftover_object():
@@ -102,6 +107,7 @@ class ImportWatch:
         opened = open_descriptors() - self._descriptors
         if shared := set(map(id, _process_shared(objects))):
             opened = {it for it in opened if not _is_nameless(it)}
+        # the objects that may hold an open descriptor; they only help to name it
         holders: list[Any] = []
         for it in objects:
             kind = type(it)  # `isinstance` would evaluate a lazy proxy
@@ -128,6 +134,7 @@ class ImportWatch:
     def _name_of(self, objects: list[Any], fallback: str = "") -> str:
         """Return the application's global variable that holds one of the objects, or else a description."""
         wanted = set(map(id, objects))
+        # `PINNED.sources` has the application's own modules, as opposed to libraries
         for module in sorted((sys.modules.keys() - self._modules) & PINNED.sources.keys()):
             for name, value in vars(sys.modules[module]).items():
                 if id(value) in wanted or (type(value) is io.TextIOWrapper and id(value.buffer) in wanted):
@@ -195,6 +202,7 @@ def _is_nameless(descriptor: int) -> bool:
         with socket.socket(fileno=os.dup(descriptor)) as duplicate, contextlib.suppress(OSError):
             return not duplicate.getsockname() and not duplicate.getpeername()
         return False
+    # a file without a name, or a segment of `multiprocessing.shared_memory`
     is_memory = not found.st_nlink or os.path.realpath(f"/dev/fd/{descriptor}").startswith("/dev/shm/psm_")
     return stat.S_ISFIFO(found.st_mode) or is_memory
 
@@ -231,6 +239,7 @@ def _import(name: str, file: str | None) -> None:
         importlib.import_module(name)
     except ModuleNotFoundError as error:
         spec = importlib.util.spec_from_file_location(name, file) if file else None
+        # use the file only if the module itself or a parent package is missing, and not one of its imports
         if spec is None or spec.loader is None or not f"{name}.".startswith(f"{error.name}."):
             raise
         sys.modules[name] = module = importlib.util.module_from_spec(spec)

@@ -37,6 +37,7 @@ _ONE_THREAD: Final = dict.fromkeys(
     ),
     "1",
 )
+# its arguments are the socket's descriptor, the node's pid, the existing workers (none at first), and the module path
 _PROGRAM: Final = (
     "import gc, sys; gc.disable(); sys.path[:] = sys.argv[4:]; from fdn.workers.server import serve; "
     "serve(*sys.argv[1:4])"
@@ -50,12 +51,14 @@ class ForkServer:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
+        # the number of pools that have acquired this server
         self._users = 0
         self._running: tuple[subprocess.Popen[bytes], WorkerPipe] | None = None
         self._numbers = itertools.count()
         # by request number: the `report` callback of each worker that has not ended
         self._reports: dict[int, Callable[[int, int | None], None]] = {}
         self._request_lock = asyncio.Lock()
+        # resolves when the outstanding request has ended
         self._forked: asyncio.Future[None] | None = None
         # the outstanding request, and the worker's end of its socket
         self._request: tuple[ForkRequest, socket.socket] | None = None
@@ -64,8 +67,11 @@ class ForkServer:
         self._code: dict[str, ModuleSource] = {}  # replaced at each change, so that identity tells its version
         # the version of `_code` that the forkserver has; None to send it again
         self._sent_code: object = None
+        # the import counts at the last scan of `code`, which scans again only when they change
         self._imports_seen: object = None
+        # the changed packages that have had their warning
         self._changed_libraries: set[str] = set()
+        # from here on, `LOADED` records the source of each application module that this process imports
         LOADED.watch()
         self._guard = ForkGuard("this pool")
         self._guard.on_fork = self._disown
@@ -221,6 +227,7 @@ class ForkServer:
         process.kill()
         code = process.wait() or -signal.SIGKILL
         self._end_request()
+        # pid 0 tells each worker's handle that the forkserver has ended, and not the worker itself
         while self._reports:
             self._reports.popitem()[1](0, code)
 

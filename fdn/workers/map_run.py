@@ -55,14 +55,17 @@ class MapRun:
         self._total = len(items) if isinstance(items, Sized) else None
         self._bar = _ProgressBar(self._function.name) if progress and not callable(progress) else None
         self._report = progress if callable(progress) else self._bar
+        # the number of finished items that the progress has counted
         self._done = 0
         self._scheduler: ChunkScheduler | None = None
+        # the running chunks and the finished ones that are not yielded yet, in input order
         self._chunks: collections.deque[asyncio.Future[list[Any]]] = collections.deque()
         self._running = 0
         # for an asynchronous input: `_pump` reads it, and `_gathered` holds the items of its next chunk
         self._gathered: list[Any] = []
         self._pump: asyncio.Task[None] | None = None
         self._is_input_exhausted = False
+        # raised only after the results of all earlier items
         self._input_error: Exception | None = None
         # `_changed` wakes `_step`, and `_has_capacity` wakes `_pump`
         self._changed, self._has_capacity = asyncio.Event(), asyncio.Event()
@@ -134,6 +137,7 @@ class MapRun:
                 self._pump = start_task(self._read_async(self._items))
         self._start(items)
         while True:
+            # in order, only the oldest chunk may be yielded
             candidates = itertools.islice(self._chunks, 1 if self._is_ordered else None)
             if (ended := next((chunk for chunk in candidates if chunk.done()), None)) is not None:
                 self._chunks.remove(ended)
@@ -162,6 +166,7 @@ class MapRun:
             self._chunks.append(chunk := start_task(self._scheduler.run(calls)))
             self._running += 1
             chunk.add_done_callback(self._on_chunk_done)
+            # `_read_async` and its timers share this list, so it is emptied in place
             items.clear()
 
     def _on_chunk_done(self, chunk: "asyncio.Future[list[Any]]") -> None:
@@ -230,5 +235,6 @@ class _ProgressBar:
             amount = f"[{'#' * (_BAR_CELLS * done // total):<{_BAR_CELLS}}] {done}/{total} {100 * done // total}%"
             times = times if is_last else f"{format_duration(max(0, round(elapsed_s * (total - done) / done)))} left"
         line = f"{self._name} {amount} {done / elapsed_s:.1f}/s {times}"
+        # the padding erases the rest of a longer previous line
         sys.stderr.write((f"\r{line:<79}" if self._is_live else line) + ("\n" if is_last or not self._is_live else ""))
         sys.stderr.flush()

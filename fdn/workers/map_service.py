@@ -27,6 +27,7 @@ from fdn.workers.pooled_handlers import PooledTarget
 
 __all__ = ("MapService", "MappedFunction")
 
+# marks an argument that a call does not pass
 _UNSET: Final = msgspec.UNSET
 _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
@@ -77,6 +78,7 @@ class MappedFunction:
         self._rest: dict[Any, tuple[str, Any]] = {}  # the name and type of `*args` and `**kwargs`, by kind
         for name, parameter in self._signature.parameters.items():
             hint = hints.get(name, Any)
+            # `X | None` is injected like `X`
             kinds = typing.get_args(hint) if type(None) in typing.get_args(hint) else (hint,)
             if kind := next((it for it in (*supplied, Context) if it in kinds), None):
                 # the class `Context` is a placeholder, which `read` replaces with the request's context
@@ -104,12 +106,14 @@ class MappedFunction:
                 return self._read_variadic(body, supplied)
             chunk = decode(body, self._decoder)
         except (BadRequest, TypeError) as error:
+            # drop msgspec's path into the request, which means nothing to the caller
             cause = str(error.__cause__ or error).partition(" - at `$.calls")[0]
             hint = f"it takes {self._signature}"
             raise BadRequest(f"the arguments do not fit {self.subject}: {cause}", hint=hint) from None
         names, values_of = [field[0] for field in self._fields], msgspec.structs.astuple
         calls = []
         for call in chunk.calls:
+            # a call is two Structs, its positional and its keyword arguments; each has a field for every parameter
             given = (pair for part in call for pair in zip(names, values_of(part), strict=True))
             keywords = {name: value for name, value in given if value is not _UNSET} | supplied
             calls.append(([keywords.pop(name) for name in self._positional_only if name in keywords], keywords))
@@ -121,9 +125,11 @@ class MappedFunction:
             parameters=[it for it in self._signature.parameters.values() if it.name not in supplied]
         )
         kinds = {name: kind for name, kind, *_ in (*self._fields, *self._rest.values())}
+        # parameter kinds are ordered, so `<=` includes the positional-only ones
         positional = [kinds[it.name] for it in given.parameters.values() if it.kind <= it.POSITIONAL_OR_KEYWORD]
         args_type, kwargs_type = (self._rest.get(it, ("", Any))[1] for it in _VARIADIC)
         shapes = decode(body, _read_raw_calls).calls
+        # add enough fields for the call with the most arguments
         positional += [args_type] * (max((len(args) for args, _ in shapes), default=0) - len(positional))
         names = sorted({name for _, keywords in shapes for name in keywords})
         own = {name: kind for name, kind, _ in self._fields}
@@ -181,5 +187,6 @@ class MapService:
             error["node"] = error.get("node") or context.node_id
             if "traceback" in error:  # it quotes source lines
                 error["traceback"] = redacted(error["traceback"])
+        # without a pool, the function is an `async def` that runs on the node's loop
         slots = pool.size if pool else cores()
         return {"results": results, "errors": errors, "seconds": seconds, "slots": slots, "ignored": function.ignored}

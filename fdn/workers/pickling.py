@@ -32,11 +32,14 @@ _STRUCT_OPTIONS: Final = (
     *("frozen", "eq", "order", "array_like", "gc", "repr_omit_defaults", "omit_defaults", "forbid_unknown_fields"),
     *("weakref", "dict", "cache_hash", "tag", "tag_field"),
 )
+# prefixes of the class attributes that creating a Struct makes anew, so they are not sent
 _GENERATED: Final = ("__struct_", "__msgspec_", "__slots__", "__match_args__", "__dict__", "__weak", "__orig", "_abc_")
 _ADDRESS: Final = r" at 0x[0-9a-f]+"  # differs between a value and its copy
+# the type of a function under `functools.cache` or `lru_cache`
 _CACHED: Final[Any] = type(functools.cache(print))
 
 _classes: "weakref.WeakValueDictionary[bytes, type]" = weakref.WeakValueDictionary()  # sent or received by value
+# `_sent` and `_received` give the token of a class, and `_classes` the class of a token
 _sent: "weakref.WeakKeyDictionary[type, bytes]" = weakref.WeakKeyDictionary()
 _received: dict[type, bytes] = {}
 _script: types.ModuleType | None = None  # in a worker, the module that stands in for the node's script
@@ -60,6 +63,7 @@ def dumps(
         return view.nbytes < INLINE_BYTES_MAX
 
     file = io.BytesIO()
+    # protocol 5 has out-of-band buffers; a buffer stays in the pickle if the callback returns True
     pickler = _WorkerPickler(file, 5, is_in_band)
     pickler.replace, pickler.modules = replace, set() if modules is None else modules
     pickler.dump(value)
@@ -98,6 +102,7 @@ class PortableError:
         else:
             parts = [_part(it) for it in arguments]
         named = {name: _part(it) for name, it in attributes.items()}
+        # the first entry is the exception's own class
         bases = [_try_dumps(it) for it in kind.__mro__ if issubclass(it, BaseException)]
         whole = None if _has_native_reduce(kind) else _try_dumps(error)
         names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
@@ -126,8 +131,10 @@ class _WorkerPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle 
             return reduced
         elif isinstance(value, types.CodeType):  # cloudpickle drops the file's name, which tracebacks need
             return marshal.loads, (marshal.dumps(value),)
+        # `dataclasses` compares this sentinel by identity, so it must not be copied
         elif value is dataclasses.MISSING:
             return getattr, (dataclasses, "MISSING")
+        # a cached function pickles by name, which fails for the script's and for local ones
         elif isinstance(value, _CACHED) and (value.__module__ == "__main__" or "<" in value.__qualname__):
             return _make_cached, (value.__wrapped__, value.cache_parameters())
         elif isinstance(value, BaseException) and _has_native_reduce(type(value)):
@@ -202,6 +209,7 @@ def _error_state(error: BaseException) -> tuple[tuple[Any, ...], dict[str, Any]]
 def _make_error(kind: type[BaseException], arguments: Sequence[Any], attributes: dict[str, Any]) -> BaseException:
     """Rebuild an exception. A constructor written in Python does not run: its parameters often differ from `args`."""
     native = next(base for base in kind.__mro__ if isinstance(vars(base).get("__init__"), types.WrapperDescriptorType))
+    # find the nearest base whose `__new__` is built in
     allocator: Any = kind
     while not isinstance(vars(allocator).get("__new__"), types.BuiltinFunctionType):
         allocator = allocator.__base__

@@ -21,11 +21,14 @@ __all__ = ("INLINE_BYTES_MAX", "PipeMessage", "WorkerPipe")
 INLINE_BYTES_MAX: Final = 64 * 1024
 _MAPPED_BYTES_MIN: Final = 1024 * 1024  # copying a smaller message is cheaper than mapping it
 _MAPPINGS_MAX: Final = 64  # each mapping holds a descriptor; further messages are copied
+# a spare is a shared file that the sender keeps for reuse
 _SPARES_MAX: Final = 2
 _SPARE_BYTES_MAX: Final = 65 * 1024 * 1024
 _COPY_CHUNK_BYTES: Final = 1024 * 1024  # copied at a time, because a copy holds the GIL
 _ALIGNMENT: Final = 64
 _HEADER: Final = struct.Struct("=IB")  # the length of the data that follows, and its kind
+# the kinds of frame: the message itself; the sizes of the buffers in an attached file; the message with the caller's
+# descriptor
 _INLINE, _SHARED, _WITH_DESCRIPTOR = range(3)
 
 
@@ -39,6 +42,7 @@ class PipeMessage(NamedTuple):
 class _Mapping(mmap.mmap):
     """The mapping of a received file. When nothing refers to it any more, it marks the file as free for its sender."""
 
+    # the pid of the receiver; a forked child must not free the file
     owner = 0
 
     def __del__(self) -> None:
@@ -89,6 +93,7 @@ class WorkerPipe:
         self.socket = connected
         self.is_ended = False
         self._received = bytearray()
+        # received descriptors in arrival order, until `_parse` reaches their frames
         self._descriptors: collections.deque[int] = collections.deque()
         self._spares: list[_SharedFile] = []
         self._sending = threading.RLock()
@@ -114,6 +119,7 @@ class WorkerPipe:
         while (message := self._parse()) is None and not self.is_ended:
             try:
                 flags = 0 if wait else socket.MSG_DONTWAIT
+                # 64 bytes of control data hold 16 descriptors
                 data, controls, _, _ = self.socket.recvmsg(INLINE_BYTES_MAX, socket.CMSG_SPACE(64), flags)
             except BlockingIOError:
                 break
@@ -153,6 +159,7 @@ class WorkerPipe:
         sizes = [len(each) for each in buffers]
         ranges = list(_buffer_ranges(sizes))
         size = ranges[-1][1]
+        # the first byte is 0 once the receiver has released the file
         spare = next((it for it in self._spares if len(it.memory) >= size and not it.memory[0]), None)
         is_new = spare is None
         if spare is None:
@@ -203,6 +210,7 @@ def _buffer_ranges(sizes: Sequence[int]) -> Iterator[tuple[int, int]]:
     start = _ALIGNMENT
     for size in sizes:
         yield start, start + size
+        # round up to a multiple of `_ALIGNMENT`
         start += size + -size % _ALIGNMENT
 
 

@@ -76,6 +76,7 @@ class WorkerPool:
     ) -> None:
         self.function = function
         self.name = name or getattr(function, "__qualname__", type(function).__qualname__)
+        # 0 is the number of threads
         self.limits = pool_limits(self.name, processes, 0, timeout, memory, recycle_after)
         if processes_min is not None:
             self.limits = self.limits._replace(processes_min=processes_min)
@@ -87,7 +88,9 @@ class WorkerPool:
             raise ConfigError(f"the pool of {self.name} has no workers", hint="pass processes=N")
         self._slots = asyncio.Semaphore(self.size)
         self._server: ForkServer | None = None
+        # every process that has not ended, also the starting and the exiting ones
         self._workers: set[WorkerProcess] = set()
+        # a stack: the longest idle worker is first, and calls take the last
         self._idle: list[WorkerProcess] = []
         # the modules that the pickles refer to, for the forkserver to preload
         self._modules: set[str] = set()
@@ -96,6 +99,7 @@ class WorkerPool:
         self._counts = dict.fromkeys(("waiting", "running", "runs", "started", "died", "timed_out", "recycled"), 0)
         self._is_closed = False
         self.start_failure = ""
+        # the running tasks of `_start_for_calls`
         self._starts: set[asyncio.Task[None]] = set()
         self._worker_waiters = 0  # calls that have a slot, and wait for a worker
         self._changed = asyncio.Event()  # a worker has become idle, or `start_failure` has begun or ended
@@ -212,6 +216,7 @@ class WorkerPool:
         loop, proxied, worker = asyncio.get_running_loop(), ProxiedObjects(), None
         timers: _Timers = {}
         try:
+            # 0.0 is a placeholder for `clock_offset_s`, which is set once a worker is taken
             call = WorkerCall(function, arguments, keywords, plain_scope(), 0.0, _log_levels())
             if not self._idle:
                 self._pack(call, ProxiedObjects())  # only to collect the modules to preload
@@ -228,6 +233,7 @@ class WorkerPool:
         finally:
             for timer in timers.values():
                 timer.cancel()
+            # a callback is valid only during its call; the node and the metrics stay proxied
             for key in (key for key, it in proxied.items() if isinstance(it, Callback)):
                 self._proxied.pop(key, None)
             if worker is not None and worker.is_usable:
@@ -252,8 +258,10 @@ class WorkerPool:
                 if worker.is_usable and (worker.code is self._server.code() or await self._update(worker)):
                     return worker
                 continue
+            # start one worker for each waiting call; this call is not yet counted among the waiters
             if not self.start_failure and len(self._starts) <= self._worker_waiters:
                 starting = self._start_for_calls(self._pack_function())
+                # the empty context keeps the caller's context variables out of work that outlives the call
                 self._starts.add(start_task(starting, context=contextvars.Context()))
             self._worker_waiters += 1
             try:
@@ -275,6 +283,7 @@ class WorkerPool:
         """
         assert self._server is not None
         worker.code = self._server.code()
+        # `pin` runs in the worker, and returns False if the worker has imported another version of a module
         call = WorkerCall(pin, [worker.code], {}, None, 0.0, _log_levels())
         with contextlib.suppress(Error), hold_virtual_clock(is_timed=False):
             if await worker.exchange(dumps(tuple(call))):
@@ -318,6 +327,7 @@ class WorkerPool:
 
     def _set_start_failure(self, reason: str) -> None:
         """Set or clear the reason why no worker can start, publish it as a problem, and wake the waiting calls."""
+        # by pool: its name, the reason, and the wall time at which the failure began
         failures = loop_pool_state(asyncio.get_running_loop()).failures
         if not reason or self._is_closed:
             reason = ""
@@ -372,6 +382,7 @@ class WorkerPool:
             )
             return
         message = f"the worker process of {self.name} used {format_size(used)}, above its limit of {format_size(limit)}"
+        # -9 is the exit code after SIGKILL
         worker.kill(WorkerDied(message, hint="raise memory=", exit_code=-9, memory_bytes=used))
 
     def _put_back(self, worker: WorkerProcess) -> None:
@@ -389,6 +400,7 @@ class WorkerPool:
 
     def _stop(self, worker: WorkerProcess) -> None:
         if not worker.ended.done():
+            # under virtual time, hold the clock until the real process has ended
             held = contextlib.ExitStack()
             held.enter_context(hold_virtual_clock(is_timed=True))
             worker.ended.add_done_callback(lambda _: held.close(), context=contextvars.Context())

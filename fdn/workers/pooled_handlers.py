@@ -46,6 +46,7 @@ class _PoolFunction:
     def __call__(self, method: str, calls: Sequence[Call], *, is_chunk: bool) -> Any:
         function = getattr(self._target, method) if method else self._target
         if not is_chunk:
+            # the arguments and keywords of the only call
             return function(*calls[0][0], **calls[0][1])
         return (_run_async_chunk if is_async_handler(function) else _run_chunk)(function, calls)
 
@@ -87,10 +88,12 @@ class PooledTarget:
         else:
             make = functools.partial(_identity, target)
         self.functions = _functions_of(target)
+        # `make` returns the object whose methods run: a new instance of a class, or the target itself
         self._run = _PoolFunction(make)
         self._run_limits = RunLimits(limits.timeout)
         self.pool: FunctionExecutor | None = None
         if limits.size:
+            # the keywords of a `WorkerPool`; None runs the calls on threads
             options = limits._asdict() if limits.processes else None
             self.pool = FunctionExecutor(runner, name, threads=limits.threads, pool=options, function=self._run)
 
@@ -113,6 +116,7 @@ class PooledTarget:
         assert self.pool is not None
         run_info = FunctionRun(self._run_info.kind, f"{self._run_info.name}.{method}") if method else self._run_info
         if self._has_hooks:
+            # lets the hooks read the call's arguments; the copy is needed because runs share `_run_info`
             run_info = run_info._copy()._note(call=None if is_chunk else (self.functions[method], *calls[0]))
         return await self.pool.run(run_info, self._run, (method, calls), {"is_chunk": is_chunk}, self._run_limits)
 
@@ -127,6 +131,7 @@ class PooledTarget:
             return await self._in_pool(method, [(arguments, keywords)], is_chunk=False)
 
         functools.update_wrapper(front, function)
+        # a callable such as a partial has no annotations of its own for `update_wrapper` to copy
         if not annotations.is_function(function):
             parameters = inspect.signature(function, eval_str=True).parameters.values()
             annotations.annotate(front, {it.name: it.annotation for it in parameters if it.annotation is not it.empty})

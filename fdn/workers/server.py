@@ -35,6 +35,7 @@ __all__ = ("ForkRequest", "ServerRestart", "UnsafeImport", "serve")
 
 _PR_SET_PDEATHSIG: Final = 1  # prctl(2)
 _LINE_BUFFERED: Final = 1  # setvbuf(3)
+# the exit code with which the forked copy of `_can_preload` reports an unsafe import
 _EXIT_UNSAFE: Final = 75
 _SIGNALS: Final = (signal.SIGHUP, signal.SIGCHLD, signal.SIGTERM, signal.SIGINT)
 
@@ -61,6 +62,7 @@ class ForkRequest(NamedTuple):
     argv: list[str]
     directory: str  # empty if it was deleted
     environment: dict[str, str]
+    # the time from which the node has recorded its imports
     started_at: float
     imports: str  # `workers.imports`
     exit_timeout_s: float
@@ -147,12 +149,14 @@ class _ForkServerProcess:
         except OSError as error:
             with contextlib.closing(WorkerPipe(socket.socket(fileno=descriptor))) as pipe, contextlib.suppress(OSError):
                 pipe.send(dumps(("error", error)))
+            # pid 0 with exit code 1 reports a failed fork
             self._pipe.send(dumps((request.number, 0, 1)))
             return False
         if not pid:
             self._become_worker(server)
             return True
         with contextlib.suppress(OSError):
+            # the worker does so too; either call may come first
             os.setpgid(pid, pid)
         os.close(descriptor)
         self._workers[pid] = request.number
@@ -172,6 +176,7 @@ class _ForkServerProcess:
             return True
         if not pid:
             self._is_copy = True
+            # the copy must not run the server's exit handlers, which `_restart` would do
             atexit._clear()
             try:
                 self._preload(request)
@@ -191,6 +196,7 @@ class _ForkServerProcess:
         with contextlib.suppress(OSError):
             os.chdir(request.directory)
         gc.freeze()
+        # "each" preloads nothing, and "auto" only safe imports; the remaining mode preloads without a check
         for name, file in request.modules.items() if request.imports != "each" else ():
             if name not in self._unsafe:
                 self._preload_module(name, file, request)
@@ -222,6 +228,7 @@ class _ForkServerProcess:
         """Drop all imports by executing the server again. The process keeps its id, and so its workers."""
         atexit._run_exitfuncs()
         child.flush_output()
+        # `execve` resets the handlers, so the signals stay blocked until `run` has installed them again
         signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         self._pipe.send(dumps(ServerRestart(dict(unsafe))))
         if self._is_copy:
@@ -242,6 +249,7 @@ class _ForkServerProcess:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         _signal_at_end_of(server, signal.SIGKILL)
         self._guard = ForkGuard("this worker")
+        # a process that the worker forks must end at SIGTERM, which the worker itself ignores
         self._guard.on_fork = _restore_sigterm
 
     def _reap(self) -> None:
@@ -294,6 +302,7 @@ def _signal_at_end_of(parent: int, number: int) -> None:
     """On Linux, make the kernel send a signal when the parent ends. Other systems rely on the socket's EOF."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, number)
+    # the parent has ended already
     if os.getppid() != parent:
         os._exit(1)
 

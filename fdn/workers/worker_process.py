@@ -32,6 +32,7 @@ __all__ = ("Callback", "ProxiedObjects", "WorkerProcess")
 _log = logging.getLogger("fdn.workers")
 _METRICS: Final = (Metrics, MetricFamily, CounterMetric, GaugeMetric, HistogramMetric)
 _COPIED_ON_LOOP_BYTES_MAX: Final = 2 * 1024 * 1024
+# messages that `_read` handles before it yields to the loop
 _MESSAGES_PER_TURN: Final = 16
 
 
@@ -58,6 +59,7 @@ class ProxiedObjects(dict[int, Any]):
             reduced = CallbackProxy, (key,)
         elif isinstance(value, _METRICS):
             reduced = MetricProxy, (key,)
+        # no `Node` can exist before its module is imported, so the check needs no import
         elif (nodes := sys.modules.get("fdn.node")) is not None and nodes.Node in type(value).__mro__:
             reduced = NodeProxy, (key, value.name, value.id, value.metrics)
         else:
@@ -80,6 +82,7 @@ class WorkerProcess:
     def __init__(self, name: str, proxied: ProxiedObjects, server: ForkServer) -> None:
         self._server = server
         self.code = server.code()
+        # set by `stop`, so it also marks a graceful exit
         self._exit_timer: asyncio.TimerHandle | None = None
         self._name, self._proxied = name, proxied
         self._loop = asyncio.get_running_loop()
@@ -97,6 +100,7 @@ class WorkerProcess:
         try:
             self._pipe = await self._server.fork(modules, self._on_report)
         except BaseException:
+            # the report of a failed fork: no pid, and exit code 1
             self._on_report(0, 1)
             raise
         self._loop.add_reader(self._pipe.socket, self._read, self._pipe)
@@ -128,6 +132,7 @@ class WorkerProcess:
         if self._pipe is not None:
             self._exit_timer = self._loop.call_later(timeout_s, self._kill_late, context=contextvars.Context())
             with contextlib.suppress(OSError):
+                # the worker exits when it reads EOF, and can still send its last log lines
                 self._pipe.socket.shutdown(socket.SHUT_WR)
 
     def _kill_late(self) -> None:
@@ -188,10 +193,12 @@ class WorkerProcess:
             elif self._reply_future is not None and not self._reply_future.done():
                 self._reply_future.set_result((kind, value))
         else:
+            # bytes that are already read from the socket do not wake the loop's reader
             if pipe.has_input:
                 self._loop.call_soon(self._read, pipe)
         if pipe.is_ended:
             self._loop.remove_reader(pipe.socket)
+            # the worker has closed its socket without `stop`
             if self._exit_timer is None:
                 self.kill()
 

@@ -78,6 +78,7 @@ class AntiEntropy:
         self._entries: dict[bytes, VersionedEntry] = {}
         self._total_bytes = 0
         self._peers: frozenset[NodeId] = frozenset()
+        # the next periodic round; None while there are no peers
         self._round_at: float | None = None
         self._follow_up_at: dict[NodeId, float] = {}  # when to follow up each round that hit a size limit
         self.interval_factor = 1.0
@@ -213,6 +214,7 @@ class AntiEntropy:
                     to_send.append(mine)
                 elif other.version != mine.version or other.digest != mine.digest:
                     want.append(mine.key)
+            # the keys that remain are only at the peer
             want += remote
         limit = self._reply_entries_max
         if len(to_send) > limit or len(want) > limit:
@@ -223,6 +225,7 @@ class AntiEntropy:
 
     @property
     def _reply_entries_max(self) -> int:
+        # as many entries as a full `Listing` names
         return self._settings.parts_max * self._settings.list_entries_max
 
     def _bounded(self, sender: NodeId, parts: tuple[_Part, ...]) -> tuple[_Part, ...]:
@@ -300,6 +303,7 @@ class AntiEntropy:
     def _send_entries(self, peer: NodeId, summaries: Iterable[EntrySummary]) -> None:
         """Send entries to a peer in batches. Defer the rest once `answer_bytes_max` is reached."""
         batch: list[VersionedEntry] = []
+        # the bytes of the current batch, and of the batches already sent
         size = total = 0
         for summary in summaries:
             if total >= self._settings.answer_bytes_max:

@@ -86,6 +86,7 @@ class ClientServer:
         self._settings = settings
         self._members: dict[NodeId, MemberClaim] = {}  # live members
         self._servers: dict[NodeId, None] = {}  # live members with the server tag
+        # `_homes` holds a client's attachments to servers, and `_attached` a server's clients
         self._homes = HomeServers(me, settings, rng)
         self._attached = AttachedClients(settings)
         self._pinned: dict[NodeId, Mapping[str, str] | None] = {}  # endpoints; None while the peer is dead
@@ -114,6 +115,7 @@ class ClientServer:
             case _:
                 assert_never(input)
         if not self._is_server:
+            # `to_attach` also records each request as pending
             for server in self._homes.to_attach(now):
                 self._attach(server)
         out, self._out = self._out, []
@@ -185,6 +187,7 @@ class ClientServer:
             attachment_id = self._attached.remove(peer)
             if attachment_id is not None:
                 self._send(peer, Detached(attachment_id))  # the link may be broken in one direction only
+        # `failed` ends the attachment and starts a backoff; it returns whether there was one
         elif self._homes.failed(peer, self._now):
             self._failed_count += 1
         self._draining.pop(peer, None)
@@ -267,6 +270,7 @@ class ClientServer:
         attachment_id = self._homes.attachment_id(server)
         assert attachment_id is not None
         self._draining.pop(server, None)
+        # this opens the link, so no reason for a drop is needed
         self._reconcile_link(server, "")
         self._send(server, Attach(attachment_id, self._endpoints))
 
@@ -291,6 +295,7 @@ class ClientServer:
         endpoints = self._pinned.get(peer)
         if wanted:
             endpoints = member.endpoints if member is not None else self._links.endpoints(peer)
+        # None means that the peer is neither wanted nor a live pinned peer, or has no known address
         self._out += self._links.release(peer, why) if endpoints is None else self._links.hold(peer, endpoints)
 
     def _send(self, peer: NodeId, message: OverlayMessage) -> None:

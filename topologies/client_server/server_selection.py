@@ -60,6 +60,7 @@ class HomeServers:
         self._attachments: dict[NodeId, _HomeAttachment] = {}
         self._backoffs: dict[NodeId, _ServerBackoff] = {}  # live servers only
         self._rebalance_at = math.inf  # when to rebalance to servers with higher scores
+        # a random start, so that the ids differ from those before a restart
         self._last_attachment_id = rng.getrandbits(52)
 
     @property
@@ -115,6 +116,7 @@ class HomeServers:
         attachment.due = now + self._settings.refresh_s * self._rng.uniform(0.75, 1.0)
         self._backoffs.pop(server, None)
         held = sorted(self.current, key=self._servers.__getitem__, reverse=True)
+        # all but the `homes` servers with the highest scores
         return held[self._settings.homes :]
 
     def leave(self, server: NodeId) -> int:
@@ -142,8 +144,11 @@ class HomeServers:
         eligible = [server for server in ranked if self._is_eligible(server, now)]
         wanted = eligible[: self._settings.homes]
         missing = self._settings.homes - len(self._attachments)
+        # a rebalancing requests the best servers even if all homes are taken; otherwise only missing homes are
+        # requested
         if self._rebalance_at <= now:
             backoff_ends_at = min((it.until for it in self._backoffs.values() if it.until > now), default=math.inf)
+            # rebalance again when the next backoff ends; infinite if there is none
             self._rebalance_at = backoff_ends_at + self._rng.uniform(0.0, self._settings.rebalance_s)
             chosen = [server for server in wanted if server not in self._attachments]
         else:

@@ -172,6 +172,7 @@ class HyParView:
     def __init__(
         self, me: Peer, settings: HyParViewSettings, rng: random.Random, is_join_storm: Callable[[], bool] = bool
     ) -> None:
+        # the default, `bool`, returns False
         self._is_join_storm = is_join_storm
         self._me = me
         self._settings = settings
@@ -180,18 +181,22 @@ class HyParView:
         self._passive = PassiveView(settings.passive_max, rng)
         self._requests: dict[NodeId, _Request] = {}
         self._draining: dict[NodeId, _Draining] = {}
+        # a pinned peer is a neighbour by the driver's choice, outside the active view
         self._pinned: dict[NodeId, Mapping[str, str] | None] = {}  # endpoints; None while the peer is dead
         self._links = HeldLinks()
+        # what membership has reported: the number of live members, contacts to join through, and departed peers
         self._roster = Roster(settings.contacts_max, settings.gone_max, rng)
         self._search = NeighborSearch(settings, rng)
         self._is_joined = False  # whether this node has ever had a neighbour
         optimises = settings.optimise_interval_s < math.inf
         self._distances = NeighborDistances(settings.unbiased_count) if optimises else None
+        # `_add` starts these timers with the first neighbour
         self._shuffle_at = self._mix_at = self._optimise_at = math.inf
         self._shuffle_number = 0
         self._shuffled: tuple[NodeId, ...] = ()  # the peers sent in our last shuffle
         # Link ids must differ between restarts. Random ones suffice, because peers remember them only briefly.
         self._last_link = rng.getrandbits(52)
+        # the cache of `neighbours()`; set it to None whenever `_active` or `_pinned` changes
         self._neighbours: frozenset[NodeId] | None = None
         self._now = -math.inf
         self._out: list[OverlayEffect | OverlaySend] = []
@@ -301,6 +306,7 @@ class HyParView:
         self._accept_neighbor(peer, link, is_trade=False)
         for node, neighbor in self._active.items():
             if node != sender:
+                # `arwl` is the paper's active random walk length
                 self._send(neighbor.peer, ForwardJoin(neighbor.mine, peer, self._settings.arwl))
 
     def _on_forward_join(self, sender: NodeId, message: ForwardJoin) -> None:
@@ -314,6 +320,7 @@ class HyParView:
                 self._passive.add(peer)
                 self._request_neighbor(peer, _RequestReason.WALK)
             return
+        # `prwl`, the passive random walk length, is the ttl at which a walk leaves the joiner in a passive view
         if ttl == self._settings.prwl and peer.node not in self._active:
             self._passive.add(peer)
         self._send(next_hop.peer, ForwardJoin(next_hop.mine, peer, ttl - 1))
@@ -348,6 +355,7 @@ class HyParView:
                 self._passive.add(peer)
                 self._drain(peer, request.mine, message.link, None)
                 return
+            # introduce the demoted neighbour to the node that the peer has dropped in a trade, or else to the peer
             other = message.evicted if message.evicted is not None and self._is_admissible(message.evicted) else peer
             self._demote_one(instead=other, is_farthest=request.why is _RequestReason.NEARER)
         self._add(peer, request.mine, message.link)
@@ -467,6 +475,7 @@ class HyParView:
             neighbor.peer = peer
             return
         is_join_storm = self._is_join_storm()
+        # in a join storm, a full passive view takes each member with this probability
         share = self._settings.passive_max / max(1, self._roster.live_count)
         if node in self._passive or not self._passive.is_full or (is_join_storm and self._rng.random() < share):
             self._passive.add(peer)
@@ -476,6 +485,7 @@ class HyParView:
                 self._search.restart()
                 if is_join_storm:  # all nodes read the same member list: choose only after all of it
                     self._search.retry_at = self._now
+            # in the whole cluster, about `mix_fan` nodes trade with the arriving member
             elif not is_join_storm and self._rng.random() < self._settings.mix_fan / max(1, self._roster.live_count):
                 self._trade(peer)
 
@@ -551,9 +561,11 @@ class HyParView:
         if self._roster.live_count >= self._settings.large_members:
             # a large cluster leaves one slot free for joiners, unless that leaves fewer than three neighbours
             sought, pending_max = max(sought - 1, min(sought, 3)), 2
+        # `retry_at` is set while the search pauses
         while self._search.retry_at is None and len(self._active) + len(self._requests) < sought:
             if len(self._requests) >= pending_max:
                 return
+            # enough peers have refused: stop asking, unless the need is urgent
             enough = self._search.is_at_refusal_limit and not self._is_urgent()
             found = None if enough else self._candidate()
             if found is not None:
@@ -580,6 +592,7 @@ class HyParView:
             peer = self._passive.choose({*self._requests, *self._search.tried})
             if peer is not None:
                 return peer, _RequestReason.FILL
+        # join through a contact only without a pending request, and with no neighbour, or few and no passive peer
         if self._requests or (self._active and (self._passive or not self._has_few_neighbors())):
             return None
         contacts = self._roster.contacts(excluding={*self._search.tried, *self._active})

@@ -115,6 +115,7 @@ class Plumtree:
         self._received = ReceivedIds(settings.received_window, settings.roots_max)
         self._store = BroadcastCache(settings.store_max, settings.store_bytes_max)
         self._missing = MissingBroadcasts(settings.missing_max)
+        # by lazy neighbour: the announcements that leave at `_flush_at`
         self._to_announce: dict[NodeId, list[HeldBroadcast]] = {}
         self._flush_at = math.inf
         self._now = -math.inf
@@ -196,6 +197,7 @@ class Plumtree:
         is_frequent = self._streak > self._settings.own_tree_after
         tree = self._me if is_frequent and self._trees.has_capacity(self._me, self._now) else SHARED
         self._received.add(id)
+        # at the root, the round (the number of hops) is 0, and there is no parent
         self._accept(id, CachedBroadcast(payload, 0, None, tree))
 
     def _on_message(self, sender: NodeId, message: Message) -> None:
@@ -205,6 +207,7 @@ class Plumtree:
             case IHave(announcements):
                 for announcement in announcements[: self._settings.ihave_batch_max]:
                     self._on_announcement(sender, announcement)
+            # a tree is named by its root's node id, or by `SHARED`
             case Graft(tree) | Prune(tree) if len(tree) > ID_MAX:
                 self._ignored_count += 1
             case Graft(tree, id):
@@ -222,6 +225,7 @@ class Plumtree:
         if not is_valid_broadcast(id, round, tree) or len(message.payload) > self._settings.payload_bytes_max:
             self._ignored_count += 1
             return
+        # `add` records the id, and returns False if it was known
         if id.root == self._me or not self._received.add(id):
             self._duplicate_count += 1
             self._prune(tree, sender)
@@ -241,6 +245,7 @@ class Plumtree:
             stored = self._store.get(id)
             if stored is not None:
                 self._optimise(sender, announcement, stored)
+        # `announced` records the announcer for a later graft, and returns False if it does not take the announcement
         elif id.root != self._me and not self._missing.announced(
             sender, announcement, self._now + self._settings.graft_timeout_s
         ):
@@ -248,6 +253,7 @@ class Plumtree:
 
     def _on_tick(self) -> None:
         while True:
+            # a missing message that has no announcer left to ask
             gone = self._missing.pop_exhausted(self._now)
             if gone is not None:
                 self._missed_count += 1
@@ -307,6 +313,7 @@ class Plumtree:
         ):
             return
         self._optimisation_count += 1
+        # without an id, the graft only makes the link eager, and requests no message
         self._graft(tree, peer, None)
         self._prune(tree, parent)
         stored.parent, stored.round = peer, announcement.round

@@ -51,6 +51,7 @@ Route = tuple[NodeId, ...]
 _DIRECT: Final[Route] = ()
 # round trips of a path, for which the direct route must be down before that path replaces it
 _FAILOVER_ROUND_TRIPS: Final = 10
+# in a large cluster, the intervals between two probes of a healthy direct route
 _IDLE_PROBE_INTERVALS: Final = 5
 
 # -- inputs
@@ -166,6 +167,7 @@ class _Target:
         self.pending_requests: dict[int, tuple[NodeId, float]] = {}
         self.route = _DIRECT
         self.better_since: float | None = None  # since when another route has been better
+        # since when the direct route has been down; None while it is up
         self.down_since: float | None = None
         self.next_probe_at = 0.0
         self.relays_from = 0.0  # when the link to this member may relay again, after it was down
@@ -192,6 +194,7 @@ class RelayRoutes:
         is_large: Callable[[], bool] = bool,
         is_cluster_slow: Callable[[], bool] = bool,
     ) -> None:
+        # the default of both callbacks, `bool`, returns False
         self._is_large = is_large
         self._is_cluster_slow = is_cluster_slow
         self._me = me
@@ -347,6 +350,7 @@ class RelayRoutes:
             # `avoid` grows by one at each hop, and receivers reject a request that names more than `RELAYS_MAX` nodes.
             target.ttl, target.avoid = min(request.ttl - 1, RELAYS_MAX - len(request.avoid)), (*request.avoid, sender)
         if self._may_relay(node, now) and not self._is_down(node, target):
+            # reached, without further relays
             self._send(sender, PathReply(request.seq, node, True, (), _us(target.direct.worst_s)))
         elif target.route and len(target.route) < request.ttl and avoid.isdisjoint(target.route):
             offer = target.offers.get(target.route[0])
@@ -370,6 +374,7 @@ class RelayRoutes:
             target.offers.pop(sender, None)
         else:
             first = self._targets.get(sender)
+            # the round trip to the first relay: that of this request, or its worst recent probe
             first_s = max(now - pending[1], 0.0 if first is None else first.direct.worst_s or 0.0)
             rtt_s = first_s + path.rtt_us / 1e6 if path.rtt_us else None
             target.offers[sender] = _Offer(relays, rtt_s)
@@ -389,6 +394,7 @@ class RelayRoutes:
                 self._drop(node, target)
                 continue
             is_quiet = not (self._is_down(node, target) or target.route or target.direct.missed or target.better_since)
+            # a healthy direct route gets no probes in a slow cluster, and fewer in a large one
             if is_quiet and (is_cluster_slow or (is_large and now < target.next_probe_at)):
                 continue
             target.next_probe_at = now + _IDLE_PROBE_INTERVALS * self._settings.interval_s
@@ -442,6 +448,7 @@ class RelayRoutes:
         """Choose a route from the known paths. If the direct route is poor, request more paths from neighbours."""
         self._decide(node, target, now)
         rtt_s = target.direct.rtt_s
+        # a path must save at least `gain_s`, so it cannot replace a direct route that is faster than that
         bad = self._is_down(node, target) or (rtt_s is not None and rtt_s > self._settings.gain_s)
         if target.ttl < 1 or not (bad or target.route):
             return
@@ -465,6 +472,7 @@ class RelayRoutes:
 
     def _is_valid_path(self, node: NodeId, relays: Route, ttl: int) -> bool:
         """Return whether these relays form a loop-free path to `node`, with at most `ttl` relays."""
+        # this node, the target and all relays must differ
         return 0 < len(relays) <= ttl and len({self._me, node, *relays}) == len(relays) + 2
 
     def _decide(self, node: NodeId, target: _Target, now: float) -> None:
@@ -563,4 +571,5 @@ def _rank(offer: _Offer) -> tuple[bool, float, int, Route]:
 
 
 def _us(rtt_s: float | None) -> int:
+    """Return a round trip in microseconds for a `PathReply`: 0 if it is not measured, and at most one hour."""
     return 0 if rtt_s is None else max(1, min(round(rtt_s * 1e6), 3_600_000_000))

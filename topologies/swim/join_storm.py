@@ -19,22 +19,27 @@ __all__ = ("BATCHING_MEMBERS_MIN", "PREVIEW_S_MAX", "JoinBatcher", "JoinStormDet
 
 BATCHING_MEMBERS_MIN: Final = 12  # from this many other members, joiners may have to wait for a batch
 _BUSY_INTERVALS: Final = 10.0  # how long a seed's announcement of a storm, or a report of starvation, stays in effect
+# between two announcements; below `_BUSY_INTERVALS`, so that the next comes in time
 _ANNOUNCE_INTERVALS: Final = 7.0
 _ARRIVAL_INTERVALS: Final = 0.25  # added to the leaky bucket for each arrival
 _CALM_INTERVALS: Final = 2.0  # a bucket level up to this, eight arrivals, is normal
 _UNBATCHED_MAX: Final = 3  # consecutive joiners that are admitted immediately
 _QUIET_INTERVALS: Final = 0.5  # time without a new joiner, after which a batch is admitted
+# the longest wait of a small batch on a machine that is not starved
 _HOLD_INTERVALS: Final = 3.0
 _HOLD_S_MAX: Final = 3.0  # well below the default `join_timeout_s`
 _RECOVERY_S: Final = 1.5  # wait after a report of starvation; the driver checks the load once per probe interval
 _STARVED_QUIET_S: Final = 8.0  # after this time without a new joiner, the load is not due to the storm
 _STRAGGLER_S: Final = 1.0  # wait for a further joiner, once the load has fallen
 _UNREADY_S: Final = 5.0  # replaces `_STRAGGLER_S` while a joiner must redial: a second batch would wait far longer
+# the longest wait of a large batch, or of any batch on a starved machine
 _STARVED_HOLD_S: Final = 120.0
 _PREVIEW_CHECK_S: Final = 0.5
 _READERS: Final = 20  # joiners that get their preview at each check of the load
+# replaces `_READERS` while the machine is overloaded
 _READERS_OVERLOADED: Final = 4
 _CALM_CHECKS: Final = 3  # consecutive checks that must find free processors
+# the longest time that a batch gets to process its preview
 _READING_S_MAX: Final = 150.0
 PREVIEW_S_MAX: Final = _READING_S_MAX + 30  # a joiner with a preview then requests another member's list
 _LARGE_BATCH: Final = 40  # from this many joiners, a batch stays open for as long as more keep coming
@@ -123,10 +128,12 @@ class JoinBatcher:
     @property
     def due_at(self) -> float:
         """When to call `take_batch`; infinite while no joiner waits."""
+        # `_check_at` is infinite unless a preview is in progress
         if self.previewed or not self.claims:
             return self._check_at
         due_at, is_ready = self._first_at + self._hold_s, len(self._ready) == len(self.claims)
         if len(self.claims) >= _LARGE_BATCH:  # a second batch would cost every member far more than the wait
+            # wait three times as long while a joiner is not ready
             quiet_s = min(_QUIET_PER_JOINER_S * len(self.claims) * (1 if is_ready else 3), _STARVED_QUIET_S)
             due_at = min(self._last_at + quiet_s, self._first_at + _STARVED_HOLD_S)
         elif is_ready:
@@ -160,6 +167,7 @@ class JoinBatcher:
 
     def preview(self, now: float, *, is_overloaded: bool) -> tuple[NodeId, ...]:
         """Return the next joiners to get the preview. If all processed it at once, their links would time out."""
+        # begin a preview for a huge batch, if the machine has been starved since that batch began
         if not self.previewed and len(self.claims) > HUGE_MEMBERS and self.starved_at > self._first_at:
             self.previewed = self._unserved = tuple(self.claims)
             self._read_by = now + _READING_S_MAX

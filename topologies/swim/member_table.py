@@ -129,6 +129,7 @@ class MemberTable:
         forget_at = self._tombstones.get(claim.subject)
         if forget_at is None:
             return claim
+        # the age follows from `forget_at`, which is `forget_dead_s` after the tombstone began
         return msgspec.structs.replace(claim, age_s=max(0.0, now - forget_at + self._settings.forget_dead_s))
 
     def on_claim(self, claim: MemberClaim, now: float) -> list[MemberChanged]:
@@ -149,6 +150,7 @@ class MemberTable:
                 changes.append(evicted)
         elif not outranks(claim, held):
             return []
+        # within one incarnation, the held name, endpoints and tags stay
         elif claim.incarnation == held.incarnation and not _shares_identity(claim, held):
             claim = msgspec.structs.replace(
                 held, status=claim.status, by=claim.by, reason=claim.reason, age_s=claim.age_s

@@ -41,10 +41,12 @@ GENERATION_MAX: Final = 2**32
 COUNTER_MAX: Final = 2**53  # exact in every language's numbers
 COUNTER_FIRST_MAX: Final = 2**48  # in the first claim about a member
 COUNTER_JUMP_MAX: Final = 2**24  # between two claims of one generation; no node refutes that often
+# characters of a node id or a name; `_TEXT_MAX` is for a reason
 _ID_MAX: Final = 256
 _TEXT_MAX: Final = 1024
 _ENDPOINTS_MAX: Final = 16
 _TAGS_MAX: Final = 64
+# of all keys and values of the endpoints and tags together
 _MAP_CHARS_MAX: Final = 8192
 _AGE_MAX_S: Final = 10 * 365 * 86400.0
 

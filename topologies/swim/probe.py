@@ -33,11 +33,13 @@ from fdn.topologies.swim.settings import SwimSettings
 
 __all__ = ("ForwardAck", "PingPeer", "ProbeEvent", "ProbeFailed", "Prober", "SendNack", "SendPingReqs")
 
+# indirect probes that this node makes as a helper at once
 _RELAYS_MAX = 1024
 _FAILED_MAX = 256  # failed probes that are remembered, because their Ack may still come
 _FAILED_S_MAX = 600.0
 _GRACE_INTERVALS_MAX = 3.0  # longest grace period for a peer that replies late
 _DIAL_ROUND_TRIPS = 16  # a non-neighbour needs a new connection each way: about 8 round trips, doubled for jitter
+# the latest Acks, whose median delay measures congestion
 _RECENT_ACKS = 5
 _CONGESTION_FACTOR = 16  # on a saturated machine, the slowest replies take many times the median
 _CONGESTION_INTERVALS = 30.0  # longest extension for congestion
@@ -128,6 +130,7 @@ class Prober:
         self._rtt_min_s: dict[NodeId, float] = {}
         # The neighbours of each watched peer, if its Acks name them.
         self._linked: dict[NodeId, tuple[NodeId, ...]] = {}
+        # the probes in flight, by sequence number; -1 in a look-up stands for "no probe"
         self._probes: dict[int, _Probe] = {}
         self._probed: dict[NodeId, int] = {}  # peer -> sequence number of its probe in flight
         self._failed: dict[int, tuple[NodeId, float]] = {}  # abandoned probes: their peer and start time
@@ -271,6 +274,7 @@ class Prober:
         probe = self._probes.get(seq)
         if probe is None or (sender != probe.peer and sender not in probe.helpers):
             self.unexpected_count += 1
+            # a late Ack of an abandoned probe still shows how slow its peer is
             peer, started = self._failed.get(seq, (None, 0.0))
             if peer == sender:
                 del self._failed[seq]
@@ -306,6 +310,7 @@ class Prober:
                 probe.is_extended = False
                 probe.ask_at, probe.fail_at = self._deadlines(probe.peer, now)
                 events.append(PingPeer(probe.peer, seq))
+            # helpers are asked before the probe can fail, even if this tick comes after `fail_at`
             elif late_s >= 0.0 and not probe.asked and (ping_reqs := self._probe_indirectly(seq, probe, now)):
                 events += ping_reqs
                 probe.fail_at += late_s  # this node's own lag must not count against the helpers
@@ -314,6 +319,7 @@ class Prober:
                 self._awareness.on_probe_failed(len(probe.helpers), len(probe.nacked))
                 self._give_up(seq, now)
                 events.append(ProbeFailed(probe.peer, now - probe.started, probe.helpers))
+            # repeat the Ping and the PingReqs of a prolonged probe
             elif now >= probe.ask_at:
                 if probe.asked:
                     events.append(PingPeer(probe.peer, seq))
@@ -327,6 +333,7 @@ class Prober:
             if now >= relay.nack_at:
                 self._relays[seq] = msgspec.structs.replace(relay, nack_at=math.inf)
                 events.append(SendNack(relay.requester, relay.seq))
+        # `_take_turn` advances the schedule, even if that peer has a probe in flight
         if now >= self._turn_at() and (peer := self._take_turn(now)) not in self._probed:
             events.append(self._start(peer, now))
         return events
@@ -414,6 +421,7 @@ class Prober:
         """Return when a Ping that is sent now needs helpers, and when it has failed."""
         settings, multiplier = self._settings, self._awareness.multiplier
         grace_s = self._grace_s.get(peer, 0.0)
+        # a peer outside the rotation may need a dial, which is estimated from the slowest watched peer
         if peer not in self._watched and not self.is_plain:
             dial_s = _DIAL_ROUND_TRIPS * max(filter(None, self._watched.values()), default=0.0)
             grace_s = max(grace_s, min(dial_s, _GRACE_INTERVALS_MAX * settings.probe_interval_s))

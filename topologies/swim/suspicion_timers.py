@@ -27,6 +27,7 @@ def timeout_min_s(settings: SwimSettings, member_count: int) -> float:
 def confirmations_wanted(settings: SwimSettings, member_count: int) -> int:
     """Return Lifeguard's k; 0 if the cluster has too few other members to confirm that often."""
     wanted = max(0, settings.suspicion_multiplier - 2)
+    # neither the suspect nor the first accuser can confirm
     return wanted if member_count - 2 >= wanted else 0
 
 
@@ -62,11 +63,13 @@ class Suspicion:
         self._accusers: tuple[NodeId, ...] = (accuser,)
         self.started = now
         self.is_silent = True
+        # the cap on the deadline from `cap_deadline`; infinite without proof of a failure
         self._at_latest = math.inf
         self.deadline = self._deadline()
 
     def wants(self, accuser: NodeId) -> bool:
         """Return whether this accuser's confirmation would change the timeout. If so, it should be gossiped too."""
+        # the first accuser is not a confirmation, hence `<=`
         return accuser not in self._accusers and len(self._accusers) <= self._wanted
 
     def confirm(self, accuser: NodeId) -> None:

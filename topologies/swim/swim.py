@@ -124,6 +124,7 @@ _LONG_STALL_INTERVALS = 3.0  # after a stall this long, another member's probe o
 _STALL_REFUTATION_INTERVALS = 30.0  # least probe intervals between two pre-emptive refutations after stalls
 _SETTLED_INTERVALS = 3.0  # from the last arrival of a join storm until member lists are compared
 _DOUBTED_INTERVALS = 10.0  # how long a returned member's verdicts are doubted, while old ones still circulate
+# the announcement of a join storm
 _BUSY = Gossip((), is_busy=True)
 _STARVED_TURNS_SKIPPED = 3
 _BROADCAST_SENDER = NodeId("")  # the sender of a claim that came by broadcast
@@ -146,6 +147,7 @@ class Swim:
     def __init__(
         self, me: MemberClaim, settings: SwimSettings, rng: random.Random, is_overloaded: Callable[[], bool] = bool
     ) -> None:
+        # the default, `bool`, returns False
         self._is_overloaded = is_overloaded
         self._settings = settings
         self._rng = rng
@@ -167,8 +169,10 @@ class Swim:
         self._remind_at = 0.0
         # the earliest time at which this node may again outbid an ALIVE claim about itself
         self._rise_at = 0.0
+        # the earliest time of the next pre-emptive refutation after a stall
         self._stall_refutation_at = 0.0
         self._last_now: float | None = None
+        # the cache of `next_deadline`, valid while `_due_is_known`
         self._due: float | None = None
         self._due_is_known = False
         self._is_broadcast = False  # whether the claims being applied reach all members without this node's gossip
@@ -398,6 +402,7 @@ class Swim:
             self._on_waiting(sender, message)
             return
         self._suspicions.on_any_message(sender)
+        # compared below, to learn whether this message has made this node refute
         refutations = self._refutation_count
         subjects = {claim.subject: claim for claim in message.claims[:CLAIMS_MAX]}
         missed_refutation = self.me.subject in subjects and self._accuses_old_incarnation(message)
@@ -424,6 +429,7 @@ class Swim:
             case PushPull():
                 if self.is_joining:  # the seed is alive, and has more urgent work than this node's probe
                     self._prober.cancel(sender)
+                # `reply=True` requests the peer's list in return, so the answer to a request must not set it
                 if message.reply:
                     self._reply_to_push_pull(sender, now, reply=False)
             case Compare(summary):
@@ -444,6 +450,7 @@ class Swim:
             self._send(sender, Gossip(self._claims_for(sender)))
         if missed_refutation:
             self._send(sender, Gossip((self.me,)))
+        # send the refutations that the sender has missed
         if is_behind and not isinstance(message, PushPull):
             refuted = self._gossiper.corrections(message.claims, sender)
             if refuted:
@@ -490,6 +497,7 @@ class Swim:
         if (
             self._left
             or validation_error(claim, held)
+            # an incarnation is (boot generation, counter); only a new or restarted process waits
             or (held is not None and held.incarnation[0] >= claim.incarnation[0])
         ):
             return False
@@ -547,6 +555,7 @@ class Swim:
         if peers is None:
             live = self._membership.live()
         else:
+            # only the members that have become neighbours, or have stopped being neighbours
             live = sorted(filter(self._is_live, peers.symmetric_difference(self._prober.watched)))
         self._prober.remove_from_rotation(*(peer for peer in live if peers is not None and peer not in peers))
         for peer in live:
@@ -603,7 +612,9 @@ class Swim:
             return
         if (has_preview := bool(admission.previewed)) and admission.is_reading(now, is_overloaded=is_overloaded):
             return
+        # set the effects so far aside: of the joiners' effects only the changes are kept, inside `JoinersAdmitted`
         batch, earlier, self._out = admission.take_batch(now), self._out, []
+        # after a preview the joiners have their batch's claims, so their list is built before those are applied
         rest = self._exchange.push(*(it.subject for it in batch), now=now, reply=False) if has_preview else None
         self._is_broadcast = True
         for claim in batch:
@@ -642,8 +653,10 @@ class Swim:
         count = len(message.claims)
         self._ignored_count += max(0, count - CLAIMS_MAX)
         is_push_pull = isinstance(message, PushPull)
+        # several claims about one subject: an earlier one may be outdated
         is_behind = count != len(subjects)
         get, suspicions = self._membership.table.get, self._suspicions.by_peer
+        # the claims still to be sent to the sender, by subject; those that it has sent itself are removed
         waiting = self._gossiper.queue.waiting_for(sender)
         for subject, claim in subjects.items():
             held = get(subject)
@@ -663,6 +676,7 @@ class Swim:
                 elif incarnation < held.incarnation:
                     is_behind = True
                     continue
+                # such a verdict only makes the member suspect; see the module docstring
                 if status is Status.DEAD and held.status in _LIVE and (is_push_pull or self._doubts(claim.by, now)):
                     claim = msgspec.structs.replace(claim, status=Status.SUSPECT, age_s=0.0)
             self._apply(claim, sender, now)
@@ -739,6 +753,7 @@ class Swim:
         is_arrival = after.status in _LIVE and (before is None or before.status not in _LIVE)
         if is_arrival or after.status is Status.ALIVE:
             self._on_arrival(now)
+        # the arriving member has delivered its own claim
         is_met = is_arrival and peer == sender and after.status is Status.ALIVE
         # the only receiver would be the seed itself
         if not (is_met and self.is_joining and self._membership.live_count == 1):
@@ -763,6 +778,7 @@ class Swim:
             self._prober.watch(peer, now)
         if is_neighbour:
             self._gossiper.queue.set_neighbours(self._prober.watched)
+        # the same process is still live after an accusation
         if before is not None and before.status is not Status.ALIVE and before.incarnation[0] == after.incarnation[0]:
             self._prober.on_refuted(peer)
             self._doubted_until[peer] = now + _DOUBTED_INTERVALS * self._settings.probe_interval_s

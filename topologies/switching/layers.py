@@ -35,6 +35,7 @@ _Effects = list[OverlayEffect | OverlaySend]
 
 class _Link(msgspec.Struct):
     endpoints: Mapping[str, str]
+    # the overlays that want this link
     holders: set[Layer]
     is_up: bool = False
     took_s: float = 0.0  # time that the link took to open
@@ -65,6 +66,7 @@ class OverlayLayers:
     def add(self, layer: Layer, overlay: Overlay, now: float) -> _Effects:
         """Start an overlay, and feed it the current members and pinned peers."""
         self._overlays[layer] = overlay
+        # without a previous claim, each member is new to this overlay
         inputs: list[OverlayInput] = [MemberChanged(node, None, claim, now) for node, claim in self.members.items()]
         if self._pinned:
             pinned, living = sorted(self._pinned), self.members
@@ -123,6 +125,7 @@ class OverlayLayers:
                     self.members[peer] = after
                 else:
                     self.members.pop(peer, None)
+                    # a frozen overlay gets no inputs, so its link is released for it
                     for layer in self._frozen:
                         out += self._release(layer, peer, "it is gone")
             case LinkUp(peer) | LinkDown(peer):
@@ -164,6 +167,7 @@ class OverlayLayers:
                     if link.endpoints != endpoints:
                         link.endpoints, link.is_up = endpoints, False
                         out += [DropLink(peer, "it moved"), connect]
+                    # the driver will not report an open link again, so the overlay gets its `LinkUp` from here
                     elif link.is_up:
                         effects.extend(overlay.handle(LinkUp(peer, link.took_s), now))
                     elif self._may_delay_dials and len(link.holders) > 1:

@@ -83,6 +83,7 @@ __all__ = (
     "UpgradeOverlay",
 )
 
+# in place of a leader, for the first overlay and for an upgrade
 _NOBODY = NodeId("")
 _NAMED_MAX = 5  # most members named in a reason
 # How far a received epoch may be ahead of this node's, so that a forged message cannot exhaust the epochs. The limit is
@@ -216,6 +217,7 @@ class OverlaySwitcher:
         self._make = make
         self._settings = settings
         self._layers = OverlayLayers(may_delay_dials=may_delay_dials)
+        # a layer is (epoch, the node that proposed it, shape); epoch 0 marks the first overlay
         self._current = Layer(0, _NOBODY, shape)
         self._layers.add(self._current, make(shape), -math.inf)
         # the greatest known decision; a joiner starts at epoch 0, so that the cluster's decision outranks its own
@@ -363,6 +365,7 @@ class OverlaySwitcher:
             case LayerEnvelope(layer, inner):
                 if layer in self._layers:
                     self._out += self._layers.deliver(layer, sender, inner, now)
+                # the sender is ahead: in a later switch, or past the first overlay that this node still runs
                 elif layer.epoch > self._settled.epoch or self._settled.layer.epoch == 0 < layer.epoch:
                     self._early.append((layer, sender, inner))
                 else:
@@ -408,6 +411,7 @@ class OverlaySwitcher:
     def _on_settle(self, sender: NodeId, message: AnnounceDecision, now: float) -> None:
         settled, before = message.settled, self._current
         if settled < self._settled:
+            # a round above 0 comes from the leader's flood; round 0 is a peer's own announcement
             self._send(settled.lead if message.round else sender, AnnounceDecision(self._settled))
             return
         if settled > self._settled:
@@ -481,6 +485,7 @@ class OverlaySwitcher:
         # a non-empty result is the reason for a failure
         if self._start(self._settled.layer, now):
             return False
+        # an upgrade cuts over at once
         self._adopt_by, self._adopt_why = now + (0.0 if self.has_grown else self._settings.timeout_s), why
         self._cut_over(why, now)
         return True
@@ -538,6 +543,7 @@ class OverlaySwitcher:
         members = self._layers.members
         if leading.decided is None:
             missing = [node for node in (self._me, *members) if node not in leading.stand]
+            # 0 stands for "not known yet"; 1 means that the new overlay is connected
             components = (
                 0 if missing else _count_components({node: leading.stand[node] for node in (self._me, *members)})
             )
@@ -559,6 +565,7 @@ class OverlaySwitcher:
         if now >= leading.next_round_at:
             leading.round += 1
             leading.next_round_at = now + self._settings.round_s
+            # receivers forward the message, unless the leader is linked to every member
             passes_on = not self.neighbours() >= members.keys()
             if leading.decided is not None:
                 replied: Collection[NodeId] = leading.agreed
@@ -578,6 +585,7 @@ class OverlaySwitcher:
     def _decide(self, leading: _LeaderState, why_not: str, now: float, revision: int = 0) -> None:
         leading.why_not = why_not
         leading.decided = TopologyDecision(
+            # the revision orders decisions as consensus has committed them; a rollback decides for the old layer
             leading.layer.epoch + revision, self._me, self._settled.layer if why_not else leading.layer
         )
         leading.until = now + _CONFIRM_ROUNDS * self._settings.round_s

@@ -90,9 +90,11 @@ class SegmentPool:
         self._segments_max = segments_max
         self._spare_bytes_max = spare_bytes_max
         self._allocation_lock = threading.Lock()
+        # the living segments that this node has created, spares included
         self._own: weakref.WeakSet[Segment] = weakref.WeakSet()
         self._mappings = MappingCache(folder, spare_bytes_max, self._release)
         self._kept: list[Segment] = []  # the segments kept for reuse, oldest first; the unreferenced ones are spares
+        # the segments in flight, by token
         self._lent: dict[int, tuple[SegmentLender, Segment]] = {}
         self._next_token = 1
         self._passed = self._received = self._copied = self._refused = self._lost = self._swept = 0
@@ -107,6 +109,7 @@ class SegmentPool:
         Raises:
             SegmentUnavailable: /dev/shm is full or absent, or a limit is reached.
         """
+        # round up to whole pages
         size = -(-size // _PAGE) * _PAGE
         with self._allocation_lock:
             segment = self._reuse_spare(size)
@@ -215,6 +218,7 @@ class SegmentPool:
         release_segment(self._folder, fd, name)
 
     def _spares(self) -> list[Segment]:
+        # by index, because a loop variable would add a reference to the segment
         return [self._kept[at] for at in range(len(self._kept)) if _references(self._kept, at) <= _UNUSED]
 
     def _reuse_spare(self, size: int) -> Segment | None:
@@ -268,6 +272,7 @@ class SegmentPool:
             raise SegmentUnavailable(f"shared.segments_max={self._segments_max} segments are in use")
 
     def _evict(self, spare: Segment) -> None:
+        """Stop keeping a spare. Its segment ends when the caller's last reference to it goes."""
         self._kept = [kept for kept in self._kept if kept is not spare]
 
     def _view(self, name: str, offset: int, length: int) -> memoryview:

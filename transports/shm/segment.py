@@ -31,6 +31,7 @@ __all__ = (
 _BLOCK: Final = 512  # the unit of st_blocks
 _BASES_MAX: Final = 9  # an array's base may be the view of another array
 
+# (descriptor, name, size); see `make_segment`
 Retire = Callable[[int, str, int], None]
 
 
@@ -127,6 +128,7 @@ def rename_unused(folder: str, segment: Segment) -> bool:
     """Rename one of this process's segments, if no other process uses it. The old name then finds nothing."""
     fd = segment.shared_fd
     try:
+        # each process that uses the segment holds a shared lock, so this succeeds only if no other does
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         try:

@@ -38,6 +38,7 @@ _SET: Final = b"\1"
 _START: Final = 2048
 _ALIGNMENT: Final = 64  # of each frame, for arrays and for fast copies
 _MESSAGE_BLOCKS_MAX: Final = _BLOCKS // 3  # limits the time for which one copy blocks the loop to about 2 ms
+# the period of the timer that frees unused pages
 _IDLE_S: Final = 5.0
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -73,6 +74,7 @@ class StagingWriter:
             release_segment(folder, self._fd, self._name)
             raise
         self._memory[_BLOCKS : _BLOCKS + len(self._name)] = self._name.encode()
+        # 1 marks a block in use; block 0, the header, always is
         self._taken = bytearray(_SET + bytes(_BLOCKS - 1))  # one byte per block
         self._backed = self._taken.copy()  # blocks that have pages; writing to another one could raise SIGBUS
         self._counts: dict[int, int] = {}  # blocks of each staged message, by its first block
@@ -133,6 +135,7 @@ class StagingWriter:
         if self._timer is not None:
             self._timer.cancel()
         self._free_pages(0)
+        # the budget never counted the header's block
         self._budget.bytes -= (self._backed.count(1) - 1) * _BLOCK_BYTES
         self._memory.close()
         release_segment(self._folder, self._fd, self._name)
@@ -149,6 +152,7 @@ class StagingWriter:
     def _reclaim(self) -> None:
         """Mark as free the blocks of each message that the receiver has flagged as released."""
         first = 0
+        # the receiver sets the header's flag of a message's first block when it releases the message
         while (first := self._memory.find(_SET, first + 1, _BLOCKS)) > 0:
             self._memory[first] = 0
             count = self._counts.pop(first, 0)
@@ -191,6 +195,7 @@ class StagingWriter:
 
 
 def _blocks(size: int) -> int:
+    """Return the number of blocks for a message of `size` bytes, which begins at the offset `_START`."""
     return -(-(_START + size) // _BLOCK_BYTES)
 
 
@@ -262,6 +267,7 @@ class StagingReader:
     def release(self, first: int) -> None:
         """Give a message's blocks back to the sender, or to the kernel after `close`. Any thread may call it."""
         count = self._counts.pop(first)
+        # `close` has run
         if self._fd < 0:
             self._free_pages(first, first + count)
             return
@@ -309,6 +315,7 @@ def accept_offer(frame: Buffer, port: int, folder: str = FOLDER) -> StagingReade
         if is_ours and os.pread(fd, len(name), _BLOCKS) == name.encode():  # a shared array must not pass for an area
             reader = StagingReader(fd)
             os.unlink(path)
+            # this flag is the sender's `is_accepted`
             os.pwrite(fd, _SET, 0)
             stack.pop_all()
             return reader

@@ -28,6 +28,7 @@ TO_LENGTH_MAX = 1024  # characters
 META_BYTES_MAX = 64 * 1024
 _META_KEYS_MAX = 64
 
+# MessagePack's markers: a binary with a 32-bit length, and arrays by their number of elements
 _BIN32 = b"\xc6"
 _FIXARRAY = 0x90
 _ARRAY16 = b"\xdc"
@@ -105,7 +106,9 @@ def encode_fragments(envelopes: Sequence[Envelope]) -> list[bytes]:
     fragments = [_header(len(envelopes))]
     for each in envelopes:
         body = each.body
+        # a body of at least 64 KiB
         if type(body) is bytes and len(body) >> 16:
+            # the body is the last field, so encode only its header, and let its bytes follow as a fragment
             head = msgspec.Raw(_BIN32 + len(body).to_bytes(4))
             fragments += (_encoded(msgspec.structs.replace(each, body=head)), body)
         else:

@@ -21,6 +21,7 @@ from fdn.transports.zmq.unread_limit import shut_down_connection
 
 __all__ = ("ListenerAdmission",)
 
+# the checks within `introduction_s`; the last closes a connection that is still unidentified
 _CHECKS: Final = 4
 # the last descriptors below the process's limit are refused, so that stores can open files
 _SPARE_DESCRIPTORS: Final = 16
@@ -84,6 +85,7 @@ class ListenerAdmission:
             self._start_timeout(descriptor)
         elif event == zmq.EVENT_DISCONNECTED:
             self._unidentified.pop(descriptor, None)
+            # `b""` is no routing id, so nothing is removed for an unidentified connection
             self._descriptors.pop(self._sources.pop(descriptor, b""), None)
             if not self._unidentified:
                 # their connections were tracked as unidentified, so all of them have ended
@@ -139,6 +141,7 @@ class ListenerAdmission:
     def _start_timeout(self, descriptor: int) -> None:
         """Track a connection as unidentified, and start its timeout."""
         self._unidentified.pop(descriptor, None)
+        # removed first, so that it counts as the newest
         self._unidentified[descriptor] = 0
         if self._timer is None:
             self._timer = self._loop.call_later(self._check_interval_s, self._check_timeouts)

@@ -97,6 +97,7 @@ class ZmqConnection(SendQueue):
         self._key: bytes | None = None  # the public key that the listener must hold
         self._other_keys: list[bytes] = []  # the peer's further keys, which are tried next
         self._state = _State.DIALLING
+        # the TCP socket inside libzmq; -1 until TCP is connected
         self._descriptor = -1
         self._port = 0  # the local port
         # counts received and read bytes, for the limit on unread data
@@ -160,6 +161,7 @@ class ZmqConnection(SendQueue):
         if counted is None:
             return {}, 0
         self._port, tally.received = counted
+        # the 0 is the unread bytes of ended connections, which only a listener has
         return {descriptor: tally.unread_bytes(self._loop.time())}, 0
 
     def shut(self, descriptor: int) -> str:
@@ -213,6 +215,7 @@ class ZmqConnection(SendQueue):
 
     def _takes_whole(self, size: int) -> bool:
         area = self._detour.area if self._detour else None
+        # this also reserves the space for the next staged message
         return area is not None and not self._held and area.try_reserve(size)
 
     def _is_staging(self) -> bool:
@@ -221,6 +224,7 @@ class ZmqConnection(SendQueue):
 
     def _gather(self, fragments: Sequence[bytes]) -> bytes:
         area = self._detour.area if self._detour else None
+        # with staging, the frame is only the batch's position in the area
         return (area and area.stage(fragments, joined=True)) or b"".join(fragments)
 
     def _end_detour(self) -> None:
@@ -253,6 +257,7 @@ class ZmqConnection(SendQueue):
                 pass
             else:
                 return self._pump.writable_after_send()
+        # copy the changeable attachments, because the message outlives this send
         self._held.append((frame, owned(attachments)))
         self._pump.writable_after_send()
         return False
@@ -311,11 +316,13 @@ class ZmqConnection(SendQueue):
 
     def _on_monitor(self, event: int, value: int) -> None:
         """Advance the connection's state machine on an event of the socket monitor."""
+        # `value` is the descriptor in a connect event, and an error code in a handshake failure
         match self._state:
             case _State.DIALLING if event == zmq.EVENT_CONNECTED:
                 self._state = _State.GREETING
                 self._descriptor = value
                 bound_backoff(value, self._endpoint.port, milliseconds(self._limits.heartbeat_stalled_s))
+                # a connection that was closed meanwhile has only its linger timer
                 if self._linger_until is None:
                     self._restart_timer()
             case _State.DIALLING if event == zmq.EVENT_CLOSED and self._task is None:

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 __all__ = ("DetourIntake",)
 
 logger = logging.getLogger("transports.zmq.listener")
+# a larger frame is no placeholder, offer or join
 _MARKED_BYTES_MAX: Final = 1024
 _COPY_BYTES_MAX: Final = 32 * 1024  # a smaller batch frame is copied, so that an envelope keeps no staged message
 
@@ -92,6 +93,7 @@ class DetourIntake:
         if group is not None and group.main == source:
             del self._offers[group.secret]
             self._holding.discard(group)
+            # the stripes become unidentified connections again, which the listener closes after their timeout
             for stripe in group.queues.keys() - {source}:
                 self._listener.expel(stripe)
 
@@ -107,6 +109,7 @@ class DetourIntake:
         mark = frame[0] if len(frame) <= _MARKED_BYTES_MAX else None
         if mark == STAGED and (area := self._areas.get(source)) is not None:
             return area.read(frame)
+        # a secret is the token plus the peer's public key, so only a peer with the same key can join
         is_admitted, secret = source in self.admitted, bytes(frame[1 : 1 + TOKEN_BYTES]) + key
         is_wide = frame[1 + TOKEN_BYTES :] == WIDE
         if mark == STAGING_OFFER and is_admitted and source not in self._areas:
@@ -144,6 +147,7 @@ class DetourIntake:
         """
         self._holding.add(group)
         for message in group.put(source, frame, attachments):
+            # the message counts as the main connection's; on wide stripes every chunk costs half (1)
             self._take(group.main, *message, key, int(group.is_wide))
         if not group.held_bytes:
             self._holding.discard(group)

@@ -47,6 +47,7 @@ __all__ = ("ZmqListener",)
 logger = logging.getLogger("transports.zmq.listener")
 _MORE = int(zmq.NOBLOCK | zmq.SNDMORE)  # combining two flags takes as long as a send
 _SENT, _GONE = SendOutcome.SENT, SendOutcome.GONE  # members of an enum are slow to look up
+# the longest wait in `close` for libzmq to free the port
 _UNBIND_MS_MAX = 200
 _KEEPALIVE_S = 5
 _LARGE_BYTES = 64 * 1024  # replies from this size count against `answers_bytes_max`; `answers_hwm` bounds smaller ones
@@ -82,6 +83,7 @@ class ZmqListener:
             _check_path(endpoint, with_keys=keys is not None)
         self._limits = limits
         self._on_closed = on_closed
+        # whether the last `send` failed because its dialler had no connection
         self._gone = False
         self._open = True
         self._socket = make_socket(context, zmq.ROUTER, channel, endpoint, limits)
@@ -97,6 +99,7 @@ class ZmqListener:
         # Without it a message to a peer that is gone, or does not read, would vanish silently.
         self._socket.set(zmq.ROUTER_MANDATORY, 1)
         self._keys = keys
+        # stays None if `introduction_s` is infinite
         self._admission: ListenerAdmission | None = None
         self._first: zmq.Frame | None = None  # the batch frame of the message that is being received
         self._is_without_credit = not channel.carries_payloads
@@ -151,6 +154,7 @@ class ZmqListener:
 
     def admit(self, source: bytes) -> None:
         """See `Listener.admit`."""
+        # only the payload channels have detours
         if not self._is_without_credit:
             self._detours.admitted.add(source)
         if self._admission is not None and self._first is not None:
@@ -284,6 +288,7 @@ class ZmqListener:
         return self._tallies.begin(source, None if self._first is None else _descriptor(self._first))
 
     def _on_monitor(self, event: int, value: int) -> None:
+        """Process an event of the socket monitor. `value` is a descriptor, or the error code of a failed handshake."""
         if event == zmq.EVENT_DISCONNECTED:
             self._tallies.on_ended(value)
         elif event == zmq.EVENT_ACCEPTED:

@@ -32,6 +32,7 @@ __all__ = ("Reactor", "SocketPump")
 _POLLIN = int(zmq.POLLIN)
 _POLLOUT = int(zmq.POLLOUT)
 _EVENTS = zmq.EVENTS
+# empty polls of one `_spin`, before the loop runs its other callbacks
 _POLLS_PER_PASS = 16
 _PASS_S = 0.04  # after a longer wait for its turn, a socket's budget is multiplied by the wait divided by this
 _BUDGET_FACTOR_MAX = 25.0
@@ -120,6 +121,7 @@ class Reactor:
 
     def _run_backlog(self) -> None:
         """Give each socket of the backlog one turn, in the order of their channels."""
+        # reversed, because `pop` takes from the end
         waiting = sorted(self._backlog, key=_rank, reverse=True)
         self._backlog = set()
         try:
@@ -175,6 +177,7 @@ class SocketPump:
         if not self._open:
             return
         events = self._get(_EVENTS)
+        # the budget is computed only for a second message: `turn_ends` in loop time, and `left` in messages
         turn_ends = 0.0
         left = 0
         is_first = True  # one message is always read, and most turns have no second

@@ -28,6 +28,7 @@ logger = logging.getLogger("transports.zmq.transport")
 # With this option on, a small message keeps its whole read buffer of 18 KiB alive while it waits. A thousand calls that
 # arrived one by one held 18 MiB. pyzmq has no name for the option.
 _ZERO_COPY_RECV = 10
+# the time that the context gets to end, beyond the last linger
 _TERM_SLACK_S = 2.0
 
 
@@ -64,8 +65,10 @@ class ZmqTransport:
         self._zap = None if keys is None else ZapHandler(self._context, self._reactor, keys)
         self._listeners: set[ZmqListener] = set()
         self._connections: set[ZmqConnection] = set()
+        # the latest loop time until which a closed connection may still send
         self._linger_until = 0.0
         self._unread = UnreadLimit(self._limits.unread_bytes_max)
+        # the connections closed for too much unread data
         self._floods = 0
         self._all_shut: asyncio.Event | None = None
         self._closing: asyncio.Task[None] | None = None
@@ -124,6 +127,7 @@ class ZmqTransport:
                 self._on_connection_closed,
                 self._keys,
                 peer,
+                # dials a stripe: a further connection to the same listener
                 lambda receive, on_event: self.dial(channel, endpoint, receive, on_event, peer),
             )
         except zmq.ZMQError as error:

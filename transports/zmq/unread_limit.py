@@ -76,6 +76,7 @@ class ConnectionTally:
         self.ended_at = now
         self._frame_overhead = _CURVE_OCTETS if with_keys else 0
         self._since = now
+        # the frames and the wire bytes that were read
         self._frames = self._read = 0
 
     def on_read(self, frame: Buffer, attachments: Sequence[Buffer] = ()) -> None:
@@ -125,6 +126,7 @@ class ListenerTallies:
         Call it for the first message that is read.
         """
         tally = None if descriptor is None else self._open.get(descriptor)
+        # a tally with a source belongs to an earlier connection with this descriptor
         if tally is None or tally.source:
             tally = ConnectionTally(self._with_keys, self._now())
             if descriptor is None:
@@ -152,6 +154,7 @@ class ListenerTallies:
             was_empty: Whether the socket was drained at some time since the previous call.
         """
         now = self._now()
+        # the received bytes of this listener's connections, by descriptor
         here = {at: octets for at, (host, octets) in found.get(self._where.port, {}).items() if self._is_here(host)}
         for descriptor, octets in here.items():
             tally = self._open.get(descriptor) or self._open.setdefault(
@@ -167,6 +170,10 @@ class ListenerTallies:
         return waiting, sum(tally.unread_bytes(now) for tally in ended if self._is_known(tally))
 
     def _is_known(self, tally: ConnectionTally) -> bool:
+        """Return whether a tally can be trusted.
+
+        One without a source may be that of a peer whose reads are not counted here.
+        """
         return tally.source != b"" or not self._has_untracked_peer
 
     def _is_here(self, host: str) -> bool:
@@ -200,6 +207,7 @@ class UnreadLimit:
             ended_bytes: Unread bytes of connections that have ended.
         """
         total = ended_bytes + sum(waiting.values())
+        # only growth since the last check counts, because closing a connection frees nothing
         excess = _EXCESS_FACTOR * (total - max(self._max, self._previous_total))
         self._previous_total = total
         self.is_full = total > self._max
