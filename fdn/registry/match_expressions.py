@@ -23,6 +23,7 @@ _Test = Callable[[Instance], bool]
 _CHARACTERS_MAX: Final = 500
 _NESTED_MAX: Final = 16
 _KEPT_MAX: Final = 512
+# Three groups: 1 is a bare word, 2 is the text within double quotes (also a "word"), and 3 is a "sign".
 _TOKENS: Final = re.compile(r"""\s*(?:([\w.:/*+-]+)|"([^"]*)"|(<=|>=|!=|==|[<>=&|!(),?]))""")
 _ORDER_OPERATORS: Final = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
 _Read = Callable[[Instance], str | None]
@@ -91,6 +92,7 @@ class _Parser:
         if len(text) > _CHARACTERS_MAX:
             raise BadRequest(f"a match of {len(text)} characters", hint=f"expected at most {_CHARACTERS_MAX}")
         self._tokens = self._split()
+        # The index of the next token. The last token is always of the kind "end", which is never consumed.
         self._at = 0
         self._nested = 0
         self._preferences: list[_Test] = []
@@ -128,6 +130,7 @@ class _Parser:
         if not self._take("?"):
             return test
         self._preferences.append(test)
+        # A preference only ranks, so as a filter it passes every instance.
         return lambda instance: True
 
     def _term(self) -> _Test:
@@ -167,6 +170,7 @@ class _Parser:
 
             return in_order
         if "*" in wanted:
+            # Escape `[` and `?`, so that `*` is the only wildcard of `fnmatch.translate`.
             fits = re.compile(translate(wanted.replace("[", "[[]").replace("?", "[?]"))).match
             equal: _Test = lambda instance: fits(read(instance) or "") is not None  # noqa: E731
         elif name == "version":
@@ -177,6 +181,7 @@ class _Parser:
         return equal if sign != "!=" else lambda instance: not equal(instance)
 
     def _take(self, *signs: str) -> bool:
+        """Consume the next token if it is one of `signs`, and return whether it was."""
         kind, found, _ = self._tokens[self._at]
         if kind == "sign" and found in signs:
             self._at += 1

@@ -46,7 +46,9 @@ class OwnInstances:
         self.conditions: dict[str, InstanceCondition] = {}
         self._described: dict[str, ServiceDescription] = {}
         self._external: dict[str, Offer] = {}
+        # The latest composed offer of each service, with its revision.
         self._composed: dict[str, Offer] = {}
+        # The highest revision given to an offer. All offers that change in one `compose` share the next revision.
         self._changes = 0
 
     def condition(self, service: str) -> InstanceCondition:
@@ -123,6 +125,7 @@ class OwnInstances:
     def _revise(self, offer: Offer, previous: Offer | None, revision: int) -> Offer:
         """Complete and remember an offer. It gets `revision` only if it differs from the previous offer."""
         now = self._completed(offer)
+        # `now` has no revision yet, so the comparison leaves the revision out.
         if previous is None or msgspec.structs.replace(previous, revision=0) != now:
             self._changes = revision
             previous = msgspec.structs.replace(now, revision=revision)
@@ -148,5 +151,6 @@ class OwnInstances:
         )
 
 
+# Shared defaults for a service without a description or a condition. Never mutate them.
 _PLAIN = ServiceDescription("")
 _HEALTHY = InstanceCondition()

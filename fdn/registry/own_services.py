@@ -65,6 +65,7 @@ class OwnServices:
         self.checker = HealthChecker(loop, rng, call, self._on_check_status, settings.scripts_max)
         self._loads = loads
         self._cpu = time.thread_time if counts_cpu else lambda: 0.0
+        # This thread's CPU time, and the loop time, at the start of the current measuring interval.
         self._cpu_s = self._measured_at = 0.0
         self._announce = announce
         self._announce_one = announce_one
@@ -193,6 +194,7 @@ class OwnServices:
             self._announcing = self._loop.call_at(due_at, self._announce_if_accepted)
 
     def _announce_if_accepted(self) -> None:
+        """Announce the changes now. Only log a warning if the record is larger than members accept."""
         self._cancel_announcing()
         self._bucket_empty_at = max(self._bucket_empty_at, self._loop.time()) + self._settings.change_interval_s
         try:
@@ -211,6 +213,7 @@ class OwnServices:
             self._measuring = self._loop.call_later(self._settings.load_interval_s, self._measure)
 
     def _measure(self) -> None:
+        # The share of the interval that this thread spent on the CPU. It is the floor of every service's load.
         computing = (self._cpu() - self._cpu_s) / max(self._loop.time() - self._measured_at, 1e-3)
         changed, loads = False, self._loads()
         if not loads:  # a node without services need not wake; `begin` resumes the measurements

@@ -51,6 +51,7 @@ class RegistryDirectory:
         self._node_routes: dict[str, set[str]] = {}  # name or id after the @ -> the keys of its cached routes
         self._matching: dict[str, dict[str, Route]] = {}  # cached routes, by target and match
         self._n_matching = 0
+        # Counts the batches of index changes. Its only use is to vary the start of the round robin in `_make`.
         self._changes = 0
         # (node id, service) of this node's ready services, while it drains
         self._last_resorts: set[tuple[str, str]] = set()
@@ -89,6 +90,8 @@ class RegistryDirectory:
     def forget_unpublished(self, node: str) -> None:
         """Make the next view replace all that `put_unpublished` applied, even if the record has not changed."""
         if self._unpublished.pop(node, None):
+            # Without this node's record in the remembered view, the next `on_view` sees a change and re-indexes the
+            # node.
             others = {each: encoded for each, encoded in self._view.offers.items() if each != node}
             self._view = msgspec.structs.replace(self._view, offers=others)
 
@@ -194,6 +197,7 @@ class RegistryDirectory:
 
     def _renew(self, target: str, affects_routes: bool) -> None:
         """Rebuild a route whose nodes have changed, in place, so that the hot path finds the new one."""
+        # Routes with a match are always dropped, because a match can test any field, even the load.
         self._n_matching -= len(self._matching.pop(target, ()))
         if affects_routes and target in self.routes:
             nodes = self._choose(self.index.serving(target))
@@ -203,6 +207,7 @@ class RegistryDirectory:
                 del self.routes[target]
 
     def _choose(self, instances: tuple[Instance, ...], match: Match | None = None) -> list[str]:
+        """Return the node ids of the best ready instances, or else of this draining node's last resorts."""
         return _best(instances, match) or [it.node for it in instances if self.is_last_resort(it)]
 
     def _make(self, target: str, nodes: list[str]) -> Route:
@@ -269,6 +274,7 @@ class RegistryDirectory:
 
 def _member_status(member: Member) -> tuple[object, ...]:
     """Return the fields of a member that its instances depend on."""
+    # `incarnation[0]` is the boot generation, which rises when the member restarts.
     return member.status, member.state, member.name, member.incarnation[0]
 
 

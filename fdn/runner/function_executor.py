@@ -72,6 +72,7 @@ class FunctionExecutor:
         self._function = function
         self._is_async = function is not None and is_async_handler(function)
         self._threads = WorkerThreads(f"fdn-{name}", starts_daemons=False)
+        # The keys mirror `WorkerPool.stats`. Only "runs" and "timed_out" are counted here.
         self._counts = dict.fromkeys(("runs", "started", "died", "timed_out", "recycled"), 0)
         self._is_closed = False
         if pool is not None:
@@ -101,6 +102,7 @@ class FunctionExecutor:
             WorkerDied: The worker process has died.
         """
         if run is not None and self._runner.hooks:
+            # Record the call in a copy of the description, so that `_report_to_hooks` can show it to the hooks.
             run = run._copy()._note(call=(function, args, kwargs))
         current = None
         if run is not None and run.kind in _DURABLE_KINDS:
@@ -122,6 +124,7 @@ class FunctionExecutor:
     ) -> Any:
         """Return the awaitable that runs a function in a process, on a thread or on the loop."""
         if self.pool is not None:
+            # None tells `_in_worker` to use the function that the process keeps.
             sent = None if function is self._function else function
             return _expose_to_faults(run, self._in_process(self.pool, run, (sent, args, kwargs), limits))
         if not (self._is_async if function is self._function else is_async_handler(function)):
@@ -145,6 +148,7 @@ class FunctionExecutor:
         elif self.slots is not None:
             holding = HeldSlots(asyncio.get_running_loop())
             try:
+                # The semaphore is fair, so holding every slot means that all earlier calls have ended.
                 for _ in range(self.slots.size):
                     await holding.take(self.slots)
             finally:
@@ -179,6 +183,7 @@ class FunctionExecutor:
     async def _run_with_timeout(self, run: FunctionRun | None, seconds: float, work: Any, limits: RunLimits) -> Any:
         """Await `work` on the loop, and cancel it after `seconds` of the run's clock."""
         limit = asyncio.timeout(None)
+        # `reschedule(0)` sets a deadline in the past, so `limit` expires at once.
         timer = RunTimeout(seconds, limits.holding, functools.partial(limit.reschedule, 0))
         try:
             async with limit:
@@ -194,6 +199,7 @@ class FunctionExecutor:
         self, pool: "WorkerPool", run: FunctionRun | None, call: tuple[Any, ...], limits: RunLimits
     ) -> Any:
         try:
+            # The first None selects the pool's own function, `_in_worker`. The second None means no keyword arguments.
             return await pool.apply(None, (run, *call), None, limits.timeout_s, limits.holding)
         except WorkerTimeout as error:
             raise self._report_to_hooks(run, error if limits.on_timeout is None else limits.on_timeout()) from None
@@ -254,6 +260,7 @@ class FunctionExecutor:
         must_stop = limits.holding is not None
         try:
             await asyncio.wait([call.ended], timeout=limits.timeout_s)
+            # The run's clock pauses while it queues to reclaim a lent slot, so time may be left after the first wait.
             while not call.ended.done() and (left_s := holding.left_s(began + (limits.timeout_s or 0))):
                 await asyncio.wait([call.ended], timeout=left_s)
         except asyncio.CancelledError:

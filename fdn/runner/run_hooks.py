@@ -90,6 +90,7 @@ def enter_hooks(hooks: Hooks, run: FunctionRun, call: tuple[Any, ...] | None = N
                 if error.args != ("generator didn't yield",):
                     raise
                 raise bad_hook(hook, "does not yield") from None
+        # Leave the hooks entered for the caller. The `with` exits them only if entering a later hook fails.
         return stack.pop_all()
 
 
@@ -131,6 +132,7 @@ def call_with_hooks(
         result = _call_checked(run, function, args, kwargs)
         if inspect.iscoroutine(result):
             return _finish(stack.pop_all(), result)
+        # `_note` stores the result in the run, where the hooks can read it as they exit, and returns the run.
         return stack.run._note(returned=result).result
 
 
@@ -151,6 +153,7 @@ def call_off_loop(
 
 
 async def _finish(stack: _HookStack, coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Await the coroutine that a function has returned, and then exit the hooks in `stack`."""
     with stack:
         return stack.run._note(returned=await coroutine).result
 

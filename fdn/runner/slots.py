@@ -35,8 +35,10 @@ class Slots:
         self.lent_max = lent_max
         self.is_strict = is_strict
         self.on_lend = on_lend
+        # `taken` may exceed `size` after an overdraft or a resize. A lent slot counts in `lent`, and not in `taken`.
         self.taken = 0
         self.lent = 0
+        # An ordered set: the wait queue, from which a cancelled waiter is removed in constant time.
         self._waiters: collections.OrderedDict[asyncio.Future[None], None] = collections.OrderedDict()
 
     @property
@@ -61,6 +63,7 @@ class Slots:
             await turn
         except BaseException:
             self._waiters.pop(turn, None)
+            # `give_back` granted the slot just before the cancellation, so pass the slot on.
             if turn.done() and not turn.cancelled():
                 self.give_back()
             raise
@@ -143,7 +146,7 @@ class HeldSlots:
             slots.lent -= 1
 
     def release(self, _: object = None) -> None:
-        """Release all slots: now, or when `blocked` resolves."""
+        """Release all slots: now, or when `blocked` resolves. The unused argument lets it be a done callback."""
         if self.blocked is not None and not self.blocked.done():
             self.blocked.add_done_callback(self.release)
             return
@@ -198,6 +201,7 @@ class HeldSlots:
             try:
                 await slots.take(is_first=True)
                 self._held.append(slots)
+            # A cancelled run overdraws the limit, so that its clean-up also runs within a slot.
             except asyncio.CancelledError:
                 self.take_now(slots)
                 raise

@@ -25,6 +25,7 @@ __all__ = (
 )
 
 _OVERDUE_THREADS_MAX: Final = 32  # timed-out threads per handler; a further run waits until one of them ends
+# The default for `next` and `anext`, which marks the end of a stream.
 _END: Final = object()
 
 
@@ -134,6 +135,7 @@ def with_thread_time_limit(
     def streamed(*args: Any, **kwargs: Any) -> Iterator[Any]:
         context, ends_at = contextvars.copy_context(), time.monotonic() + seconds
         step = functools.partial(next, handler(*args, **kwargs), _END)
+        # `acquire` blocks and always returns True. Each item takes one permit, which its thread releases.
         while threads.acquire() and (item := run_on_new_thread(context, ends_at, step)) is not _END:
             yield item
 

@@ -175,6 +175,7 @@ def expiry_of(scope: Scope) -> float:
 def expiry_ms(scope: Scope) -> int:
     """Return the value of `MetaKey.EXPIRES_MS` for a message that is sent now, or 0 without an expiry."""
     expires_at = expiry_of(scope)
+    # At least 1, because 0 would mean no expiry.
     return max(1, int((expires_at - loop_time()) * 1000)) if expires_at else 0
 
 
@@ -184,6 +185,8 @@ def end_deadline(scope: Scope | None) -> None:
         if type(scope) is NestedScope:
             end_deadline(scope.call if type(scope.call) is Scope else None)
             return
+        # The one deliberate mutation of a shared, frozen scope: all tasks and threads that hold it see the deadline
+        # vanish.
         _force_setattr(scope, "deadline_at", 0.0)
         if lift_callbacks and (lift := lift_callbacks.get(id(scope))) is not None:
             lift()
@@ -192,6 +195,7 @@ def end_deadline(scope: Scope | None) -> None:
 def nested(outer: Scope | None, **changes: Any) -> NestedScope:
     """Return a copy of `outer` with `changes`. Its inherited deadline is lifted together with that of `outer`."""
     if type(outer) is not NestedScope:
+        # The fields of `Scope`, followed by `until` (none) and `call` (the outer scope itself).
         fields: tuple[Any, ...] = () if outer is None else (*msgspec.structs.astuple(outer), 0.0, outer)
         outer = NestedScope(*fields)
     return msgspec.structs.replace(outer, **changes)
@@ -292,6 +296,7 @@ def headers(added: Mapping[str, str]) -> Iterator[None]:
 def current_meta() -> dict[int, Any]:
     """Return the envelope meta for a call from the running code: its trace, headers and expiry."""
     scope = scope_var.get()
+    # True is `is_call`, which adds the expiry.
     return (None if scope is None else inherited_meta(scope, True)) or {}
 
 
@@ -329,6 +334,8 @@ def received_scope(
     trace_id, parent_id = unpack_trace(meta.get(_TRACE))
     if trace_id:
         state = unpack_tracestate(meta[_TRACESTATE]) if _TRACESTATE in meta else ""
+        # The trace is (trace id, span id, flags), and W3C flags are one byte. Below, 0.0 is `expires_at`; the message's
+        # expiry goes into `inherited_expiry_at`.
         flags = meta[_TRACE][2] & 0xFF
         return Scope(
             trace_id, new_span(), deadline_at, baggage, 0.0, parent_id, flags, state, call_id, arrived_at, expiry_at
@@ -351,6 +358,7 @@ def one_way_scope(meta: Mapping[int, Any] | None, deadline_ms: int, arrived_at: 
     free capacity until its expiry.
     """
     expiry_at = arrived_at + deadline_ms / 1000 if deadline_ms else 0.0
+    # No deadline yet, no new trace, and no call id.
     scope = received_scope(meta or {}, 0.0, False, 0, arrived_at, expiry_at)
     deadline_at = scope.inherited_expiry_at or arrived_at + DEADLINE_S_MAX
     return msgspec.structs.replace(scope, deadline_at=deadline_at, span_id=scope.parent_id, parent_id=b"")

@@ -34,6 +34,8 @@ NOT_SAMPLED: Final = "fdn=drop"
 
 P = ParamSpec("P")
 T = TypeVar("T")
+# The groups are the version, trace id, span id, flags, and the further fields of a later version. The version `ff` and
+# all-zero ids are invalid.
 _TRACEPARENT: Final = r"(?!ff)([0-9a-f]{2})-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(-.*)?"
 _TRACESTATE_MEMBER: Final = r"[a-z0-9][a-z0-9_*/@-]{0,255}=[^,=\t]{1,256}"
 
@@ -80,9 +82,11 @@ def trace(traceparent: str | None = None, tracestate: str | None = None) -> Iter
     joined = parse_trace(traceparent, tracestate)
     if joined is None:
         joined = Scope(new_trace(), new_span())
+    # Bit 0 of the flags means sampled. An unsampled trace is marked with `NOT_SAMPLED`.
     elif not joined.flags & 1 and NOT_SAMPLED not in joined.tracestate:
         marked = unpack_tracestate(f"{NOT_SAMPLED},{joined.tracestate}".rstrip(","))
         joined = Scope(joined.trace_id, joined.span_id, flags=joined.flags, tracestate=marked or NOT_SAMPLED)
+    # This relies on each field of `Span` having the same name in `Scope`.
     inner = nested(outer, **{name: getattr(joined, name) for name in Span._fields})
     with ScopeBlock(scope_var, outer, inner):
         yield _span_of(joined)
@@ -124,6 +128,7 @@ def carry_through_executors(loop: asyncio.AbstractEventLoop) -> None:
     Replacing the default executor would not cover the pools that a program passes explicitly.
     """
     submit = loop.run_in_executor
+    # The loop's method is already the wrapper below.
     if getattr(submit, "__module__", "") == __name__:
         return
 

@@ -50,6 +50,7 @@ class PolicyState:
         service: str,
         policy: Policy,
         now: float = 0.0,
+        # Gets the new state, the number of failed attempts, and the number of all attempts that the breaker counted.
         on_breaker: Callable[[BreakerState, int, int], None] = lambda *_: None,
     ) -> None:
         self.service = service
@@ -97,6 +98,7 @@ class PolicyState:
             )
         if policy.rate_max:
             most = policy.rate_max / (members if policy.rate_scope == "cluster" else 1)
+            # `update` counts the call against the rate, and returns whether the call is allowed.
             if not self._rate.update(most, now):
                 self._n_refused += 1
                 raise Overloaded(
@@ -114,6 +116,7 @@ class PolicyState:
 
         Above an adaptive limit there is none.
         """
+        # `allowed(0)` is the limit for calls of priority 0, the default.
         is_over_limit = self._adaptive is not None and self._in_flight > self._adaptive.allowed(0)
         allowed = not is_over_limit and self._budget.take(self.n_calls, now)
         self._n_out_of_budget += not allowed

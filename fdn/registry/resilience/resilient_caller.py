@@ -33,6 +33,7 @@ from fdn.settings.policy import Policy
 
 __all__ = ("ResilientCaller", "ServiceStats", "ServicesStats")
 
+# No retries inside `Caller.call`: this module makes them itself.
 _ONCE: Final = Retry(0)
 _TARGETS_MAX: Final = 4096  # most cached pairs of target and policy
 _MATCHES_MAX: Final = 64  # most cached pickers of one target
@@ -130,8 +131,11 @@ class ResilientCaller:
         self._publish = publish
         self._view = EMPTY_VIEW
         self._members = 0  # live members; counted on demand
+        # The registry's revision for which `_targets` is valid.
         self._revision = 0
+        # By target and per-call policy (None for the configured one). The value None means that calls pass unguarded.
         self._targets: dict[tuple[str, Policy | None], _GuardedTarget | None] = {}
+        # By service and policy. Unlike `_targets`, these states outlive changes of the registry.
         self._safeguards: dict[tuple[str, Policy], PolicyState] = {}
 
     def on_view(self, view: View) -> None:
@@ -223,6 +227,7 @@ class ResilientCaller:
     async def _with_retries(self, call: _Call, retry: Retry | None) -> Any:
         """Retry until there is a reply, or no further attempt is allowed."""
         safeguard, policy = call.guarded.safeguard, call.guarded.safeguard.policy
+        # The arguments are the number of retries, the initial backoff, and the longest backoff in seconds.
         tries = retry or Retry(policy.retries, policy.retry_pause_s, max(1.0, policy.retry_pause_s))
         may_run_twice = call.guarded.idempotent or retry is not None
         failed_attempts = 0
@@ -277,6 +282,7 @@ class ResilientCaller:
             call.may_have_run = call.may_have_run or not error.retryable
             # An error that is raised locally, before any instance got the request, says nothing about the service.
             # `error.node` names the node that raised the error; it is empty for a local error.
+            # True is a failure of the service, False is a reply (even an error), and None is no outcome.
             failed = is_failure(error) or (False if error.node else None)
             is_dropped = isinstance(error, DeadlineExceeded | Overloaded)
             raise
@@ -310,6 +316,8 @@ class ResilientCaller:
                 one.add_done_callback(_forget)
 
     def _watched(self, call: _Call) -> contextlib.AbstractContextManager[object]:
+        # An empty entry means that the target names its node, so the route has only that one.
+        """Return a context that abandons the latest attempt if its node becomes suspect."""
         node = call.tried[-1] or self._route(call).only
         return self._caller.attempts.begin(node, call.target, SendOptions(match=call.match) if call.match else None)
 
@@ -326,11 +334,13 @@ class ResilientCaller:
         elif key is None:
             node = (choice or route).next()
         else:
+            # A picker's `of_key` returns None unless its policy is `hash`. The route's own hashing then decides.
             node = (choice and choice.of_key(key)) or route.of_key(key)
         call.tried.append(node)
         return f"{call.target}@{node}"
 
     def _choice(self, call: _Call, route: Route) -> InstancePicker:
+        """Return the cached instance picker of a per-call policy, for the call's match expression."""
         choices = call.guarded.choices
         choice = choices.get(call.match)
         if choice is None:

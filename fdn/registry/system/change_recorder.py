@@ -60,6 +60,8 @@ class ChangeRecorder:
     def __init__(self, journal: Journal, now: Callable[[], float]) -> None:
         self._journal = journal
         self._now = now
+        # By kind of journal entry: the name of the latest caller that requested such a change, and the time of its
+        # request.
         self._callers: dict[str, tuple[str, float]] = {}
         self._has_joined = False  # members and services that are found while joining are not changes
         self._runs: dict[str, tuple[str, int]] = {}  # name -> (id, boot generation), until the member leaves
@@ -107,6 +109,7 @@ class ChangeRecorder:
         match fact:
             case facts.MemberAlive(name=name):
                 cause = self._cause_of_return(fact)
+                # `fact.before` is the member's former status. A suspect member that proves alive has not joined anew.
                 if self._has_joined and fact.before != "suspect":
                     write("member", name, f"{name} joined", cause, name)
                 elif self._has_joined and cause == AFTER_CRASH:  # before any member declared it dead
@@ -164,10 +167,12 @@ class ChangeRecorder:
 
     def _cause_of_return(self, fact: facts.MemberAlive) -> str:
         """Record a member's id and boot generation, and return why the member was away; empty for a first join."""
+        # Pop and reinsert, so that the first key is the member that has returned least recently.
         known, run = self._runs.pop(fact.name, None), (fact.node, fact.incarnation[0])
         self._runs[fact.name] = run
         if len(self._runs) > _RUNS_MAX:
             del self._runs[next(iter(self._runs))]
+        # The member has another id or boot generation, and did not leave in between: leaving removes its entry.
         if known not in (None, run):
             return AFTER_CRASH
         return {"dead": AFTER_SILENCE, "left": "it had left"}.get(fact.before, "")
@@ -182,4 +187,5 @@ class ChangeRecorder:
 
 
 def _name(peer: str) -> str:
+    """Return the name in a peer's id, which is the part before the last hyphen."""
     return peer.rpartition("-")[0] or peer

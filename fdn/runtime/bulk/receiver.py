@@ -69,8 +69,10 @@ class BulkReceiver:
 
     def __init__(self, settings: BulkSettings) -> None:
         self._settings = settings
+        # By peer and transfer id.
         self._incomplete: dict[str, dict[int, _Assembly]] = {}
         self._done: dict[str, collections.deque[tuple[int, int]]] = {}  # (transfer, size)
+        # The sum of the full sizes of all incomplete transfers, including the bytes that have not arrived.
         self._announced_bytes = 0
         self._n_delivered = self._n_chunks = self._n_duplicates = self._n_refused = self._n_expired = 0
 
@@ -99,6 +101,7 @@ class BulkReceiver:
                 return Ack(transfer, 0), None
             assembly = self._begin(peer, chunk)
         assembly.expires = now + self._settings.stale_s
+        # An `Ack` carries the number of bytes received, which is the offset at which the sender must continue.
         if chunk.offset != len(assembly.body):
             self._n_duplicates += 1
             return Ack(transfer, len(assembly.body)), None
@@ -156,6 +159,7 @@ class BulkReceiver:
         assembly = self._incomplete.get(peer, {}).get(chunk.transfer)
         if end > chunk.size:
             violation = f"bytes up to {end} of a message of {chunk.size}"
+        # Only the last chunk carries a digest, which covers the whole message.
         elif len(chunk.digest) != (DIGEST_BYTES if end == chunk.size else 0):
             violation = f"a digest of {len(chunk.digest)} bytes at {end} of {chunk.size}"
         elif assembly is not None and (assembly.size, assembly.protocol) != (chunk.size, chunk.protocol):
@@ -170,6 +174,8 @@ class BulkReceiver:
 
     def _refusal_code(self, peer: str, chunk: BulkChunk) -> RefuseCode | None:
         """Return why a new transfer would exceed a limit, or None if it is accepted."""
+        # `taken_max` and `taken_bytes_max` limit one peer's incomplete transfers; `taken_total_bytes_max` limits those
+        # of all peers.
         settings, held = self._settings, self._incomplete.get(peer, {})
         if chunk.size > min(settings.transfer_bytes_max, settings.taken_bytes_max, settings.taken_total_bytes_max):
             return RefuseCode.TOO_LARGE

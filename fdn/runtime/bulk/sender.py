@@ -141,11 +141,13 @@ class _Transfer:
         self.protocol = submitted.protocol
         self.body = memoryview(submitted.body)
         self.hasher = blake3()  # fed chunk by chunk: hashing 64 MiB at once would block the loop for 20 ms
+        # The number of bytes of `body` that `hasher` has been fed.
         self.hashed = 0
         self.acked = 0  # the offset of the next chunk
         self.highest = 0  # the highest offset ever acknowledged
         self.sent = 0  # the highest offset ever sent
         self.attempts = 0  # failed attempts since `highest` last rose
+        # The time at which the backoff after a `BUSY` refusal ends.
         self.not_before = 0.0
 
 
@@ -156,10 +158,12 @@ class _Peer:
 
     def __init__(self) -> None:
         self.active: collections.deque[_Transfer] = collections.deque()  # round-robin: the first transfer sends next
+        # The transfers beyond `active_max`, which have not begun.
         self.waiting: collections.deque[_Transfer] = collections.deque()
         self.in_flight: _Transfer | None = None
         self.deadline = 0.0  # for the Ack of the chunk in flight
         self.awaits_idle = False  # whether a `WaitIdle` still awaits its `Idle`
+        # Whether `PeerUp` has been fed. A lost connection does not reset it.
         self.up = False
 
     def all(self) -> list[_Transfer]:
@@ -282,6 +286,7 @@ class BulkSender:
             )
         else:
             peer.in_flight = None
+            # This can move backwards: a receiver that has dropped the transfer acknowledges 0 bytes.
             transfer.acked = reply.received
             if reply.received == len(transfer.body):
                 peer.active.remove(transfer)
@@ -344,6 +349,7 @@ class BulkSender:
         return True
 
     def _end(self, name: str, transfer: _Transfer, reason: str) -> None:
+        """Count a transfer's end, and emit `Ended`. An empty `reason` means delivery."""
         if reason:
             self._n_failed += 1
         else:

@@ -70,9 +70,11 @@ class ClusterClock:
         self._offsets = (0.0, 0.0)  # (wall clock minus monotonic clock, cluster time minus wall clock)
         self._is_alone = True  # whether the own clock is the only reference
         self._stale_at = math.inf
+        # The reference nodes in the latest view, which may include this node.
         self._references: list[Member] = []
         # the state of the references at the last view, to detect a change
         self._seen: object = None
+        # The number of steps and jumps so far, which is published under `_RECORD`.
         self._changes = 0
         self._skipped_s = 0.0  # the total that tests have skipped; a skip may fall into a running synchronisation
         self._sync_task: asyncio.Task[None] | None = None
@@ -85,12 +87,15 @@ class ClusterClock:
             return wall + self._offsets[1]
         steady, (own_s, correction_s) = monotonic(), self._offsets
         has_stepped = abs(wall - steady - own_s) > TOLERANCE_S
+        # `_stale_at` is the monotonic time after which a reading triggers a synchronisation. It is infinite while one
+        # runs.
         if (has_stepped or steady > self._stale_at) and not self._is_due:
             self._is_due = True
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(self._sync_soon)
         if not has_stepped:
             return wall + correction_s
+        # The wall clock has stepped. A node that is its own only reference follows the step; any other ignores it.
         return wall if self._is_alone else steady + own_s + correction_s
 
     def skip(self, seconds: float) -> None:
@@ -194,6 +199,8 @@ class ClusterClock:
 
     async def _sync(self, monotonic: Callable[[], float]) -> bool:
         """Read the reference clocks, and adopt the agreed time. Return whether enough references have replied."""
+        # `known_s` is the cluster's time and `own_s` the wall clock, both as offsets from the monotonic clock, without
+        # skips.
         known_s = sum(self._offsets) - self._skipped_s
         own_s = self.machine() - monotonic() - self._skipped_s
         if self._is_alone:
@@ -232,6 +239,7 @@ class ClusterClock:
         def offset_of(time: object) -> float | None:
             if not isinstance(time, float) or not math.isfinite(time):
                 return None
+            # The peer read its clock between `began` and `ended`, which bounds the offset on both sides.
             return offset_between(time - ended, time - began, known_s)
 
         if not isinstance(info, dict) or (machine_s := offset_of(info.get("time"))) is None:
@@ -259,4 +267,5 @@ class ClusterClock:
 def _is_decided(readings: list[ClockReading], references: int) -> bool:
     """Return whether a majority of the reference clocks agree, so that further replies change nothing."""
     clocks, majority = sorted(it.machine_s for it in readings), references // 2 + 1
+    # Slide a window of `majority` readings over the sorted clocks, and compare its two ends.
     return any(high - low <= TOLERANCE_S for low, high in zip(clocks, clocks[majority - 1 :], strict=False))

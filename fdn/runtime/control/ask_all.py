@@ -143,6 +143,7 @@ class AskAll:
             return
         self._bytes_left -= len(body)
         if self._merge is not None:
+            # A merged reply is not kept: its entry in `_replies` only records that the member has replied.
             self._merged, reply = self._merge(self._merged, member, reply), None
         self._replies[name] = reply
 
@@ -151,6 +152,7 @@ class AskAll:
         await self._slots.acquire()
 
         def release() -> None:
+            # The timer and the `finally` may both call this. The cancelled timer marks the slot as already released.
             if not slot.cancelled():
                 slot.cancel()
                 self._slots.release()
@@ -188,6 +190,7 @@ class AskAll:
         why = self._missing.get(name) or MissingAnswer("silent", f"no answer within {self._timeout_s:g} s")
         if member.status in _LIVING:
             member = self._current(member)
+        # A member that is gone by now is reported as dead or left, which explains its silence.
         if why.reason == "silent" and member.status not in _LIVING:
             return MissingAnswer("left" if member.status == "left" else "dead", member.reason)
         return why
@@ -209,6 +212,7 @@ def _select(view: View, members: object) -> Mapping[str, Member | None]:
     unknown: dict[str, Member | None] = {}
     if members is None or callable(members):
         living = {member.name for member in view.members.values() if member.status in _LIVING}
+        # Leave out a dead or departed member whose name a live member has taken over.
         current = (each for each in view.members.values() if each.status in _LIVING or each.name not in living)
         chosen = [member for member in current if members is None or members(member)]
     elif isinstance(members, Collection) and all(isinstance(name, str) for name in members):

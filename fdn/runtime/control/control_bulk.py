@@ -84,6 +84,7 @@ class ControlBulk:
         self._deliver = deliver
         self._sender = BulkSender(self.settings)
         self._receiver = BulkReceiver(self.settings)
+        # By peer and transfer id.
         self._on_ended: dict[tuple[str, int], OnEnded] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
@@ -152,6 +153,8 @@ class ControlBulk:
     def _carry_out(self, effect: BulkEffect) -> None:
         match effect:
             case WaitIdle(peer):
+                # Dial the peer if there is no link. `when_idle` does nothing on a link that is not open; `on_link_up`
+                # then resumes the transfers.
                 self._links.reach(peer, Channel.GOSSIP, self._endpoint_of(peer))
                 self._links.when_idle(peer, Channel.GOSSIP, lambda: self._feed(Idle(peer)))
             case BulkSend(peer, chunk):
@@ -176,6 +179,7 @@ class ControlBulk:
         self._timer = None
         deadlines = [at for at in (self._sender.next_deadline(), self._receiver.next_deadline()) if at is not None]
         if deadlines and not self._closed:
+            # Wait at least 1 ms, so that a deadline in the past cannot make the loop spin.
             self._timer = self._loop.call_at(max(min(deadlines), self._loop.time() + 0.001), self._on_timer)
 
     def _on_timer(self) -> None:

@@ -54,12 +54,14 @@ __all__ = (
 
 CONTROL_CHANNELS = (Channel.COORDINATION, Channel.GOSSIP)
 DIRECT_FEATURE = "direct"  # a member's user loop may dial `coordination` too, and gets its replies on that connection
+# The lane number in the HELLO of such a connection, which tells it apart from the control plane's own link.
 DIRECT_LANE = 1
 _DIRECT_BYTES_MAX = 128 * 1024  # of a reply on such a connection; every frame limit is higher
 NEWCOMER_FEATURE = "newcomer"  # in HELLO: the node is joining, has no member list yet, and can wait for one
 _CORE = int(Kind.CORE)
 _CLAIMED_LINKS_MAX = 64
 _DIAL_FAILURES_MAX = 1024  # unreachable endpoints whose last failure is remembered
+# The reason given to `LinksOwner.on_link_lost` when a failed dial has dropped queued messages.
 UNDELIVERED = "the dial got no answer"
 _TRANSIENT_MAX = 1024  # transient links at a time
 _TRANSIENT_IDLE_S = 2.5  # a transient link is closed after this long without a message
@@ -116,6 +118,7 @@ class ControlLinks:
         rng: random.Random,
         publish: Callable[[Fact], None],
         owner: LinksOwner,
+        # The default `bool`, called without an argument, returns False.
         is_cluster_slow: Callable[[], bool] = bool,
         has_joiners: Callable[[], bool] = bool,
     ) -> None:
@@ -151,6 +154,7 @@ class ControlLinks:
             (1 << 30, 1 << 40),
             self._on_session,
             self._on_session_refused,
+            # Nothing is done when a session closes.
             lambda session: None,
         )
         self.unsent = 0  # messages dropped because no link to the peer was open, or it was full
@@ -184,6 +188,7 @@ class ControlLinks:
         """
         if not gossip_only:
             self._gossip_only.discard(node)
+        # A neighbour whose `coordination` link is already kept and open is not downgraded to `gossip` only.
         elif not self.is_open(node) or node not in self._wanted:
             self._gossip_only.add(node)
         self._wanted[node] = endpoints
@@ -239,6 +244,7 @@ class ControlLinks:
         self._paced.discard(node)
         was_waiting = node in self._pacer
         self._pacer.done(node)
+        # No link was ever made, so there is nothing to close or to report.
         if (was_waiting or not was_wanted) and not self.has(node):
             return
         for channel in CONTROL_CHANNELS:
@@ -291,6 +297,7 @@ class ControlLinks:
         session = self._sessions.on_lane(Channel.COORDINATION, node, DIRECT_LANE)
         if session is None or len(body) > _DIRECT_BYTES_MAX:
             return False
+        # The positional fields are `kind`, `to`, `id`, `deadline_ms`, `meta` and `body`.
         return session.listener.send(session.source, Envelope(_CORE, protocol, 0, 0, None, msgspec.Raw(body)))
 
     def claimed_endpoint(self, node: str, channel: Channel) -> str:
@@ -455,6 +462,7 @@ class ControlLinks:
         link = self._links.get((session.peer, session.channel))
         if link is not None:
             link.redial_now()  # the peer has just proved that it is alive
+        # True is `inbound`: the peer has dialled this node.
         self._owner.on_handshake(identity, True, NEWCOMER_FEATURE in session.hello.features)
 
     def _reply(self, session: Session, envelope: Envelope) -> None:
@@ -500,6 +508,7 @@ class ControlLinks:
         if not link.peer:
             self._dial_failures.pop(link.endpoint, None)
             del self._dials[link.endpoint]
+            # This may close the link, which the check of `link.connection` below detects.
             self._adopt_dial(link, identity)
             self._owner.on_seed(link.endpoint, identity)
             if identity.node == self._greeter.identity.node:
@@ -594,6 +603,7 @@ class ControlLinks:
 
     def _report_dial_failure(self, endpoint: str, why: str) -> None:
         """Publish `DialFailed` for an endpoint, unless the previous attempt failed for the same reason."""
+        # Pop and reinsert, so that the first key is the endpoint that has failed least recently.
         if self._dial_failures.pop(endpoint, "") != why:
             self._publish(DialFailed(self._loop.time(), endpoint, why))
         if len(self._dial_failures) >= _DIAL_FAILURES_MAX:

@@ -114,6 +114,7 @@ class ControlPlane:
         loop: asyncio.AbstractEventLoop,
         rng: random.Random,
         data_side: DataPlaneSide,
+        # The default `bool`, called without an argument, returns False.
         is_overloaded: Callable[[], bool] = bool,
     ) -> None:
         self._is_overloaded = is_overloaded
@@ -151,15 +152,19 @@ class ControlPlane:
         self._neighbours: frozenset[NodeId] | None = None  # None: all members
         self._swim: swim.Swim | None = None
         self._claims: dict[NodeId, swim.MemberClaim] = {}  # SWIM's current claim about each other member
+        # `_reports` turns changes of members into facts. `_has_updates` is true when a member or a record has changed
+        # since `_on_settled` last ran.
         self._reports = MemberReports(self._claims, self._is_huge_and_starved)
         self._has_updates = False
         self._published = b""  # this node's last published record, encoded
         self._records: records.Records | None = None
         self._decoded = DecodedRecords(lambda node: None if self._records is None else self._records.get(node))
+        # The pump's handles of the SWIM and anti-entropy cores, by protocol. It is empty until `start`.
         self._driven: dict[str, DrivenCore[Any]] = {}
         self._own = OwnRecord(settings.data, loop, data_side, self._publish_record, adapts=settings.adapts_topology)
         self.layers: list[ControlLayer] = []
         self.on_tick: Callable[[], None] = lambda: None
+        # `done(0, "")` means no revision and no failure: the cluster has no consensus.
         self.decider: TopologyDecider = lambda key, value, timeout_s, done: done(0, "")
         sender = MemberSender(self._claims, self.links, self.bulk)
         self.send, self.send_core = sender.send, sender.send_core
@@ -203,6 +208,7 @@ class ControlPlane:
         pump.on_wake = self._on_wake
         self._swim = swim.Swim(me, swim_settings, self._rng, self._is_overloaded)
         sync = records.RecordsSettings.local() if self._settings.pace == "local" else records.RecordsSettings()
+        # `incarnation[0]` is the boot generation, which rises at each restart of the node.
         self._records = records.Records(node, identity.incarnation[0], sync, self._rng, self._saves_work)
         self._driven = {
             SWIM: pump.drive(self._swim, self._on_swim, on_late=self._on_late),
@@ -498,6 +504,7 @@ class ControlPlane:
         self.bulk.on_link_up(peer)
         if self._neighbours is None or peer in self._neighbours:
             is_paced = self._neighbours is None and self.links.was_paced(peer)
+            # Without `compares`, only our own record is sent, and no anti-entropy round starts.
             self._feed(RECORDS, records.PeerUp(peer, compares=not (is_paced or has_records)))
 
     def on_link_down(self, node: str, channel: Channel, why: str) -> None:
@@ -602,6 +609,7 @@ class ControlPlane:
         """Resume anti-entropy and the overlay, once this node has a member list or has stopped joining."""
         if self._swim is not None and self.overlays is not None and not self._joiner.is_newcomer:
             self._swim.is_joining = False
+            # End the unlimited wait that `on_handshake` has imposed on anti-entropy's timers.
             self._driven[RECORDS].waits_until = self._loop.time()
             self.overlays.on_joined()
 
@@ -612,7 +620,10 @@ class ControlPlane:
         return False
 
     def _feed(self, core: str, message: Any) -> None:
-        """Hand an input to one of the cores, if we run it."""
+        """Queue an input for the core of a protocol, if it is running.
+
+        `DrivenCore.feed_now` bypasses the pump's queue.
+        """
         driven = self._driven.get(core)
         if driven is not None:
             driven.feed(message)
@@ -787,6 +798,7 @@ class ControlPlane:
         assert self._broadcaster is not None
         former, self._neighbours = self._neighbours, self.overlays.neighbours
         if former != self._neighbours:
+            # The members that have become neighbours, or have ceased to be. None means that any member may have.
             moved = None if former is None or self._neighbours is None else sorted(former ^ self._neighbours)
             if moved is None:
                 self._changed = None
@@ -888,6 +900,7 @@ class ControlPlane:
             broadcast_peers=frozenset() if self.overlays is None else self.overlays.broadcast_peers,
             routes={} if self.routes.core is None else self.routes.core.routes(),
             former=self._view,
+            # Before the overlay exists, `EMPTY_VIEW` supplies the default of the same attribute.
             direct_max=(self.overlays or EMPTY_VIEW).direct_max,
             changed=None if changed is None else filter(None, map(self._claims.get, changed)),
         )

@@ -71,6 +71,7 @@ class ControlRequests:
         self._loop = loop
         self._next_id = first_id
         self._send = send
+        # By call id: the node that must reply, and the future of its encoded reply.
         self._pending: dict[int, tuple[str, asyncio.Future[Any]]] = {}
         self._retryable: set[int] = set()  # the ids of pending requests that fail when their link is lost
         self._tasks: set[asyncio.Task[None]] = set()
@@ -97,6 +98,7 @@ class ControlRequests:
 
     async def request_retryable(self, node: str, target: str, payload: Any, timeout_s: float) -> Any:
         """Like `request`, but raise `Unreachable` when the link is lost, so that the caller can retry at once."""
+        # `request` takes this same id, because nothing suspends before `request_encoded` has allocated it.
         call_id = self._peek_next_id()
         self._retryable.add(call_id)
         try:
@@ -134,6 +136,7 @@ class ControlRequests:
                 async with asyncio.timeout(timeout_s):
                     return await self._handle_as_peer(target, body)
             self._pending[call_id] = (node, future)
+            # The positional fields are `kind`, `to`, `id`, `deadline_ms`, `meta` and `body`.
             if not self._send(node, Envelope(Kind.CALL, target, call_id, int(timeout_s * 1000), None, body), channel):
                 raise Unreachable(f"there is no {channel} link to node {node}", hint="`fdn members` shows its state")
             async with asyncio.timeout(timeout_s):
@@ -157,6 +160,7 @@ class ControlRequests:
         Raises:
             NotFound: There is no such request.
         """
+        # False means that the requester is not a client.
         handler = self.handlers.get(target) or self.find_handler(target, False)
         if handler is None:
             raise NotFound(f"there is no request {target!r}")
@@ -194,6 +198,7 @@ class ControlRequests:
 
     def _settle(self, future: asyncio.Future[Any], envelope: Envelope) -> None:
         if envelope.kind == Kind.REPLY:
+            # The body is a view into the received frame; a copy does not keep that frame in memory.
             future.set_result(envelope.body.copy())
             return
         try:
@@ -211,6 +216,7 @@ class ControlRequests:
             return
         if (
             len(self._tasks) >= _HANDLERS_RUNNING_MAX
+            # One requester may use only half of the capacity, so that it cannot lock out the others.
             or self._tasks_by_owner[session.owner] >= _HANDLERS_RUNNING_MAX // 2
         ):
             full = Overloaded(
@@ -304,6 +310,7 @@ def _fail_as_lost(node: str, waiting: Iterable[asyncio.Future[Any]]) -> None:
 
 
 def _give_up(node: str, waiting: Iterable[asyncio.Future[Any]]) -> None:
+    """Fail requests with `DeadlineExceeded`, because their node is gone. `_fail_as_lost` is for a lost connection."""
     for future in waiting:
         if not future.done():
             future.set_exception(

@@ -22,8 +22,10 @@ from fdn.runtime.membership.view import View
 __all__ = ("LoopSide",)
 
 _FRAMES_SHOWN_MAX = 3
+# The longest name that `blocking_work` returns, in characters.
 _WORK_MAX = 200
 _WORK_KINDS = ("task", "timer", "durable", "actor")  # of the asyncio tasks that are named `fdn-KIND-NAME`
+# The directory of the `fdn` package. A frame from any other file, except asyncio's, counts as user code.
 _FDN = __file__.removesuffix(os.path.join("runtime", "control", "data_side.py"))
 _ASYNCIO = os.path.dirname(asyncio.__file__) + os.sep
 _PERIODIC_WORK_S = 1.5  # between two calls of `on_beat` on a sleeping loop
@@ -63,6 +65,7 @@ class LoopSide:
         self._has_periodic_work = has_periodic_work
         has_clock = sys.platform == "linux" and thread_id == threading.get_ident()
         self._cpu_clock = time.pthread_getcpuclockid(thread_id) if has_clock else None
+        # The CPU time of the user's thread at the last `_is_asleep`; `_checked_ns` is the monotonic time of that call.
         self._cpu_ns = 0
         self._checked_ns = time.monotonic_ns()
         self._periodic_work_at = 0.0
@@ -82,6 +85,10 @@ class LoopSide:
         self._post(self._on_fact, fact)
 
     def beat(self) -> bool:
+        """Send a heartbeat. Return True if the user's loop is idle, so that no reply will come or is needed.
+
+        `GC.drain` moves the garbage collector's latest pauses into their metric.
+        """
         # both planes share one loop, so a posted beat would only measure the caller's own lag
         if threading.get_ident() == self._thread_id:
             GC.drain()
@@ -127,6 +134,7 @@ class LoopSide:
         kind, _, name = (task.get_name() if task else "").removeprefix("fdn-").partition("-")
         if not function or kind not in _WORK_KINDS:
             return function[:_WORK_MAX], False
+        # An actor's work has a waiting caller. The other kinds are background work.
         return f"{kind} {name} in {function}"[:_WORK_MAX], kind != "actor"
 
     def _is_asleep(self) -> bool:
@@ -145,6 +153,7 @@ class LoopSide:
             caller = (
                 frame_attribute(frame, "f_back") if frame is not None and frame.f_code.co_name == "select" else None
             )
+            # `_run_once` is asyncio's own loop step. A `select` that user code has called means a blocked loop.
             self._was_asleep = caller is not None and caller.f_code.co_name == "_run_once"
         return self._was_asleep
 
@@ -172,6 +181,7 @@ class LoopSide:
 
     def _run_posted(self) -> None:
         self._is_woken = False
+        # Run only the calls queued so far. `_is_woken` is already reset, so later calls schedule their own run.
         for _ in range(len(self._posted)):
             function, arguments = self._posted.popleft()
             try:

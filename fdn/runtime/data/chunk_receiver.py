@@ -49,6 +49,7 @@ class ChunkReceiver:
         self._clock = clock
         self._on_dispatched = on_dispatched
         self._pool = BufferPool(limits)
+        # The pool calls this when a new transfer does not fit into the memory budget.
         self._pool.free_capacity = self._evict_slow
         self._assemblies: dict[Session, Reassembly] = {}
         self._closed_stats = AssemblyStats(0, 0, 0, 0, 0, 0, 0)  # the counters of closed connections
@@ -101,6 +102,7 @@ class ChunkReceiver:
 
     def _dispatch(self, session: Session, assembled: Assembled) -> None:
         envelope = assembled.envelope
+        # The credit covers 1 message of `assembled.size` bytes.
         credit = BatchCredit(session, (envelope,), 1, assembled.size, self.consumed, is_large=True)
         ticket = FlowTicket(credit, envelope.to)
         handler = self._handlers.get(envelope.kind)
@@ -114,6 +116,8 @@ class ChunkReceiver:
         """Evict stalling transfers, slowest first, to free `excess` bytes. Return whether that was possible."""
         slow = sorted(
             (
+                # `number` is the transfer's id. Sessions cannot be ordered, so the sort key is only `pace` and
+                # `number`.
                 (pace, number, size, session)
                 for session, assembly in self._assemblies.items()
                 for pace, size, number in assembly.slow_transfers()
@@ -141,10 +145,12 @@ class ChunkReceiver:
                 self._refusals,
                 extra={"peer": session.peer},
             )
+        # A refusal is a CREDIT that names the transfer, with a reason in place of the total; see `read_bulk_credit`.
         body = msgspec.Raw(_encode((session.hello.epoch, refusal.reason[:_REASON_MAX])))
         session.reply(Envelope(Kind.CREDIT, BULK, refusal.transfer, body=body))
 
     def _grant(self, session: Session, total: int | None) -> None:
+        """Send the cumulative credit for large messages to the sender. None means that no grant is due."""
         if total is not None:
             session.reply(Envelope(Kind.CREDIT, BULK, body=msgspec.Raw(_encode((session.hello.epoch, total)))))
 

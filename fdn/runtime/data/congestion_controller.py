@@ -40,6 +40,7 @@ __all__ = ("PROBE", "CongestionController", "FlowStats")
 
 PROBE: Final = "fdn.probe"
 _BUSY_S: Final = 0.05  # between two polls while any link is in use
+# Between two polls while no link is in use.
 _IDLE_S: Final = 0.5
 _RESTING_S: Final = 2.0
 _RESTS_AFTER_S: Final = 10.0  # without a new or busy link, after which polls are `_RESTING_S` apart
@@ -55,7 +56,9 @@ _LONG_S: Final = 0.005  # the round trip from which TCP's usual window of 3 MiB 
 _LONG_STEPS: Final = 16  # grants per window on such a link: with two grants, half of its window would stay unused
 _PROBE_TIMEOUT_S: Final = 5.0  # after this long a probe counts as lost, and another is sent
 _encode: Final = msgspec.msgpack.Encoder().encode
+# A probe is (link epoch, probe number, requested grants per window).
 _probe_decoder: Final = msgspec.msgpack.Decoder(tuple[int, int, int])
+# A reply is (link epoch, probe number, granted steps, messages received, messages consumed).
 _reply_decoder: Final = msgspec.msgpack.Decoder(tuple[int, int, int, int, int])
 
 
@@ -97,6 +100,7 @@ class _LinkEpochState:
     def __init__(self, link: Link, backlog_s: float, now: float, stats: ConnectionStats) -> None:
         self.epoch = link.epoch
         self.cwnd = CongestionWindow(backlog_s)
+        # An idle sample without traffic, which makes the handshake's duration the first round trip.
         self.cwnd.on_sample(CongestionSample(now, True, 0, False, 0, link.handshake_s or None, 0))
         # the connection's counters at the last poll, and that poll's time
         self.before, self.polled_at = stats, now
@@ -111,6 +115,7 @@ class _LinkEpochState:
         self.rate: float | None = None  # messages consumed per second, between the last two replies
         # the messages and bytes of the peer's credit that the link must not use
         self.held_back = (0, 0)
+        # The time of the last poll that found the link not quiet.
         self.used_at = float("-inf")
         self.steps = STEPS_MIN  # the grants per credit window that the peer has confirmed
         self.stripes = 1  # parallel connections for large messages, as chosen by `_choose_stripes`
@@ -143,6 +148,7 @@ class CongestionController:
         self._backlog_s = settings.backlog_s
         self._bytes_min = _BYTES_MIN + 2 * settings.chunk_bytes * (settings.stripes - 1)  # keeps every stripe busy
         self._stripes = settings.stripes
+        # Stripes are added automatically only if adaptation is on, and the user has left `stripes` at 1.
         self._stripes_max = settings.stripes_max if self._is_enabled and settings.stripes == 1 else 1
         self._loop = loop
         self._publish = publish
@@ -175,6 +181,7 @@ class CongestionController:
         cwnd = flow.cwnd if flow is not None and flow.epoch == link.epoch else CongestionWindow(self._backlog_s)
         lanes = self._lanes_of(link)
         active = 1 if lanes is None else lanes.active
+        # `link.credit` is the peer's window as (messages, bytes); 0 means no limit.
         window = link.credit[0]
         used = _part(window, cwnd.share if self._is_enabled else 1.0, _MESSAGES_MIN)
         batch_bytes = BATCH_BYTES_MAX if tuner is None else tuner.batch_bytes
@@ -304,10 +311,12 @@ class CongestionController:
                 busy[first] = None
             was_congested = flow.cwnd.congested
             self._sample(link, flow, stats, before, messages, seconds)
+            # True only if this very poll has found traffic on the link.
             if flow.used_at == now:
                 self._probe(link, connection, flow, stats.queued_messages)
             self._apply(link, connection, flow)
             self._report_congestion(link, flow, was_congested, now)
+            # `held_up`: the socket has hit its high-water mark since the last poll. `waits`: messages are queued now.
             held_up, waits = stats.hwm_hits > before.hwm_hits, stats.queued_messages > 0
             if (sums := totals.get(first)) is not None:
                 size, held_up, waits = size + sums.bytes, held_up or sums.held_up, waits or sums.busy
@@ -382,6 +391,7 @@ class CongestionController:
         tuner = self._tuners.get(first)
         if tuner is None:
             active = 1 if lanes is None else lanes.active
+            # The lanes in use are both the tuner's initial count and its maximum.
             tuner = self._tuners[first] = LinkTuner(active, active)
         if not tuner.on_sample(sample):
             return
@@ -398,4 +408,5 @@ def _steps(share: float) -> int:
 
 
 def _part(whole: int, share: float, least: int) -> int:
+    """Return `share` of `whole`, but at least `least`, and never more than `whole`."""
     return min(whole, max(least, int(whole * share)))

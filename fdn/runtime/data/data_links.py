@@ -124,10 +124,12 @@ class DataLinks:
         self.on_dropped: Callable[[str, str, str, int], None] = lambda kind, target, reason, count: None
         self.on_peer_lost: Callable[[str, str], None] = lambda node, reason: None
         self.on_refused: Callable[[str, Envelope, Error], None] = lambda node, envelope, error: None
+        # By default, a target is its own service.
         self.service_of: Callable[[str], str] = str
         self.patterns_of: Callable[[str], Mapping[str, Sequence[str]]] = lambda subject: {}
         self.staging: StagingBudget | None = None
         self.lender: Callable[[str], Lender | None] = lambda peer: None
+        # Called whenever a link has opened; `DataPlane` starts congestion control with it.
         self.on_opened: Callable[[], None] = lambda: None
         self.on_rerouted: Callable[[str], None] = lambda node: None
         self.is_starved: Callable[[], bool] = bool  # whether the machine lacks processors
@@ -391,13 +393,16 @@ class DataLinks:
 
     def set_route(self, node: str, relays: Relays) -> None:
         """Apply the route that the control plane has chosen for a member. Empty `relays` mean the direct route."""
+        # A route that `_adopt` has taken from a peer stays unconfirmed until this call; see `DataRoutes`.
         self._routes.on_confirmed(node)
+        # `set` returns whether the route has changed.
         if self._routes.set(node, relays):
             self._apply_route(node)
 
     def on_reachable(self, node: str) -> None:
         """Revive the links to a member that is reachable again, without waiting for a redial or TCP backoff."""
         if node not in self._routes:
+            # True records a successful direct dial, which clears an earlier failure.
             self._routes.on_direct_dial(node, True)
             for link in self.to(node):
                 if link.connection is None and link.losses:
@@ -414,6 +419,7 @@ class DataLinks:
             delay_s = (connection.backoff_s + _STALL_CHECK_S) / _RETRANSMIT_CHECKS
             self._loop.call_later(delay_s, self._watch_retransmits, link, connection, checks - 1)
         else:
+            # No check is left. With a limit of 0, any retransmission backoff replaces the connection.
             self._replace_stalled(iter([link]), 0.0)
 
     def _replace_stalled(self, links: Iterator[Link], backoff_s_max: float) -> None:
@@ -464,6 +470,8 @@ class DataLinks:
                 continue
             stats = link.connection.stats()
             sent = stats.messages_sent
+            # `link.users` holds the objects that need the connection to stay open, such as the outlets of quiet
+            # streams.
             if self._sent_before.get(link) == sent and not stats.queued_messages and not link.users:
                 link.hang_up("idle")
             self._sent_before[link] = sent

@@ -66,9 +66,11 @@ _OVERLOAD_SHARE = 1 / 8  # the margin for `_OVERLOAD_S` after an expired message
 _OVERLOAD_S = 1.0
 # optional in the protocol
 DATA_FEATURES = (ATTACHMENTS, CHUNKS, ZLIB, SENT, RUNS, DRAINS, DETOURS, WIDE_STRIPES, FLOWS)
+# The reason reported for the messages that `_drop_overtaken` drops.
 OVERTAKEN = "the client has moved to another node, where its newer messages would overtake"
 _MOVED = "moved"  # the code in the BYE of a client that has switched to another node
 _bye_decoder = msgspec.msgpack.Decoder(Bye)
+# A link's CREDIT is (link epoch, total messages granted, total bytes granted).
 _credit_decoder = msgspec.msgpack.Decoder(tuple[int, int, int])
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -175,6 +177,7 @@ class _DeadlineFilter:
         left_s = envelope.deadline_ms / 1000 - gone_s
         if left_s <= _REPLY_TIME_S + gone_s * self._share:
             return True
+        # Never 0, which would mean the receiver's default deadline.
         envelope.deadline_ms = int(left_s * 1000) or 1
         return False
 
@@ -391,11 +394,13 @@ class DataPlane:
             handlers = self.handlers
             # A RUN envelope packs several messages; `in_runs` counts the additional ones.
             messages = len(envelopes) + batch.in_runs
+            # `on_received` charges the batch, and returns whether the sender had the credit for it.
             if session.grant.on_received(messages, batch.size):
                 credit = BatchCredit(session, envelopes, messages, batch.size, self.consumed)
                 ticket = FlowTicket(credit, target)
             else:
                 self._on_overdraft(session, messages)
+                # Up to one further window of bytes is tolerated. Beyond that, the batch is dropped.
                 if session.overdraft >= self._overdraft_max:
                     return
                 ticket = _Overdraft(session, batch.size)
@@ -464,6 +469,8 @@ class DataPlane:
 
     def _on_probe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         assert isinstance(origin, Session)
+        # Probes and their replies share one address. An envelope is malformed if it is neither a probe nor a member's
+        # reply.
         if not self._congestion.on_probe(origin, envelope) and not (
             not origin.is_client and self._congestion.on_reply(self.links.to(origin.peer), envelope)
         ):
@@ -518,6 +525,7 @@ class DataPlane:
         epoch, total = credit
         for link in self.links.to(origin.peer):
             if link.epoch == epoch and link.connection is not None:
+                # A number is the granted total. A string is the reason why the transfer `envelope.id` was refused.
                 if isinstance(total, int):
                     link.connection.grant_bulk(total)
                 else:
@@ -531,6 +539,7 @@ class DataPlane:
         error = Overloaded(
             f"node {origin.peer} took no more large messages: {reason}", hint="send fewer at once, or try again later"
         )
+        # The refused message was part of our reply, so the handler has run. Send the caller a small error in its place.
         if message.kind in (Kind.REPLY, Kind.ITEM) and message.to == "":
             may_have_run(error)
             origin.reply(Envelope(Kind.ERROR, "", message.id, body=msgspec.Raw(_encode(to_wire(error)))))

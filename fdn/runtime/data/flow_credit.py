@@ -118,6 +118,7 @@ class FlowTicket:
         """Return the ticket for the batch's next message, which has another target."""
         credit = self.credit
         assert credit is not None
+        # No message of this batch has been queued yet, so the ticket can be reused.
         if self.held == 1 and not credit.tickets:
             self.target = target
             return self
@@ -139,6 +140,7 @@ class _Share:
 
     def __init__(self, flow: "_Flow", holds: int, messages: int, size: int, fill: float) -> None:
         self._flow = flow
+        # `_holds` and `_messages` are the ticket's totals. `left` counts its messages that are still queued.
         self._holds = holds
         self._messages = self.left = messages
         self._bytes_each = size / messages
@@ -185,6 +187,7 @@ class _Flow:
         """The further messages that the sender may send: half of those consumed, so that the queue shrinks."""
         if self.fill >= _GRANTS_BELOW or not self.messages:
             return 0
+        # If none was consumed, allow the free fill, converted to messages of the flow's mean size.
         return math.ceil(self.taken / 2 or max(0.0, _FULL - self.fill) * self.messages / self.fill)
 
     def _has_capacity(self, fill: float) -> bool:
@@ -214,6 +217,7 @@ class _Flow:
         self.withheld_fill -= fill * was_withheld
         account = self.account
         account.owner.count(-size, -fill)
+        # A withheld ticket without credit has been released meanwhile, and only needs to leave the queue.
         while self.withheld and (self.withheld[0].credit is None or self._has_capacity(self.fill - self.withheld_fill)):
             ticket = self.withheld.popleft()
             assert ticket.share is not None
@@ -241,6 +245,7 @@ class FlowAccount:
         self.notify = notify
         self.capacity = capacity
         self.flows: dict[str, _Flow] = {}
+        # The flows whose sender gets allowances. Like `flows`, it is keyed by receiver.
         self.limited: dict[str, _Flow] = {}
         self.is_notice_due = False
         self.notified_at = 0.0
@@ -256,6 +261,7 @@ class FlowAccount:
                 self.limited[flow.receiver] = flow
                 flow.taken = 0
                 self.send_notice()
+        # Hysteresis: a flow becomes limited at one window, and free again at half a window.
         elif flow.fill <= self.owner.window_fill / 2 or flow.has_priorities:
             del self.limited[flow.receiver]
             self.send_notice()
@@ -332,8 +338,11 @@ class FlowCredit:
             credit.give_back(session, credit.messages, credit.size)
             return
         tickets[ticket.target] = ticket
+        # Release the dispatch's own hold on each ticket. A ticket without queued messages then removes itself from
+        # `tickets`.
         for each in list(tickets.values()):
             each.release()
+        # A member's tickets stay on the connection's credit if it lacks `FLOWS`, or if the user has lowered the window.
         if not tickets or not (session.is_client or (FLOWS in session.hello.features and not self._is_lowered)):
             return
         if self._accounts and (account := self._accounts.get(_key_of(session))) is not None:
@@ -346,6 +355,7 @@ class FlowCredit:
     def add_local(self, ticket: FlowTicket, size: int, notify: Callable[[dict[str, int]], None]) -> None:
         """Count a queued message from this node to itself. Such a message has no credit."""
         fill = max(1 / self._messages_max, size / self._large_bytes_max)
+        # A local sender has no session, so its callback is also the key of its account.
         self._account(notify, notify, _CAPACITY).flow_to(ticket.target).add(ticket, 1, size, fill)
 
     def close(self) -> None:
@@ -397,6 +407,7 @@ class FlowCredit:
         for envelope in credit.envelopes if receivers else ():
             if envelope.to in receivers and envelope.kind in _QUEUED_KINDS:
                 waiting.setdefault(envelope.to, []).append(envelope)
+        # Whether every envelope of the batch belongs to a ticket that moves now.
         is_whole = sum(map(len, waiting.values())) == len(credit.envelopes)
         for target, envelopes in waiting.items():
             messages = sum(run_length(it) if it.kind == Kind.RUN else 1 for it in envelopes) or 1

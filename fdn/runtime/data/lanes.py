@@ -89,6 +89,7 @@ class Lanes:
         if not options.priority and (not called or bucket_of(self._service_of(called)) in self._cast_to):
             self.why, self.last = "the first lane: order is kept", 0
             return self.links[0]
+        # Called for its effect: it makes the links of all lanes in use.
         self.link(active - 1)
         connections: Sequence[Connection | None] = [link.connection for link in self.links[:active]]
         for link, connection in zip(self.links, connections, strict=False):
@@ -134,6 +135,7 @@ class Lanes:
 
     def send(self, connection: Connection, envelope: Envelope, options: SendOptions, deadline_at: float) -> None:
         """Send a message on the connection that `reach` or `try_reach` has returned."""
+        # A message with `latest` replaces a queued message with the same value, so it needs the ranked queue too.
         if options.priority or options.latest:
             connection.send_ranked(envelope, options.priority, options.latest, deadline_at)
         else:
@@ -163,6 +165,7 @@ class Lanes:
         self.table.on_received(lane, self.table.mark(lane))
 
     def _adjust(self) -> None:
+        """Set the number of lanes in use to our limit, or to the number that the peer admits if that is lower."""
         lanes = min(self._limit, self.links[0].lanes_admitted)
         if lanes != self.table.active:
             self.table.set_active(lanes)

@@ -57,6 +57,7 @@ class LinkOutlet:
 
     def __init__(self, link: Link) -> None:
         self._link = link
+        # The link's count of lost connections at the stream's start. Any later difference means a possible gap.
         self._losses = link.losses
         self._size = 0  # the size of a large message that did not fit into the queue
         link.users.add(self)
@@ -67,6 +68,7 @@ class LinkOutlet:
         connection = self._link.connection
         if connection is None or connection.full or self._link.losses != self._losses:
             return False
+        # `bulk_full` concerns only the queue of large messages, so a small item may still fit.
         if connection.bulk_full and not connection.has_capacity(len(envelope.body or b"")):
             self._size = len(envelope.body)
             return False
@@ -135,6 +137,7 @@ class ClientOutlet:
         if self._gone:
             raise Unreachable("this client is gone", hint="ask again, on a new connection")
         now = self._loop.time()
+        # `_full_since` is the time of the first wait since the last successful send, or 0.0.
         self._full_since = self._full_since or now
         if now - self._full_since >= _READ_TIMEOUT_S:
             raise Unreachable(
@@ -157,6 +160,7 @@ def does_not_fit_frame(error: OversizedEnvelope, node: str) -> BadRequest:
 def needs_dtypes(body: Any) -> bool:
     """Return whether a body holds an array of text or of structures."""
     packed = body.body if type(body) is Parcel else body
+    # `find_extended` is a quick scan that may match by accident, so the decoding below confirms it.
     if type(packed) is not msgspec.Raw or not find_extended(packed):
         return False
     found = []
@@ -184,6 +188,7 @@ def send_to_client(listener: Listener, source: bytes, features: Collection[str],
         fields = (envelope.kind, envelope.to, envelope.id, envelope.deadline_ms, envelope.meta)
         envelope = Envelope(*fields, envelope.body.inline())
     try:
+        # The third argument says whether the client accepts a large message in chunks.
         return listener.send(source, envelope, CHUNKS in features)
     except OversizedEnvelope as error:
         raise BadRequest(

@@ -126,6 +126,7 @@ class RelayConnection(SendQueue):
         self._intake = Intake(endpoint, receive, carrier.limits)
         self._hop = carrier.hop(relays[0], channel)
         self._number = carrier.register(self)
+        # The numbers of the last frame sent and, in `_received`, of the last frame received. Both sequences start at 1.
         self._sequence = 0
         self._received = 0
         self._opening = start_task(self._connect(), carrier.loop)
@@ -156,6 +157,7 @@ class RelayConnection(SendQueue):
         if sequence != self._received:
             self.lost("a frame was lost on the way back")
         else:
+            # The source is empty, because a dialled connection has only one peer.
             self._intake.take(b"", frame)
 
     def set_lender(self, lender: Lender) -> None:
@@ -175,6 +177,10 @@ class RelayConnection(SendQueue):
         self._resume()
 
     def _write(self, frame: bytes, attachments: Sequence[Buffer] = ()) -> bool:
+        """Send one frame for `SendQueue`.
+
+        The frame is always taken; False means that the next must wait for `_resume`.
+        """
         assert not attachments, "the peer was not told of attachments"
         self._sequence += 1
         node = self._carrier.node
@@ -251,6 +257,7 @@ class RelayedListener:
     def __init__(self, limits: Limits, send: Callable[[bytes, bytes], bool]) -> None:
         self._limits = limits
         self._send = send
+        # Whether the latest `send` failed because its connection no longer exists.
         self.gone = False
         self._refused_sends = 0
 

@@ -94,8 +94,10 @@ class _Inbound:
     relays: Relays  # in the order from the origin to this node
     channel: Channel
     intake: Intake
+    # The sequence numbers of the last frame received, and of the last frame sent back.
     received: int = 0
     sent: int = 0
+    # Whether traffic other than HELLO and BYE has arrived, so that `on_reached` has been called.
     is_used: bool = False
 
 
@@ -138,6 +140,7 @@ class Relaying:
         self._on_undeliverable = on_undeliverable
         self._hops: dict[tuple[str, Channel], RelayHop] = {}
         self._connections: dict[int, RelayConnection] = {}
+        # By source, which is the origin's id and its connection number. The least recently used connection is first.
         self._inbound: collections.OrderedDict[bytes, _Inbound] = collections.OrderedDict()
         self._listeners = {channel: RelayedListener(limits, self._send_back) for channel in Channel}
         self._n_relayed = self._n_unrelayed = self._n_lost = self._n_malformed = 0
@@ -222,6 +225,7 @@ class Relaying:
             not (isinstance(origin, str) and isinstance(dest, str) and isinstance(sequence, int))
             or not (isinstance(path, list) and all(isinstance(node, str) for node in path))
             or not (isinstance(ttl, int) and (envelope.to == LOST or path) and len(path) <= RELAYS_MAX)
+            # No node may appear twice.
             or len({origin, dest, *path}) != len(path) + 2
             or envelope.to not in (DIAL, BACK, LOST)
             or sender.is_client
@@ -239,6 +243,7 @@ class Relaying:
         ):
             self._n_unrelayed += 1
             return
+        # Position 0 is the origin and the last position is the destination, so this node is a relay.
         if position <= len(relays):
             self._forward(sender.channel, envelope, nodes, position, ttl)
         elif envelope.to == DIAL:
@@ -319,6 +324,7 @@ class Relaying:
             return
         try:
             if envelope.to == LOST:
+                # The reason is a peer's text, so its length is bounded.
                 self._lose(connection, _reason_decoder.decode(whole_body(envelope))[:500])
             elif origin == connection.target and relays == connection.relays[::-1]:
                 connection.on_back(sequence, frame_of(envelope))
@@ -340,6 +346,10 @@ class Relaying:
         return True
 
     def _send_lost(self, channel: Channel, number: int, origin: str, before: Relays, reason: str) -> None:
+        """Send `LOST` to the dialler `origin`.
+
+        `before` are the relays between it and this node, in the dialler's order.
+        """
         back = before[::-1]
         body = msgspec.Raw(msgspec.msgpack.encode(reason))
         envelope = relay_envelope(LOST, number, self.node, origin, back, 0, body)
@@ -355,7 +365,7 @@ class Relaying:
 
 
 def _is_from(envelope: Envelope, origin: str) -> bool:
-    """Whether a HELLO is that of this node, and of no client."""
+    """Whether a HELLO comes from the node `origin`, and not from a client."""
     try:
         hello = _hello_decoder.decode(envelope.body)
     except (ValueError, TypeError, RecursionError):

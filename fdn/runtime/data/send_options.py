@@ -90,6 +90,7 @@ class SendOptions:
 
     def with_id(self, id: str) -> "SendOptions":
         """Return these options for an event that a stream must store. The stream deduplicates by a non-empty `id`."""
+        # The empty string is `match`. `reply_ms` and `lends` are not carried over.
         options = _OptionsWithId(self.key, self.priority, self.latest, self.refuse, "", self.clusters)
         options.id = id
         return options
@@ -102,6 +103,7 @@ class SendOptions:
 
     def add_to(self, meta: dict[int, Any] | None) -> dict[int, Any] | None:
         """Return `meta` with the options that the receiver needs."""
+        # `latest` needs no test here, because it implies a key.
         if self.key is None and not self.priority and not self.clusters and not self.reply_ms:
             return meta
         meta = {} if meta is None else meta
@@ -126,6 +128,8 @@ class ForwardOptions(SendOptions):
 
 
 class _OptionsWithId(SendOptions):
+    """Options with an `id` of their own. `SendOptions` has no slot for one, only the class default None."""
+
     __slots__ = ("id",)
 
 

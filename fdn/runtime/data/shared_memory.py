@@ -59,6 +59,7 @@ class NodeSharedMemory:
         self._probe = ProbeFile() if settings.enabled else None
         # one lender per connection to a peer on this host
         self._loans: set[SegmentLender] = set()
+        # The timer of the next sweep. `_sweeping` is the latest sweep itself, which runs on another thread.
         self._sweep: asyncio.TimerHandle | None = None
         self._sweeping: asyncio.Future[int] | None = None
         self._warned_at = -_LOG_EVERY_S
@@ -100,6 +101,7 @@ class NodeSharedMemory:
         """Return a buffer to fill: shared memory if possible, otherwise private memory. Any thread may call it."""
         if self.probe and size:
             try:
+                # A segment may be larger than the requested size.
                 return memoryview(self._pool.allocate(size))[:size]
             except SegmentUnavailable as full:
                 self._warn(full)
@@ -116,6 +118,7 @@ class NodeSharedMemory:
         for envelope in envelopes:
             parcel = envelope.body
             handles = parcel.handles if type(parcel) is Parcel else []
+            # Tokens are acknowledged even if mapping fails, so that the sender can release their segments.
             tokens += [handle.token for handle in handles]
             if handles:
                 try:
@@ -193,6 +196,8 @@ class NodeSharedMemory:
 
 
 class _Loan(SegmentLender):
+    """The lender of one connection, which removes itself from `_loans` when the connection ends."""
+
     __slots__ = ("_sharing",)
 
     def __init__(self, sharing: NodeSharedMemory, pool: SegmentPool, peer: str) -> None:

@@ -57,6 +57,7 @@ class MemberAlive(Fact, frozen=True, tag="MemberAlive"):
 
     node: str
     name: str
+    # The boot generation, which rises at each restart, and a counter that rises with each refutation.
     incarnation: tuple[int, int]
     before: str  # "", "alive", "suspect", "dead" or "left"
 
@@ -340,6 +341,7 @@ class FactStream:
 class _Reader:
     def __init__(self, queue_max: int) -> None:
         self._queue: collections.deque[Fact] = collections.deque(maxlen=queue_max)
+        # The facts dropped from the full queue since the last `FactsMissed`.
         self._missed = 0
         self._ended = False
         self._ready = asyncio.Event()

@@ -65,6 +65,7 @@ class Journal:
         self._rings: dict[str, collections.deque[JournalEntry]] = collections.defaultdict(
             lambda: collections.deque(maxlen=entries_per_kind)
         )
+        # The newest entry by kind and subject, against which `write` detects a repeated key.
         self._last: dict[tuple[str, str], JournalEntry] = {}
         self.on_written: Callable[[], object] = lambda: None
 
@@ -150,6 +151,7 @@ class Journal:
                 self._clock.observe(entry.hlc)
                 self._append(entry)
             for entry in recent:
+                # `tick(0)` ignores the wall clock, and returns the next time after all that the clock has seen.
                 self._append(msgspec.structs.replace(entry, hlc=self._clock.tick(0)))
 
     def synchronise(self, hlc: int = 0) -> int:
@@ -161,6 +163,7 @@ class Journal:
     def _append(self, entry: JournalEntry) -> None:
         ring = self._rings[entry.kind]
         self._last[entry.kind, entry.subject] = entry
+        # The append evicts the oldest entry, so drop it from `_last` too. A ring of size 0 evicts the new entry itself.
         if len(ring) == ring.maxlen:
             oldest = ring[0] if ring else entry
             if self._last[oldest.kind, oldest.subject].hlc == oldest.hlc:

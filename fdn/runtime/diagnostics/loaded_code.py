@@ -20,6 +20,7 @@ __all__ = ("LOADED", "LoadedCode", "ModuleSource", "is_library_name", "is_own_fi
 
 _FDN: Final = os.path.dirname(fdn.__file__) + os.sep
 _STANDARD_LIBRARY: Final = os.path.dirname(os.__file__) + os.sep
+# Top-level module names that count as fdn's own, never as the application's.
 _ALIASES: Final = ("fdn", "transports", "topologies", "consensus")
 _MODULES_MAX: Final = 2000  # modules that are read at a node's start; further modules are read at their first use
 
@@ -61,6 +62,7 @@ def read_source(name: str, path: str, unchanged_since: float = float("inf")) -> 
     try:
         with open(path, "rb") as file:
             content, is_exact = file.read(), os.fstat(file.fileno()).st_ctime <= unchanged_since
+            # Level 1 is zlib's fastest compression.
             return ModuleSource(name, path, zlib.compress(content, 1), zlib.crc32(content), is_exact)
     except OSError:
         return None
@@ -80,11 +82,13 @@ class LoadedCode:
         # read by the import hook, by path; moved to `_kept` at the first use
         self._at_import: dict[str, ModuleSource] = {}
         self._packages: set[str] = set()
+        # The target of each absolute `sys.path` entry at the time of `watch`, with symbolic links resolved.
         self._real_paths: dict[str, str] = {}
         self._kept: dict[str, tuple[object, ModuleSource]] = {}  # by path; a reload gives a module a new spec
         # the first call of `remember`; a file that was changed later may differ from the loaded code
         self._started_at = float("inf")
-        # A cache, so that further nodes of this process skip the scan unless a module was imported or reloaded.
+        # A cache, so that further nodes of this process skip the scan unless a module was imported or reloaded. It maps
+        # (packages, size of `sys.modules`) to (each module's name and spec, checksum).
         self._checksums: dict[tuple[frozenset[str], int], tuple[list[tuple[str, object]], int]] = {}
 
     def watch(self) -> None:
@@ -158,6 +162,7 @@ class LoadedCode:
         return [each for each in modules if each[0].partition(".")[0] in packages or _is_own(*each)]
 
     def _source(self, name: str, module: dict[str, Any], unchanged_since: float) -> ModuleSource | None:
+        """Return a module's cached source, or read it. A file changed after `unchanged_since` is marked as inexact."""
         path, spec = module["__file__"], module.get("__spec__")
         if (kept := self._kept.get(path)) is not None and kept[0] is spec:
             return kept[1]
@@ -182,6 +187,7 @@ def _modules(is_wanted: Callable[[str], bool] = bool) -> list[tuple[str, dict[st
     """
     found = {}
     for name in filter(is_wanted, [*sys.modules]):
+        # `type(sys)` is the module type. `isinstance` or a plain attribute access could load a lazy module.
         if issubclass(type(module := sys.modules.get(name)), type(sys)):
             names = object.__getattribute__(module, "__dict__")
             if type(path := names.get("__file__")) is str and path.endswith(".py") and names.get("__name__") == name:

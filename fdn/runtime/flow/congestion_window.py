@@ -27,14 +27,17 @@ SHARE_MIN: Final = 1 / 32
 _STEP: Final = 1 / 16  # the largest increase for a sample without congestion
 # the increase is also capped at this fraction of the share, or a small share would double
 _STEP_OF_SHARE: Final = 1 / 8
+# The factors by which each of the three signals multiplies the share.
 _CUT_RETRANSMIT: Final = 0.5
 _CUT_INFLATED: Final = 0.7
 _CUT_BACKLOG: Final = 0.8
 _HOLD_S: Final = 0.1  # two cuts are this long and one round trip apart, because the first has no effect earlier
+# A round trip is inflated if it exceeds both this multiple of the minimum, and the minimum plus `_INFLATED_S`.
 _INFLATED_TIMES: Final = 4.0
 _INFLATED_S: Final = 0.025  # Python's loops can delay a probe this long without any congestion
 _FLOOR_AGE_S: Final = 30.0  # the length of each span for which the minimum round trip is kept
 _FLOOR_SPANS: Final = 10
+# The weight of the newest sample in the moving average `rate`.
 _RATE_WEIGHT: Final = 0.3
 
 
@@ -132,6 +135,7 @@ class CongestionWindow:
         return 0.0, ""
 
     def _measure(self, rtt_s: float, now: float) -> None:
+        """Add a round trip to the moving average `rtt_s`, with a weight of 0.25, and to the current span's minimum."""
         self.rtt_s = rtt_s if not self.rtt_s else self.rtt_s + 0.25 * (rtt_s - self.rtt_s)
         if not self._floors or now - self._floors[-1][0] >= _FLOOR_AGE_S:
             self._floors.append((now, rtt_s))

@@ -76,7 +76,8 @@ class LinkTuner:
         self.why_batch = "no traffic that would call for smaller ones"
         self.why_lanes = "one connection has been enough" if lanes == 1 else "the configured number"
         self._off = 0  # consecutive samples that called for another batch size
-        self._held_up = 0  # consecutive samples in which the network was the limit
+        # consecutive samples in which the network was the limit; `_quiet` counts those with little traffic
+        self._held_up = 0
         self._quiet = 0
         self._rate = 0.0  # bytes a second, smoothed
         # the highest smoothed rate, which decays slowly
@@ -95,6 +96,7 @@ class LinkTuner:
             self._quiet += 1
             return self._drop_idle_lane()
         rate = sample.bytes / sample.seconds
+        # An exponential moving average, in which the newest sample has a weight of 0.3.
         self._rate = rate if not self._rate else self._rate + 0.3 * (rate - self._rate)
         batch, lanes = self.batch_bytes, self.lanes
         self._tune_batch(sample.held_up)
@@ -106,6 +108,7 @@ class LinkTuner:
         wanted = BATCH_BYTES_MAX
         if held_up:
             wanted = min(BATCH_BYTES_MAX, max(BATCH_BYTES_MIN, int(self._rate / self.lanes * BATCH_S)))
+        # The current size is within a factor of two of the wanted size.
         if max(wanted, self.batch_bytes) < 2 * min(wanted, self.batch_bytes):
             self._off = 0
             return
@@ -140,6 +143,7 @@ class LinkTuner:
         self._trial_sum += rate
         if self._trial:
             return
+        # The mean rate of the trial, relative to the rate before it. Without an earlier rate, the lane is kept.
         gained = self._trial_sum / TRIAL / self._rate_before if self._rate_before else GAIN
         if gained >= GAIN:
             self._backoff = _BACKOFF_MIN

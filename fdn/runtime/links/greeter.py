@@ -25,6 +25,7 @@ from fdn.transports.wire.handshake import (
 
 __all__ = ("HANDSHAKE_BYTES_MAX", "Greeter", "fingerprint")
 
+# Takes (public key, node id, role, name). A non-empty result is the reason for a denial; an empty string admits.
 KeyCheck = Callable[[bytes | None, str, Role, str], str]
 # Handshake fields are stored, shown and echoed, so their size limit is far below that of a frame.
 HANDSHAKE_BYTES_MAX = 16 * 1024
@@ -76,6 +77,7 @@ class Greeter:
     ) -> None:
         self.cluster = cluster
         self.cluster_id = ""
+        # See `Hello`. The control plane sets it together with `cluster_id`, from this node's Raft status.
         self.restored_at = 0
         self._frame_bytes_max = frame_bytes_max
         self._body_bytes_max = body_bytes_max
@@ -100,6 +102,7 @@ class Greeter:
 
     def set_feature(self, feature: str, is_on: bool) -> None:
         """Announce a feature in later handshakes, or stop announcing it."""
+        # Remove the feature, and append it again if `is_on`: the list is multiplied by a boolean.
         self._features = (*(each for each in self._features if each != feature), *[feature] * is_on)
 
     def hello(self, channel: Channel, epoch: int, lane: int = 0) -> Hello:
@@ -140,6 +143,8 @@ class Greeter:
             )
         if hello.cluster_id and self.cluster_id and hello.cluster_id != self.cluster_id:
             them = hello.identity
+            # Report a rival only for a node whose key is not denied. `check_key` returns a reason, which is truthy, on
+            # denial.
             if hello.role is Role.NODE and not (
                 self.check_key and self.check_key(key, them.node, hello.role, them.name)
             ):
@@ -175,6 +180,7 @@ class Greeter:
             credit=self._credit,
             cluster_id=self.cluster_id,
             fingerprint=self.fingerprint,
+            # Shared memory is announced only to a peer on this host.
             features=(*self._features, SHARED_MEMORY) if self._sees(hello.probe) else self._features,
             bulk=self._bulk,
             lanes=LANES_MAX if channel in (Channel.DATA, Channel.EVENTS) else 1,

@@ -134,8 +134,10 @@ class Link:
         self.credit = (0, 0)
         self.retransmitted = 0
         self.timeout_factor: Callable[[], float] = lambda: 1
+        # The default `bool`, called without an argument, returns False.
         self.is_relayed: Callable[[], bool] = bool
         self.was_connected = False
+        # The start of the newest attempt, and the handshake timeout that it has been granted so far.
         self._dialled_at = self._timeout_s = 0.0
         self._key: bytes | None = None  # the peer's public key, from its WELCOME
         self.state = LinkState.IDLE
@@ -153,7 +155,8 @@ class Link:
         self._rng = rng
         self._epoch = rng.getrandbits(32)
         self._attempts = 0  # failed attempts since the link was last open
-        # set by `dial_until_open`: the link redials as if it were kept, until it has opened
+        # set by `dial_until_open`: the link redials as if it were kept, until it has opened. `_is_second_try` marks the
+        # one silent retry of a relayed dial; see `_lost`.
         self._retries_until_open = False
         self._is_second_try = False
         # by state: the next dial, the handshake timeout, or the next poll of `_drain`
@@ -162,6 +165,7 @@ class Link:
         # the envelopes of `send_exempt` that wait for the link to open
         self._pending: collections.deque[Envelope] = collections.deque()
         self._pending_bytes = 0
+        # The time at which the backoff of an idle link ends; see `open`.
         self._not_before = 0.0
 
     @property
@@ -302,6 +306,7 @@ class Link:
         self.last_failure = why
         self._hang_up("")
         self._dial()
+        # True is `was_open`. The link is already `DIALING`, by which the owner tells this from an ordinary loss.
         self._owner.on_link_lost(self, ConnectionEvent(EventKind.CLOSED, self.endpoint, why), True, dropped)
 
     def recheck_key(self) -> None:
@@ -366,6 +371,7 @@ class Link:
         first = batch.envelopes[0]
         if first.kind == Kind.WELCOME and self.state is LinkState.DIALING:
             self._on_welcome(first, batch.key)
+        # The reply to our second HELLO: the peer has read everything on the former route.
         elif first.kind == Kind.WELCOME and self.state is LinkState.DRAINING:
             self._hang_up("rerouted")
             self._dial()
@@ -382,6 +388,7 @@ class Link:
             welcome = _welcome_decoder.decode(_bounded(envelope.body))
         except (ValueError, RecursionError) as error:
             return self._lost(EventKind.FAILED, f"WELCOME cannot be read: {error}")
+        # `common_version` takes a range (lowest, highest), here of the one version that the peer has chosen.
         if welcome.epoch != self._epoch or common_version((welcome.version, welcome.version)) is None:
             return self._lost(
                 EventKind.FAILED, f"WELCOME for epoch {welcome.epoch}, version {welcome.version} was not asked for"
@@ -500,6 +507,7 @@ class Link:
         return dropped
 
     def _hang_up(self, goodbye: str) -> None:
+        """Close the connection, with a BYE unless `goodbye` is empty. Unlike `hang_up`, leave `state` to the caller."""
         self._cancel_timer()
         connection, self._dialled, self.connection = self._dialled, None, None
         if connection is None:

@@ -56,6 +56,8 @@ class ReplyPaths:
                 lambda _: self._close(session),
             )
         else:
+            # Later assignments override earlier ones: a claimed address comes first, then the session's lane, then lane
+            # 0.
             session.reply = self._make_replier(session)
             if session.lane:
                 session.reply = lambda envelope: self._reply_over_lane(session, envelope)
@@ -99,6 +101,7 @@ class ReplyPaths:
 
     def _make_replier(self, session: Session) -> Callable[[Envelope], None]:
         """Return the function that replies to a node on our own link to it, and opens that link if necessary."""
+        # `DataLinks.first` holds the link of lane 0, by node and channel.
         links, key = self._links.first, (session.peer, session.channel)
 
         def reply(envelope: Envelope) -> None:
@@ -121,6 +124,7 @@ class ReplyPaths:
             self._close(session)  # a failed send is the only sign that a client has died
         elif not sent and envelope.kind == Kind.REPLY:
             full = Overloaded("too much waits to be read by this client", hint="read it, and ask for less at once")
+            # The handler has run, so `may_have_run` marks the error as unsafe to retry blindly.
             refusal = msgspec.Raw(_encode(to_wire(may_have_run(full), node=self._node)))
             session.listener.send(session.source, Envelope(Kind.ERROR, "", envelope.id, body=refusal))
 
@@ -152,6 +156,7 @@ class ReplyPaths:
             self.unanswerable += 1
 
     def _withdraw(self, node: str, call_id: int) -> None:
+        """Cancel the unsent remainder of a large reply or stream item for one call, on every link to the node."""
         for link in self._links.to(node):
             if link.connection is not None:
                 link.connection.withdraw((Kind.REPLY, Kind.ITEM), call_id)

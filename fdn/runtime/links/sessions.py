@@ -169,9 +169,11 @@ class Sessions:
         self._on_refused = on_refused
         self._on_close = on_close
         self.before_welcome: Callable[[Session, Callable[[], object]], object] = lambda session, welcome: welcome()
+        # By channel and routing id, the least recently used first.
         self._by_source: collections.OrderedDict[tuple[Channel, bytes], Session] = collections.OrderedDict()
         self._by_peer: dict[tuple[Channel, str], list[Session]] = {}  # the oldest first
         self._count_by_owner: collections.Counter[bytes | str] = collections.Counter()  # sessions, by `Session.owner`
+        # An ordered set of the connections, by channel and routing id, that are still owed a BYE; see `give_up`.
         self._unsent_byes: collections.OrderedDict[tuple[Channel, bytes], None] = collections.OrderedDict()
         self._admitted = self._refused = self._unintroduced = self._evicted = 0
 
@@ -200,6 +202,7 @@ class Sessions:
         if self._by_source.pop((session.channel, session.source), None) is None:
             return
         session.replaces = ()
+        # Undoes `Listener.admit`: the listener treats the connection as one without a session again.
         session.listener.expel(session.source)
         self._count_by_owner[session.owner] -= 1
         if not self._count_by_owner[session.owner]:
@@ -285,6 +288,7 @@ class Sessions:
         if former is not None:
             listener.count_unexpected(batch.source, _HELLO_WEIGHT)
             self.close(former)
+        # This removes the HELLO from the caller's batch, which may then be empty.
         envelope = batch.envelopes.pop(0)
         try:
             if memoryview(envelope.body).nbytes > HANDSHAKE_BYTES_MAX:
@@ -331,6 +335,7 @@ class Sessions:
         self._by_source[channel, batch.source] = session
         self._count_by_owner[session.owner] += 1
         self._by_peer.setdefault((channel, session.peer), []).append(session)
+        # A member without `drains` keeps using its older connections after a change of route, so none may be replaced.
         if isinstance(listener, RelayedListener) and DRAINS not in hello.features:
             self._keep_all_of(session.peer)
         self._admitted += 1

@@ -24,6 +24,7 @@ __all__ = ("CorePump", "DrivenCore", "ProtocolCore")
 _Input = TypeVar("_Input", contravariant=True)
 _Effect = TypeVar("_Effect", covariant=True)
 _TIMER_DELAY_S_MIN = 0.001  # so that a core with an overdue deadline cannot keep the loop from reading its sockets
+# The loop counts as late when a timer is overdue by this much.
 _LATE_S = 0.05
 
 
@@ -152,6 +153,8 @@ class CorePump:
     def on_other_timer(self, due_at: float) -> None:
         """Tell the cores if another timer of this loop, set for `due_at`, has fired late."""
         if self.loop.time() - due_at >= _LATE_S:
+            # Measure the lag against the other timer, let `run` report it, and then restore our own timer's time if it
+            # is still ahead.
             own_due_at, self._due_at = self._due_at, min(self._due_at, due_at)
             self.run(lambda: None)
             if own_due_at > self.loop.time():
@@ -173,6 +176,7 @@ class CorePump:
         return None
 
     def _due(self, driven: DrivenCore[Any]) -> float | None:
+        """Return when a core's next tick is due. Return None if it has no deadline, or is deferred indefinitely."""
         due = driven.core.next_deadline()
         return None if due is None or driven.waits_until == math.inf else max(due, driven.waits_until)
 
@@ -206,6 +210,7 @@ class CorePump:
     def close(self) -> None:
         """Stop feeding the cores. Idempotent."""
         self._is_closed = True
+        # On a closed pump, `set_timer` cancels the timer.
         self._waiting.clear()
         self.set_timer()
 

@@ -37,6 +37,7 @@ class Disk(Protocol[_Write_contra, _Opened_co]):
 
     def write(self, writes: Sequence[_Write_contra], /) -> None: ...
 
+    # Does the deferred work of recent writes, for which no caller waits.
     def keep_up(self) -> None: ...
 
     def tidy(self) -> None: ...
@@ -103,6 +104,8 @@ class StorageThread(Generic[_Write, _Opened]):
         Returns:
             True if the write is on the disk; `done` is not called. Otherwise `done` is called as for `write`.
         """
+        # The worker waits for further items only once `write_within` has been used. Until then it ends at an empty
+        # queue.
         self._linger_s = _LINGER_S
         if self._unreported or self._write_s > wait_s or self._failed or self._closed:
             self.write(write, done)
@@ -114,6 +117,7 @@ class StorageThread(Generic[_Write, _Opened]):
         # After the timeout, take the lock back. If the thread has popped it first, the write has completed after all.
         if not written.acquire(True, wait_s) and self._unblock():
             return False
+        # The thread has woken this wait instead of scheduling `_report`, so the write is accounted for here.
         self._unreported -= 1
         return True
 
@@ -141,6 +145,7 @@ class StorageThread(Generic[_Write, _Opened]):
             self._queue.put(None)
             await asyncio.wait([self._working])
         self._closed = True
+        # An empty job behind the snapshot jobs: wait until all of them have ended.
         await self._loop.run_in_executor(self._files, lambda: None)
         await asyncio.shield(self.close_nowait())
 
@@ -175,6 +180,8 @@ class StorageThread(Generic[_Write, _Opened]):
         done: list[Callable[[], None]] = []
         while True:
             try:
+                # The item None commits the collected writes. The next `get` then ends the worker, because closing has
+                # set `_linger_s` to 0.
                 write, then = self._queue.get(True, self._linger_s) or (None, None)
             except queue.Empty:
                 return
@@ -226,5 +233,6 @@ class StorageThread(Generic[_Write, _Opened]):
             raise error
         if not self._failed:
             self._failed = True
+            # Drop the queued writes. Their callbacks are never called.
             self._queue = queue.SimpleQueue()
             self._on_failure(error)

@@ -17,6 +17,7 @@ __all__ = ("DecodedRecords", "make_view")
 _T = TypeVar("_T")
 _LIVE = (swim.Status.ALIVE, swim.Status.SUSPECT)
 _record_decoder = msgspec.msgpack.Decoder(NodeRecord)
+# The record and encoded offers of a member whose record has not arrived, or cannot be decoded.
 _EMPTY_RECORD = NodeRecord(), bytes(NodeRecord().offers)
 
 
@@ -25,6 +26,7 @@ class DecodedRecords:
 
     def __init__(self, record: Callable[[NodeId], Record | None]) -> None:
         self._record = record
+        # By node: (the encoded record, (the decoded record, its encoded offers)).
         self._held: dict[NodeId, tuple[bytes, tuple[NodeRecord, bytes]]] = {}
 
     def get(self, node: NodeId) -> tuple[NodeRecord, bytes] | None:
@@ -86,6 +88,7 @@ def make_view(
     # isolated.
     has_linked_neighbour = neighbours is not None and any(map(is_linked, neighbours))
     if has_linked_neighbour and changed is not None:
+        # Start from the former view, and rebuild only this node and the changed members.
         members, offers, parts, others = _copied(former.members), _copied(former.offers), dict(former.parts), changed
     for claim in (me, *others):
         node, is_me, is_live = claim.subject, claim is me, claim.status in _LIVE
@@ -96,6 +99,7 @@ def make_view(
         member = Member(
             node=node,
             name=claim.name,
+            # `_value_` is the enum's `value` as a plain attribute.
             status=claim.status._value_,
             incarnation=claim.incarnation,
             endpoints=claim.endpoints,
@@ -111,6 +115,7 @@ def make_view(
             # the member's Raft status
             standing=record.standing,
             pid=record.pid,
+            # Empty without a record. A record without a version counts as `FIRST_VERSION`.
             version=record.version or ("" if kept is None else FIRST_VERSION),
         )
         before = former.members.get(node)
@@ -130,6 +135,7 @@ def make_view(
             parts[node] = record.parts
         else:
             parts.pop(node, None)
+    # The third argument says whether the overlay is partial, so that only some members are neighbours.
     return View(
         types.MappingProxyType(members),
         types.MappingProxyType(offers),

@@ -61,6 +61,7 @@ class DuplicateWatch:
         self._loop = loop
         self._make_link = make_link
         self._link: Link | None = None
+        # Set when a check has ended, or `check_before_start` has waited long enough.
         self._checked = asyncio.Event()
         self._holdoff_until = -math.inf
         self.conflict: Conflict | None = None
@@ -78,11 +79,14 @@ class DuplicateWatch:
         if them.node != me.node:
             address = lives_elsewhere(them, claim) if hello.role is Role.NODE else ""
             return (
+                # True is `retry`: the member may only have moved. A refusal by the process with the same id has no
+                # `retry`.
                 Refused(RefusedCode.ID_TAKEN, _duplicate_message(them, address), True, endpoint=address)
                 if address
                 else None
             )
         address = _address(me.endpoints)
+        # Our own id, from our own address or from none, is no duplicate: a node may dial itself as a seed.
         if _address(them.endpoints) in ("", address):
             return None
         if hello.role is Role.CLIENT:  # the duplicate's check: it stops on this refusal, so this process must go on
@@ -145,6 +149,7 @@ class DuplicateWatch:
         """Ignore the batch: only the handshake matters."""
 
     def _stop(self, address: str) -> None:
+        """Set `conflict` and call `on_conflict`, because a process with this node's id runs at `address`."""
         self.conflict = Conflict(_duplicate_message(self._greeter.identity, address), hint=DUPLICATE_HINT)
         _log.error("this node stops: %s", self.conflict.message)
         self.on_conflict(self.conflict)

@@ -93,6 +93,8 @@ class NodeIdentity:
             OSError: The identity cannot be stored.
         """
         if (cluster_id, has_log) != (self.cluster_id, self.has_log):
+            # Save a changed copy first, so that a failed write leaves this object unchanged. The other setters that
+            # raise do the same.
             dataclasses.replace(self, cluster_id=cluster_id, has_log=has_log).save()
             self.cluster_id, self.has_log = cluster_id, has_log
 
@@ -271,11 +273,14 @@ def _identity(directory: Path, stored: dict[str, Any], lock_fd: int) -> NodeIden
         endpoint=str(stored.get("endpoint", "")),
         backs=str(stored.get("backs", "")),
         restored_at=int(stored.get("restored_at", 0)),
+        # A booted directory without this field was written by `FIRST_VERSION`. With generation 0, no version has run on
+        # it yet.
         confirmed=str(stored.get("confirmed", FIRST_VERSION if stored["generation"] else "")),
     )
 
 
 def _read(file: Path) -> dict[str, Any] | None:
+    """Return the stored fields, or None if the file does not exist. Raise `ConfigError` if it is damaged."""
     try:
         stored = json.loads(verified(file.read_bytes()))
         if (

@@ -40,6 +40,7 @@ class JoinAttempt:
         self.done = done
         self._has_key = has_key
         self._outcomes: dict[str, Identity | Refused | ConnectionEvent] = {}  # the latest, by seed
+        # The latest outcome as text, by seed. Its keys are also the set of this attempt's seeds.
         self._outcome_texts: dict[str, str] = dict.fromkeys(seeds, "no answer yet")
         self._vacant: set[str] = set()  # seeds without a listener, and our own address
         self.names_us = False
@@ -67,10 +68,13 @@ class JoinAttempt:
                 self._outcome_texts[endpoint] = f"refused: {reason}"
                 may_retry = code in _TRANSIENT_REFUSALS and now - self._started < _REFUSAL_GRACE_S
                 may_retry = may_retry or code == RefusedCode.ID_TAKEN  # `DuplicateWatch` decides which process stops
+                # The seed's own `retry` flag does not extend the grace period of a transient refusal.
                 if not (may_retry or (retry and code not in _TRANSIENT_REFUSALS)):
                     self.done.set_exception(_refusal(endpoint, outcome, self._has_key))
             case ConnectionEvent(kind, _, detail):
                 self._outcome_texts[endpoint] = f"{kind.value}{f' ({detail})' if detail else ''}"
+                # `FAILED` means that something responded, but no compatible ZeroMQ peer. `REFUSED` means that nothing
+                # listens there.
                 if kind is EventKind.FAILED and not self._has_key:
                     self._outcome_texts[endpoint] = f"it probably wants a key, and this node has no key_file ({detail})"
                 if kind is EventKind.REFUSED:

@@ -51,6 +51,7 @@ class Joiner:
         pump: CorePump,
         dial: Callable[[str], None],
         record_version: Callable[[str], object],
+        # The default `bool`, called without an argument, returns False.
         is_seed_slow: Callable[[], bool] = bool,
     ) -> None:
         self._is_seed_slow = is_seed_slow
@@ -61,7 +62,9 @@ class Joiner:
         self._loop = pump.loop
         self._dial = dial
         self._record_version = record_version
+        # The future on which `wait_settled` waits, while it does.
         self._settled: asyncio.Future[None] | None = None
+        # Feeds an input to the healer. Before `start`, inputs are dropped.
         self._feed: Callable[[Any], None] = lambda message: None
         self._backoff_s = 0.0
         self._attempts: list[JoinAttempt] = []
@@ -91,8 +94,10 @@ class Joiner:
         """Dial an endpoint, and back off if the seed is slow. A join storm's dials use the seed's processors."""
         self._dial(endpoint)
         if self.is_newcomer and self._is_seed_slow():
+            # At most a quarter of the timeout, so that several dials fit into one attempt.
             longest_s = min(_BACKOFF_S_MAX, self._settings.join_timeout_s / 4)
             self._backoff_s = Backoff(_BACKOFF_S_MIN, longest_s).after(self._backoff_s)
+            # Defer the healer's ticks, and with them its next dials.
             self.driven.waits_until = self._loop.time() + self._backoff_s * rng.uniform(0.5, 1.5)
 
     def close(self) -> None:
@@ -144,6 +149,7 @@ class Joiner:
         try:
             await self._wait(attempt)
         except TimeoutError:
+            # A node that is one of its own seeds may start alone, unless its id is in use elsewhere.
             if not attempt.names_us or attempt.is_duplicate:
                 raise attempt.failure(self._settings.join_timeout_s) from None
             _log.warning("alone for now: %s", attempt.summary)
@@ -176,6 +182,7 @@ class Joiner:
 
     def _note_discovered(self, endpoints: tuple[str, ...]) -> None:
         self._discovered = endpoints
+        # Drop the outcomes of the addresses that are no longer seeds.
         self._node_at_seed = {endpoint: node for endpoint, node in (self.seeds() or {}).items() if node}
 
     def on_seed(self, endpoint: str, outcome: Identity | Refused | ConnectionEvent) -> None:

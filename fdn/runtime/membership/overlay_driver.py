@@ -108,7 +108,9 @@ class OverlayDriver:
         self._deferred: list[MemberChanged] = []
         # the state that `_check_neighbours` has last reported
         self._known: tuple[Any, ...] = ()
+        # The futures of the `switch` calls that wait for the end of a switch.
         self._waiting: list[asyncio.Future[switching.SwitchEnded]] = []
+        # The past switches, as (loop time, epoch, topology, summary).
         self._history: collections.deque[tuple[float, int, str, str]] = collections.deque(maxlen=_HISTORY_MAX)
 
     # -- queries and commands
@@ -161,6 +163,7 @@ class OverlayDriver:
             living = self.members
             pins = {node: living[node].endpoints if node in living else None for node in sorted(pinned)}
             self._driven.feed(overlay.Pinned(pins))
+            # A pinned neighbour may have only a `gossip` link so far. `connect` makes its `coordination` link kept too.
             for node in sorted(pinned & living.keys()):
                 if self._links.is_wanted(node) and not self._links.is_open(node):
                     self._links.connect(node, living[node].endpoints)
@@ -209,11 +212,14 @@ class OverlayDriver:
         # `settled` is the switch that was last decided, and its `layer` the overlay in force; `planned` is one in
         # preparation.
         layer = self._core.settled.layer
+        # A non-zero epoch means that a switch has chosen this overlay, which is then left alone.
         if not self._settings.adapts_topology or layer.epoch or layer.shape != Shape.FULL_MESH:
             return
         # members by answer: True allows an automatic topology, False forbids it, and None has no record yet
         counts = collections.Counter(map(adapts, self.members))
+        # An empty member table counts as complete only for a node that joins no other.
         self._has_known_all |= not counts[None] and bool(self.members or not self._settings.joins)
+        # The 1 is this node.
         is_large = counts[True] + 1 > self._settings.overlay.mesh_members_max
         if is_large and self._has_known_all and not counts[False] and self._core.planned is None:
             why = f"the cluster has grown to {len(self.members) + 1} members"
@@ -261,6 +267,7 @@ class OverlayDriver:
                 self._links.on_moved(peer, after.endpoints)
         elif self.members.pop(peer, None) is not None:
             self._links.disconnect(peer)
+        # Once one change is deferred, later changes are too, which keeps their order.
         if self._deferred or (waits and (self._settings.adapts_topology or self.shape is Shape.HYPARVIEW)):
             self._deferred.append(change)
         else:
@@ -277,6 +284,7 @@ class OverlayDriver:
 
         Otherwise the members would extend the full mesh to the batch when they learn of it.
         """
+        # If the cluster had grown before this batch, only the joiners lack the decision. Otherwise all members do.
         receivers = joiners if self._core.has_grown else tuple(self.members)
         self.grow(adapts)
         self.on_joined()
@@ -354,6 +362,7 @@ class OverlayDriver:
 
     def _connect(self, peer: NodeId, endpoints: Mapping[str, str]) -> None:
         """Keep links to a peer: paced in a full mesh's join storm, and gossip only in a large HyParView cluster."""
+        # While a switch is in preparation, the empty shape turns both optimisations off.
         shape = self._core.settled.layer.shape if self._core.planned is None else ""
         is_lean = shape == Shape.HYPARVIEW and len(self.members) >= LARGE_MEMBERS and peer not in self._pinned
         paced = shape == Shape.FULL_MESH and self._owner.is_join_storm()

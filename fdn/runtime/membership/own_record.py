@@ -75,6 +75,7 @@ class OwnRecord:
         self._timer: asyncio.TimerHandle | None = None
         self._is_watching = False
         self._asleep_count = 0
+        # Placeholders until `start`: `bool`, called without an argument, returns False.
         self._is_starved: Callable[[], bool] = bool
         self._is_join_storm: Callable[[], bool] = bool
 
@@ -159,6 +160,7 @@ class OwnRecord:
     def on_beat(self) -> None:
         """Record the reply of the user's loop to a beat, and publish a recovery from a stall."""
         now = self._loop.time()
+        # `on_reply` returns True if this reply ends a stall.
         if self.watch.on_reply(now):
             self._data_side.fact(facts.DataPlaneRecovered(now, self.watch.last_lag_s))
             self.publish()

@@ -98,6 +98,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
     state: NodeState = NodeState.SERVING
     lag_ms: int = 0
+    # The default is nil, as MessagePack.
     offers: msgspec.Raw = msgspec.Raw(b"\xc0")
     standing: Standing | None = None
     parts: dict[str, bytes] = {}
@@ -148,6 +149,7 @@ class Member(msgspec.Struct, frozen=True, gc=False):
     pid: int | None = None
     version: str = ""
 
+    # The attributes that are shown when members are displayed as a table.
     _columns = ("name", "status", "state", "reachable", "rtt_us", "node_id", "reason")
 
     @property
@@ -222,6 +224,7 @@ class View(msgspec.Struct, frozen=True):
     def _compare(self, former: "View") -> list[str]:
         changed = dict.fromkeys((*_replaced(self.members, former.members), *_replaced(self.offers, former.offers)))
         added = sum(node in self.members and node not in former.members for node in changed)
+        # The sizes disagree only if members were forgotten, so the set difference is usually skipped.
         if len(former.members) + added != len(self.members):
             changed |= dict.fromkeys(sorted(former.members.keys() - self.members.keys()))
         return list(changed)
@@ -236,6 +239,7 @@ class View(msgspec.Struct, frozen=True):
         if found is not None:
             return found
         matches = [member for member in self.members.values() if member.name == name]
+        # False sorts first, so `min` prefers a live member.
         return min(matches, key=lambda member: member.status not in ("alive", "suspect"), default=None)
 
 
@@ -243,10 +247,12 @@ EMPTY_VIEW = View(types.MappingProxyType({}), types.MappingProxyType({}))
 
 
 def _replaced(new: Mapping[str, object], old: Mapping[str, object]) -> Iterator[str]:
+    """Yield the keys of `new` whose value is another object than in `old`, or is missing there."""
     return itertools.compress(new, map(operator.is_not, new.values(), map(old.get, new)))
 
 
 @functools.lru_cache(maxsize=64)  # each stored task checks whether the upgrade is confirmed
 def version_key(version: str) -> tuple[int, ...]:
     """Return a key that sorts versions. An empty version sorts first."""
+    # A part that is not a number of at most 8 digits is ignored.
     return tuple(int(number) for number in version.split(".") if number.isdecimal() and len(number) < 9)

@@ -37,6 +37,7 @@ KEYS: Final = "kv"  # the item whose single keys can be selected too, as `kv/KEY
 VOID: Final = "void"  # the kind of a record that withdraws the earlier records of its item
 SHARED: Final = "outbox"  # the item that a restore selects together with any other item of its part
 PAGE_BYTES: Final = 256 * 1024
+# The assumed overhead of one row in memory, beyond its key and value.
 _ROW_BYTES: Final = 64
 _REQUEST_TIMEOUT_S: Final = 10.0
 

@@ -139,6 +139,7 @@ class Part:
         if self.kernel.identity.confirmed:
             return self.kernel.identity.may_write(version)
         members = self.kernel.view().members.values()
+        # A member whose record has not arrived has an empty version, and is ignored.
         return all(it.me or version_key(it.version) >= version_key(version) for it in members if it.version)
 
     def requester_name(self, claimed: str, *, is_forwarded: bool = False) -> str:
@@ -148,6 +149,7 @@ class Part:
         """
         from fdn.runtime.control.control_requests import requester_var
 
+        # The requester is a public key (bytes), or else a string: its id without keys, or empty for this node itself.
         if isinstance(requester := requester_var.get(), str) or self.kernel.access is None:
             return claimed
         key = self.kernel.access.keyring.authorized.owner(requester)

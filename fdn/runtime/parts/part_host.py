@@ -37,6 +37,7 @@ __all__ = ("PartHost",)
 _log = logging.getLogger("fdn.runtime.part_host")
 # messages buffered for a part while it loads; the protocols on this plane retransmit lost messages
 _EARLY_MAX: Final = 256
+# Between two attempts to import a part while the process lacks file descriptors.
 _DESCRIPTORS_S: Final = 0.5
 _T = TypeVar("_T")
 
@@ -52,9 +53,11 @@ class PartHost:
 
     def __init__(self, parts: Iterable[PartOf]) -> None:
         self.declared = {each.name: each for each in parts}
+        # `PartOf.module` has the form `module:Class`.
         self._by_class = {each.module: name for name, each in self.declared.items()}
         self._by_protocol = {protocol: name for name, each in self.declared.items() for protocol in each.protocols}
         self._started: Mapping[str, Part] = {}
+        # The loading task of each part. It stays after it has ended, so that a failed start raises its error again.
         self._loading: dict[str, asyncio.Task[Part]] = {}
         # every constructed part, even one whose start has failed
         self._to_close: dict[str, Part] = {}
@@ -112,6 +115,7 @@ class PartHost:
         if name in self._closed:
             raise _stopping(name)
         declared = self.declared[name]
+        # On the user's loop, a part of that plane is imported right here. With None, `_make` imports it on a thread.
         is_here = declared.plane == "data" and asyncio.get_running_loop() is self._kernel.loop
         return await self._run("control", self._load(name, resolve(declared.module) if is_here else None))
 
@@ -126,6 +130,7 @@ class PartHost:
 
     async def _read_problems(self, plane: str) -> "list[Problem]":
         kernel = self._kernel
+        # Each plane also reports for one kernel component that is no part: the runner, or the cluster clock.
         found = list((kernel.runner if plane == "data" else kernel.clock).problems(kernel.identity.name))
         found += problems_of_shortage(kernel.identity.name) if plane == "control" else ()
         for name, part in self._started.items():
@@ -210,6 +215,7 @@ class PartHost:
                 await self._run_guarded(part, part.leave())
         if risks := await self.risks_of_stop():
             name, others = self._kernel.identity.name, [it for it in self._kernel.view().members.values() if not it.me]
+            # The loss is a warning only if another member keeps running.
             is_missed = any(it.status in ("alive", "suspect") and it.state is not NodeState.DRAINING for it in others)
             _log.log(
                 logging.WARNING if is_missed else logging.INFO,
@@ -252,6 +258,7 @@ class PartHost:
 
     def begin_loading(self, name: str) -> None:
         """Load a part in the background, unless the node stops."""
+        # `_closed` holds the names of the closed parts. Any entry means that the node stops.
         if not self._closed:
             self._begin(name, None)
 
@@ -262,6 +269,7 @@ class PartHost:
             return False
         if name in self._started:
             self._started[name].on_message(sender, protocol, body)
+        # `_begin` starts the loading. A task that is already done has failed, so the message is dropped.
         elif name not in self._closed and not self._begin(name, None).done():
             early = self._early.setdefault(name, [])
             if len(early) < _EARLY_MAX:
@@ -277,6 +285,7 @@ class PartHost:
         """Pass a view to the parts on the control plane."""
         self._notify_view("control", view)
         for name, each in self.declared.items():
+            # Such a part loads as soon as any member gossips bytes for it.
             if each.follows_members and name not in self._loading and any(name in it for it in view.parts.values()):
                 self.begin_loading(name)
 
@@ -380,6 +389,7 @@ class PartHost:
             _report(part, error)
 
     async def _run(self, plane: str, work: Coroutine[Any, Any, _T]) -> _T:
+        """Run a coroutine on the loop of a plane: "data" is the user's loop, and "control" is the control plane's."""
         loop = self._kernel.loop if plane == "data" else self._kernel.host.loop
         if loop is asyncio.get_running_loop():
             return await work

@@ -56,6 +56,7 @@ _FAIL_EARLY_S: Final = 0.1  # a call fails this long before its deadline, so tha
 _CALL_COST_S: Final = 50e-6  # the overhead of a call outside its method
 _ALARM_BACKOFF: Final = Backoff(1.0, 300.0)
 _SLICE_S: Final = 0.005  # how long methods that never wait may run before yielding to the event loop
+# A turn shorter than this is quick; see `_is_quick`.
 _QUICK_S: Final = 0.002
 _BRIEF_S: Final = 0.02  # a caller's `CallWindow` holds enough calls this brief to keep any node busy
 _REQUEST_ID_KEEP_S: Final = 60.0  # how long the id of an operator's request is kept, to detect retries
@@ -109,6 +110,7 @@ class Activation:
         self._host, self._loop, self.key, self.actor = host, host.loop, key, f"{host.declared.name}/{key}"
         self.record: ActorRecord | None = None
         self.running: ActorTurn | None = None
+        # `state` is the encoded state after the last turn, committed or not. `calls` counts the finished turns.
         self.state, self.calls, self.busy_s, self.load, self.rival = b"", 0, 0.0, 0.0, ""
         self.started_at = self.used_at = self._loop.time()
         # the turns whose callers still wait for the reply
@@ -118,6 +120,8 @@ class Activation:
         self._replies = KeptReplies(self.actor, host.settings)
         self._reviewing: asyncio.Task[None] | None = None
         self._admissions: dict[str, CallAdmission] = {}  # by method, created once one of its calls has queued
+        # Collects the changes for the next commit. The token (0, 0) is a placeholder until `_load_grant`; commits are
+        # numbered from 1.
         self._next_commit = CommitActor(self.actor, (0, 0), 1, host.declared.version)
         self._uncommitted: list[tuple[ActorTurn, bytes | BaseException]] = []  # finished turns, for the next commit
         self._committing: asyncio.Future[bool] | None = None  # stays set after a failure, which bars further commits
@@ -169,12 +173,15 @@ class Activation:
         if self._mailbox and self._is_quick:
             self._catch_up()
         now, scope = self._loop.time(), get_scope()
+        # The budget counts from the call's arrival on this node, which includes its wait in the service's queue.
         turn.budget_s = context.deadline_at - ((scope and scope.arrived_at) or now)
         if has_run := not self._mailbox and self._is_free():  # hot path: run now, without a loop iteration
+            # A call that has spent at most `WAITED_SHARE` of its budget counts as not having waited.
             turn.is_alone = context.deadline_at - now >= (1 - WAITED_SHARE) * turn.budget_s
             self._begin(turn, not self._is_quick and self._needs_admission(turn, now))
             if turn.answer.done():
                 return turn.answer.result()
+        # A short call gives up at most a twentieth of its time.
         early_s = min(_FAIL_EARLY_S, (context.deadline_at - now) / 20)
         timer = self._loop.call_at(context.deadline_at - early_s, self._give_up, turn)
         try:
@@ -229,6 +236,7 @@ class Activation:
         return self._replies.knows(self._as_call(request_id))
 
     def _as_call(self, request_id: str) -> ActorCall:
+        # A non-zero number is needed, because `keep_for_duplicates` ignores the number 0, which marks a user's id.
         return ActorCall(self.key, id=request_id, number=1)
 
     def check_idle(self) -> None:
@@ -238,6 +246,7 @@ class Activation:
         if (idle_s := self._host.declared.idle_s) is None or self.task.done():
             return
         left_s = idle_s if self._open or self.running else self.used_at + idle_s - self._loop.time()
+        # A timer may fire slightly early, so a millisecond counts as elapsed.
         if left_s <= 0.001:
             self.leave()
         else:
@@ -275,6 +284,8 @@ class Activation:
     async def _serve(self) -> None:
         """Run the turns of the mailbox, until the actor leaves."""
         slice_ends_at = self._loop.time() + _SLICE_S
+        # In order: finish a suspended turn; wait for the commit if the outbox is half full; sleep or yield; run the
+        # next turn.
         while self._turn_task is not None or self._leaving is None:
             if self._turn_task is not None:
                 await self._await_turn(self._turn_task)
@@ -377,6 +388,7 @@ class Activation:
                 self._has_work.set()
             return
         try:
+            # Drive the coroutine by hand. With a plain method it never suspends, so one `send` runs it to its end.
             turn.variables.run(work.send, None)
         except StopIteration:
             return
@@ -513,6 +525,7 @@ class Activation:
             self._check_size("alarms", len(pack(alarms)))
         self._check_size("state", len(effects.state or b""))
         if effects.outbox:
+            # An outbox entry is (partition, tenant, encoded request).
             self._check_size("submitted tasks", sum(len(entry[2]) for entry in effects.outbox))
             self._next_commit.outbox += effects.outbox
         if alarms is not self.record.alarms:
@@ -529,6 +542,7 @@ class Activation:
         In strict mode, the warning fails a call before its commit. It never fails the turn of a stored alarm.
         """
         lost = (name for name, it in effects.unnamed.items() if name != fired and it.displaces(stored.get(name)))
+        # The first stored alarm that is overwritten, or else one that the same turn has set and overwritten.
         if method := next(lost, effects.replaced):
             warnings = self._host.peers.warnings
             place = f"actor {self._host.declared.name}.{method}"
@@ -576,6 +590,7 @@ class Activation:
         _resolve(turn, DeadlineExceeded(message, hint=hint))
 
     def _activity(self) -> str:
+        """Describe what the actor is doing now, for error messages."""
         if isinstance(self._instance, IsolatedInstance) and (reason := self._instance.start_failure):
             return f"the actor waits for its worker process, which cannot start: {reason}"
         if self.running is not None:
@@ -629,6 +644,7 @@ class Activation:
             return
         # A retried release finds its own token outdated, and ends here too. Callers then get their replies from the
         # successor.
+        # The result False means that the fencing token is outdated. `_fail(None)` then redirects the open calls.
         if stored.cancelled() or error is not None or not stored.result():
             self._fail(error)
             return

@@ -137,6 +137,7 @@ class ActorHost:
         self.incidents: dict[str, tuple[str, str, float]] = {}
         self.is_draining = False
         self._is_closed = False
+        # By key: the id of the other node that was last known to hold the actor.
         self._holders: dict[str, str] = {}
         self._ids = CallIds()
         self.commits = CommitBatcher(peers.request_leader, self._request_with_retry, peers.is_upgraded)
@@ -158,6 +159,7 @@ class ActorHost:
         # `hop` 2 marks a call that another node has forwarded.
         if call.hop == 2:
             return await run_on(self.peers.node)
+        # A call that did not come through a handle has no id for deduplication yet.
         if needs_id := not (call.number or call.handle):
             self._ids.assign(call)
         try:
@@ -210,11 +212,13 @@ class ActorHost:
                     raise
                 reason = error.message
                 if call is not None:
+                    # After `NotFound`, this attempt has not run. After any other loss, it may have.
                     call.is_repeated |= not isinstance(error, NotFound)
             self._cache_holder(key, holder := reply.holder)
             if isinstance(reply, CallOutcome):
                 return reply
             version = max(version, reply.version)
+            # The first two redirects are followed at once.
             backoff_s = 0.0 if attempt < 2 else _BACKOFF.delay_s(attempt - 1)
             if self._is_closed:
                 raise Unreachable("this node is stopping", hint="call another node", maybe_carried_out=True)
@@ -241,6 +245,7 @@ class ActorHost:
             without: The id of a node to exclude. A draining node excludes itself instead.
         """
         without = self.peers.node if self.is_draining else without
+        # A `score` is the number of preferences that a node meets, or -1 if it must get no actor.
         nodes = self.peers.nodes(self.declared).values()
         fit = [
             it for it in nodes if it.score >= 0 and it.version >= version and it.node != without and not it.is_suspect
@@ -289,6 +294,7 @@ class ActorHost:
     async def drain(self) -> None:
         """Move every saved actor to another node. Unsaved actors end after their running call."""
         self.is_draining = True
+        # All movers share this iterator, so each actor is taken by one of them.
         remaining = iter([*self.active.values()])
 
         async def move() -> None:
@@ -332,6 +338,8 @@ class ActorHost:
             return await activation.run_alarms() or CallOutcome(holder, b"")
         # `order` is the request's id, by which a retry is recognised.
         is_repeated = activation.has_applied(request.order)
+        # The branches are: start, or a move that was already applied; stop or delete; a move to another node; a move to
+        # this node, which only pins the actor.
         if request.act == "start" or (request.act == "move" and is_repeated):
             activation.load = max(activation.load, request.load)
             self.warm[activation] = None
@@ -392,6 +400,7 @@ class ActorHost:
         if self._is_closed:
             return ActorRedirect()
         own = self.peers.nodes(self.declared).get(self.peers.node)
+        # A node that should not hold the actor only looks up its holder, unless no other node could take it.
         declines = (self.is_draining or own is None or own.score < 0) and bool(self.eligible())
         if self.declared.is_saved:
             request = pack(ClaimActor(activation.actor, self.declared.version, declines))
@@ -434,6 +443,7 @@ class ActorHost:
         def should_retry(error: Error) -> object:
             if isinstance(error, Overloaded) or not is_outage(error):
                 raise from_actor(error) from None
+            # `actor` is `CLASS/KEY`.
             found = self.active.get(actor.partition("/")[2])
             return not found or found.record or found.open_calls  # give up only a claim that no caller waits for
 

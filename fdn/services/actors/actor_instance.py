@@ -82,6 +82,7 @@ class ActorInstance:
         self._initial = b"", b""  # the encoded state of a fresh actor, and its notes
         self._loaded: tuple[bytes, bytes] | None = None  # the stored form that the object's `state` equals, if any
         self._state = LoadedState(None)
+        # Whether any call of this instance has produced a new state.
         self._is_written = False
         self._fence: StateFence | None = None  # created after the object's first failed call
         self._fences: list[StateFence] | None = None  # the value of `fences_var` in the object's last call
@@ -111,6 +112,7 @@ class ActorInstance:
         for name, kind in method.injected.items():
             arguments[name] = turn.context if kind is Context else self._injected[kind]
         chain_var.set(turn.chain)
+        # `_loaded` stays None if the method raises, so that the next call reloads the state.
         self._loaded, self._context._effects, self._context._chain = None, effects, turn.chain
         try:
             function = getattr(self._object, turn.method)
@@ -141,6 +143,7 @@ class ActorInstance:
             except BadRequest as error:
                 blame_handler(error)
                 raise
+            # `save` returns the encoded state and its notes, or None if the state is unchanged.
             if saved is not None:
                 effects.state, effects.notes = saved
                 self._is_written = True
@@ -162,6 +165,7 @@ class ActorInstance:
         """
         losses: list[str] = []
         if self._is_written and self._loaded is not None and not self._is_changed(self._state):
+            # `describe` compares the live state with its reloaded form, and appends the differences to `losses`.
             describe(self._state.value, self._loader(*self._loaded, self._declared.version)().value, "state", losses)
         return losses[0][:300] if losses else ""
 
@@ -196,6 +200,7 @@ class ActorInstance:
         state.
         """
         declared, kind = self._declared, self._declared.target
+        # `__init__` is called separately below, so that it already sees the injected attributes and `state`.
         made: Any = object.__new__(kind)
         for name, wanted in declared.injected.items():
             setattr(made, name, self._injected.get(wanted))
@@ -221,6 +226,7 @@ class IsolatedInstance:
         from fdn.runner.function_executor import FunctionExecutor  # imported late: most actors need no worker
 
         self._instance = instance
+        # The executor that owns the worker process. The activation closes it.
         self.place = FunctionExecutor(runner, f"actor {name}", pool={"processes": 1}, function=instance)
 
     @property
@@ -230,5 +236,6 @@ class IsolatedInstance:
 
     async def __call__(self, turn: TurnInput) -> TurnEffects:
         """Run one method."""
+        # None skips the executor's hooks, because `ActorInstance` applies them itself.
         effects: TurnEffects = await self.place.run(None, self._instance, (turn,))
         return effects

@@ -47,12 +47,14 @@ _decode_request = msgspec.msgpack.Decoder(ActorStoreRequest).decode
 _decode_commit = msgspec.msgpack.Decoder(CommitActor).decode
 _decode_record = msgspec.msgpack.Decoder(ActorRecord).decode
 _decode_reply = msgspec.msgpack.Decoder(KeptReply).decode
+# The highest code point. Appended to a prefix, it gives the upper bound of a prefix scan.
 _LAST: Final = "\U0010ffff"
 _REPLIES_MAX: Final = 100_000  # above the largest allowed `actors.replies_max`
 _FAILING_MAX: Final = 256
 _STILL_DUE_S: Final = 0.01  # the retry delay for an alarm that is still due after a wake-up
 _REVIEW_S: Final = 60.0  # between two checks of the replies that one actor keeps for tasks
 _KEPT_S_MAX: Final = 120.0  # the longest time for which a due alarm keeps its actor on an unresponsive holder
+# The new value of each row; None deletes the row.
 _Changes = dict[str, bytes | None]
 
 
@@ -86,7 +88,9 @@ class ActorStore:
         self._reviews: dict[str, asyncio.Task[None]] = {}
         self._loop = asyncio.get_running_loop()
         self._alive: frozenset[str] = frozenset()
+        # The second half of each fencing token. The first half is the table's epoch.
         self._grants = itertools.count(1)
+        # By actor: the task that runs its due alarms. `_reviews` likewise holds the tasks of `_review`.
         self._waking: dict[str, asyncio.Task[None]] = {}
         self._due = AlarmScheduler(table, wall, self._on_due)
         self._overdue: dict[str, tuple[str, float]] = {}
@@ -144,6 +148,7 @@ class ActorStore:
         """Return one page for `ScanStates`."""
         page, size, prefix = list[tuple[object, ...]](), 0, f"a/{name}/"
         for row, value in self._table.scan(prefix + after, prefix + _LAST, 500):
+            # The scan includes its start, which is the last row of the previous page.
             if row != prefix + after and size < _PAGE_BYTES:
                 state = self._table.get(f"s/{row[2:]}") or b""
                 record = _decode_record(value)
@@ -163,6 +168,7 @@ class ActorStore:
         holder = record.holder
         if holder != sender and holder in self._alive and self._serves(holder, kind):
             return ActorRedirect(holder)
+        # The holder does not respond, but may keep the actor for now; see `_keep_holder`.
         if holder not in ("", sender) and record.kept_until and 0 < record.kept_until - self._wall() <= _KEPT_S_MAX:
             return ActorRedirect(holder)
         due_before = _due_rows(actor, record)
@@ -171,6 +177,7 @@ class ActorStore:
                 self._set_holder(record, "")
                 self._save(actor, record, due_before, changes)
             return ActorRedirect(version=record.version)
+        # A pin ends when another node takes the actor.
         record.is_pinned &= holder == sender
         self._set_holder(record, sender)
         self._save(actor, record, due_before, changes)
@@ -192,6 +199,8 @@ class ActorStore:
             return False
         if commit.number <= record.number:
             return True
+        # `refusal` is set while disks are full or far behind. A commit then passes only if it adds no state bytes and
+        # no outbox entry.
         if self._table.refusal is not None and (commit.outbox or len(commit.state or b"") > record.state_bytes):
             raise self._table.refusal
         keeps_due_rows = record.sweep_at and commit.alarms is None  # the common case
@@ -256,6 +265,7 @@ class ActorStore:
 
     def _replies(self, actor: str) -> dict[str, KeptReply]:
         start = f"r/{actor}\1"
+        # U+0002 follows the separator U+0001, so the range holds exactly this actor's replies.
         rows = self._table.scan(start, f"r/{actor}\2", _REPLIES_MAX)
         return {key[len(start) :]: _decode_reply(value) for key, value in rows}
 
@@ -314,6 +324,7 @@ class ActorStore:
         finally:
             del self._reviews[actor_of(due_at_row)]
             self._due.end(due_at_row)
+        # Skip the rows that a commit has changed during the lookup.
         now, same = self._wall(), {row: it for row, it in due.items() if self._table.get(row) == _encode(it)}
         self._table.write({row: _encode(renewed(it, now)) if it.task in living else None for row, it in same.items()})
 

@@ -34,6 +34,7 @@ _SLEEP_S_MAX: Final = 60.0  # short enough to notice a change of the wall clock
 
 def due_row(actor: str, at: float) -> str:
     """Return the key of the row that is due at a wall time."""
+    # Milliseconds as 12 hex digits, so that keys sort by time. Rounding up keeps a row from being due early.
     return f"d/{math.ceil(at * 1000):012x}/{actor}"
 
 
@@ -131,6 +132,7 @@ class AlarmScheduler:
         """Handle the classes' overdue rows, then the newly due rows, and schedule the next poll."""
         now, self.due_at = self._wall(), math.inf
         self._adapt_window(is_late=self._loop.time() > planned_at + _LATE_S)
+        # The exclusive upper bound of the rows that are due now.
         end = f"d/{int(now * 1000) + 1:012x}"
         if end < self._cursor:  # the clock was set back
             self._cursor = _FIRST
@@ -141,6 +143,7 @@ class AlarmScheduler:
         # After a full page, continue with the smallest key after its last row.
         self._cursor = rows[-1][0] + "\0" if len(rows) == _PAGE else end
         for row, _ in rows:
+            # A class with a cursor is behind already, and `_catch_up` reaches this row in order.
             if not (state := self._state_of(row)).cursor and not self._try_handle(state, row, now):
                 state.cursor = row
         for kind, state in list(self._classes.items()):
@@ -148,6 +151,7 @@ class AlarmScheduler:
                 self._schedule_poll(state, now)
             elif not state.running:
                 del self._classes[kind]
+        # Schedule the poll for the next row, if any. "0" follows "/" in ASCII, so "d0" bounds all due rows.
         for row, _ in self._table.scan(self._cursor, "d0", 1):
             self.poll_at(int(row.split("/")[1], 16) / 1000)
 
@@ -218,4 +222,5 @@ class AlarmScheduler:
 
 
 def _kind_of(row: str) -> str:
+    """Return the name of the actor class in a due row. `kind` means that name throughout this module."""
     return row.split("/", 3)[2]

@@ -36,6 +36,7 @@ ActorT = TypeVar("ActorT")
 MethodP = ParamSpec("MethodP")
 _HOLDERS_MAX: Final = 100_000
 _WINDOWS_MAX: Final = 1024
+# The longest wait for the reply to `FindActorClass`.
 _FIND_S: Final = 1.0
 _BACKOFF: Final = Backoff(0.005, 0.2)
 
@@ -54,6 +55,7 @@ class CallIds:
     def _reset(self) -> None:
         self._shared = _new_id()
         self._sharing: dict[str, ActorCall] = {}  # by actor key: the open call that uses the shared id
+        # The ids of finished calls, for further concurrent calls to one actor.
         self._free: list[str] = []
         self._pid = os.getpid()
 
@@ -62,9 +64,11 @@ class CallIds:
 
         This is thread-safe. `release` must follow.
         """
+        # A forked child must not reuse its parent's ids.
         if self._pid != os.getpid():
             self._reset()
         try:
+            # `setdefault` claims the shared id for this actor atomically. If another open call has it, take a free id.
             own_id = self._shared if self._sharing.setdefault(str(call.key), call) is call else self._free.pop()
         except IndexError:
             own_id = _new_id()
@@ -97,6 +101,7 @@ class _ActorCaller:
         self._port, self.ids = port, CallIds()
         self.samples = PayloadSamples()
         self.warn = port.warnings.warn
+        # By (class, key): the id of the node that last ran the actor.
         self._holders: dict[tuple[str, object], str] = {}
         self._classes: set[str] = set()  # the classes that are known to exist
         self._windows: dict[str, CallWindow] = {}  # by class
@@ -104,6 +109,7 @@ class _ActorCaller:
     async def send(self, name: str, method: str, call: ActorCall, timeout_s: float | None) -> bytes:
         """Return a call's encoded result. In a burst, the call first waits in its class's `CallWindow`."""
         port = self._port
+        # A blocking port has no event loop on which a call could wait for the window.
         if port.blocks:
             return (await self._send(name, method, call, timeout_s)).result
         window = self._windows.get(name) or self._new_window(name)
@@ -178,6 +184,7 @@ class _ActorCaller:
 
         def may_succeed(error: Error) -> bool:
             # Retry once after a miss: the class may have come back between the call and `_may_exist`.
+            # The second consecutive miss is final.
             return is_lost(error) and misses != 2
 
         self.ids.assign(call)
@@ -202,6 +209,7 @@ class ActorProxy(Handle):
     """The handle of one actor. Each public method of the actor's class is a coroutine function here."""
 
     def __init__(self, port: Port, kind: type | str, key: str, timeout_s: float | None, call_id: str) -> None:
+        # One `_ActorCaller` for each port: the class is both the cache key and the factory.
         self._caller = port.cached_handle(_ActorCaller, _ActorCaller)
         self._name, self._key, self._timeout_s, self._id = _name_of(kind), key, timeout_s, call_id
         self._declared: ActorClass | None = getattr(kind, "_fdn_actor", None)

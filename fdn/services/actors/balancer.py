@@ -21,6 +21,7 @@ _PEERS_MAX: Final = 16  # peers in one comparison
 _SMOOTHING: Final = 0.5  # the weight of a new measurement in an actor's smoothed load
 _HOT_LOAD: Final = 0.7  # the busy fraction of its time from which an actor is hot
 _HOT_CALLS_MIN: Final = 3  # unanswered calls that a hot actor must have
+# An actor below this load, without open calls, leaves `ActorHost.warm` and is not measured any more.
 _COLD_LOAD: Final = 1e-6
 _HOT_MAX: Final = 5
 _PROBED_MAX: Final = 2000  # keys in one request
@@ -83,9 +84,12 @@ class ActorBalancer:
 
         await asyncio.gather(*map(fetch_load, self._peers.rng.sample(others, min(len(others), _PEERS_MAX))))
         self.busy.clear()
+        # Updated in place, because `ActorsPart.busy` is the same dict.
         self.busy.update({node: it.busy for node, it in summaries.items()})
+        # If no compared node is busy, balance the number of actors instead of their load.
         by_count = max(self.busy.values()) < BUSY_MIN
         loads = {node: float(it.active) if by_count else it.busy for node, it in summaries.items()}
+        # The moves that this round may still make, shared by all classes.
         left = self._settings.moves_max
         for host in hosts:
             if not host.declared.is_saved:

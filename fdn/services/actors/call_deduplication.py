@@ -26,6 +26,7 @@ _REPLY_OVERHEAD_BYTES: Final = 300
 _READ_BYTES_MAX: Final = 256  # a read-only call with a larger result keeps no reply, so its duplicate runs again
 _REVIEWED_MAX: Final = 1000
 _REVIEW_S_MAX: Final = 86_400.0
+# The reply to store, by call id. None deletes the stored reply.
 _Changes = dict[str, KeptReply | None]
 
 
@@ -90,6 +91,7 @@ class KeptReplies:
         id.
         """
         digest = zlib.crc32(packed := pack((method, arguments)))
+        # A non-zero `number` means a handle's own id, which only one caller uses.
         if call.number or not may_have_marks(packed):
             return digest
         for call_id in (call.id, *(call.handle or ())[:1]):
@@ -105,6 +107,8 @@ class KeptReplies:
             Conflict: The id belongs to another call, or the outcome was too large to keep.
             Error: The method has raised this error for an earlier attempt of the call.
         """
+        # With a user's id, `handle` holds the handle's own (id, number). That entry is tried first, because it also
+        # keeps errors.
         if call.handle is not None and (result := self._find(*call.handle, None, digest, now)) is not None:
             return result
         return self._find(call.id, call.number, call.task, digest, now)
@@ -154,6 +158,7 @@ class KeptReplies:
     ) -> None:
         """Keep an outcome under the handle's own id, for duplicates of the call."""
         call_id, number = call.handle or (call.id, call.number)
+        # A late duplicate must not overwrite the reply of a newer call with the same id.
         if number and not ((kept := self._short_term.replies.get(call_id)) and kept.number > number):
             brief_s = min(left_s + _SLACK_S, self._settings.dedup_window_s)
             keep_s = self._settings.repeat_window_s if call.is_repeated else brief_s
@@ -164,6 +169,7 @@ class KeptReplies:
         call_id, number = call.handle or (call.id, call.number)
         if (kept := self._short_term.replies.get(call_id)) is not None and kept.number == number > 0:
             prolonged = msgspec.structs.replace(kept, expires_at=now + self._settings.repeat_window_s)
+            # True is `is_long_term`.
             self._put(call_id, prolonged, True, now, changes)
 
     def _put(self, call_id: str, reply: KeptReply, is_long_term: bool, now: float, changes: _Changes) -> None:
@@ -209,6 +215,7 @@ class KeptReplies:
             if reply.task in living:
                 self._long_term.replies[call_id] = renewed(reply, now, self._settings.dedup_window_s)
             elif (ends_at := reply.since + self._settings.dedup_window_s) > now:
+                # The task has ended, so the reply becomes an ordinary short-term reply of a user's id (number 0).
                 self._put(call_id, KeptReply(0, reply.digest, ends_at, reply.result), False, now, changes)
             else:
                 self._long_term.drop(call_id)

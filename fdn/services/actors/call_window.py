@@ -40,10 +40,12 @@ class CallWindow:
         self._clock = clock
         self._sent = 0
         self._allowed = _SIZE  # the highest number that may be sent
+        # The start of the current silence: the time of the last brief reply, or of the last widening.
         self._silent_since = 0.0
         self._silences = 0  # consecutive ones
         self._round_trip_s = 0.0  # of the last brief call
         self._is_overloaded = False
+        # `TimingWheel` sorts its due entries. The ordinal orders them, because futures cannot be compared.
         self._ordinals = itertools.count()
         self._queue: collections.deque[_Waiting] = collections.deque()
         self._waiters = 0  # includes waiters that are woken, but have not run yet
@@ -56,6 +58,7 @@ class CallWindow:
         if self._waiters:
             return 0
         if self._sent >= self._allowed:
+            # The window is full. After a whole silence, it reopens without waiting for a reply.
             if now < self._silent_since + _SILENCE_S_MAX:
                 return 0
             self._allowed = self._sent + _SIZE
@@ -114,6 +117,7 @@ class CallWindow:
         self._set_timer(None)
         while self._queue:
             _, future, deadline_at, budget_s = self._queue[0]
+            # The call has expired, or its caller was cancelled. Only its entry remains to be removed.
             if future.done():
                 pass
             elif deadline_at - now <= self._needed_s(budget_s):
@@ -126,6 +130,7 @@ class CallWindow:
                 self._sent += 1
                 future.set_result(self._sent)
             else:
+                # The window is full. Widen it at the end of the silence, unless a reply slides it first.
                 left_s = self._silent_since + min(_SILENCE_SHARE * budget_s, _SILENCE_S_MAX) - now
                 loop = future.get_loop()
                 self._set_timer(loop.call_later(left_s, self._widen, self._silent_since, context=contextvars.Context()))

@@ -30,6 +30,7 @@ _COMMIT_BYTES_MAX: Final = 16 * 1024  # a larger commit is sent alone
 _COMMITS_MAX: Final = 64  # in one request
 _STORED: Final = b"\xc3"  # True, as MessagePack
 _decode_results = msgspec.msgpack.Decoder(list[bool | None]).decode
+# A commit that waits for its batch: (actor, encoded `CommitActor`, the future of its result).
 _Waiting = tuple[str, bytes, "asyncio.Future[bool]"]
 
 
@@ -90,6 +91,8 @@ class CommitBatcher:
         self._in_flight.difference_update(ended)
         if self._expected or len(self._in_flight) >= self.busy_from:
             return
+        # The callers of a large flush are likely to call again. Wait for that many commits, but no longer than the
+        # flush took.
         if self._flushed >= self.busy_from:
             self._expected = len(self._waiting) + self._flushed
             self._flush_within(min(self._loop.time() - self._flushed_at, _WAIT_S_MAX))
@@ -104,6 +107,7 @@ class CommitBatcher:
         self._timer = self._loop.call_at(at, self._on_overdue, context=self._context)
 
     def _on_overdue(self) -> None:
+        """Flush at the timer, and stop waiting for the commits that are still in flight."""
         self._in_flight.clear()
         self._flush()
 
@@ -137,6 +141,7 @@ class CommitBatcher:
         results: list[bool | None] = [None] * len(batch)
         with contextlib.suppress(Error, msgspec.DecodeError):
             request = pack(CommitActors([msgspec.Raw(commit) for _, commit, _ in batch]))
+            # All commits of a batch share one partition, so the first actor selects the leader.
             results = _decode_results(await self._request_once(batch[0][0], request))
         self._on_ended(*(actor for actor, _, _ in batch))
         for (actor, commit, future), result in zip(batch, results, strict=True):

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 __all__ = ("ActorContext", "TurnEffects", "chain_var")
 
 _log = logging.getLogger(__name__)
+# The actor calls that wait for the running code, each as (actor, method, turn number); see `ActorCall.chain`.
 chain_var: Final = contextvars.ContextVar[tuple[tuple[str, str, int], ...]]("fdn_actor_chain", default=())
 
 
@@ -79,6 +80,7 @@ class ActorContext:
         self.key: str = key
         self.node: str = node
         self._declared = declared
+        # The running call's effects; None between calls. `ActorInstance` sets this and `_chain`.
         self._effects: TurnEffects | None = None
         self._chain: object = None  # the running call's value of `chain_var`
 
@@ -188,6 +190,7 @@ class ActorContext:
         if not self._declared.is_saved:
             hint = "annotate `state` in the class"
             raise ConfigError(f"{method}() needs saved state, and actor {self.name} has none", hint=hint)
+        # A task left over from an earlier call has that call's chain, so it cannot add effects to the running call.
         if self._effects is None or chain_var.get() is not self._chain:
             hint = "call it in a method of the actor, not in its constructor or in a background task"
             raise BadRequest(f"{method}() of actor {self.name}/{self.key} is used outside a call", hint=hint)

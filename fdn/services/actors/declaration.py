@@ -27,6 +27,7 @@ from fdn.warnings.kinds import Warn
 __all__ = ("ActorClass", "ActorMethod", "declare")
 
 _Encoded = bytes | msgspec.Raw
+# The attributes of `ActorClass` that `_read_annotations` sets, and that `__getattr__` computes on demand.
 _ANNOTATED: Final = ("state_type", "codec", "injected", "methods", "constructor", "nodes")
 
 
@@ -43,6 +44,7 @@ class ActorMethod:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise ConfigError(f"{target} is a generator", hint="return a list, or begin the method's name with _")
         self.target, hints = target, _hints_of(function)
+        # Without `self`.
         parameters = [*annotations.signature(function).parameters.values()][1:]
         for each in parameters:
             if each.kind not in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY):
@@ -53,6 +55,7 @@ class ActorMethod:
         self.required = {it.name for it in taken if it.default is it.empty}
         self._types = {it.name: _decodable(f"{target}({it.name})", hints.get(it.name, Any)) for it in taken}
         decoders = {name: decoder_for(kind, checks=True) for name, kind in self._types.items()}
+        # The parameters whose type has checks (`is_judged`). `decode` runs their validators.
         self._validated = {name for name, it in decoders.items() if getattr(it, "is_judged", False)}
         self.waits = wraps_async(function)
         self.returns = _decodable(f"the result of {target}", hints.get("return", Any))
@@ -70,12 +73,14 @@ class ActorMethod:
         named: dict[str, _Encoded]
         named = dict(args) if isinstance(args, dict) else dict(zip(self._positions, args, strict=False))
         named.update(kwargs)
+        # Fewer names than arguments means a surplus positional argument, or an argument given twice.
         if len(named) != len(args) + len(kwargs) or not self.required <= named.keys() <= self._types.keys():
             given = [*(args if isinstance(args, dict) else ["_"] * len(args)), *kwargs]
             raise BadRequest(
                 f"{self.target} takes ({', '.join(self._types)}), and was given ({', '.join(given)[:200]})",
                 hint="compare the arguments with the method's signature",
             )
+        # In the order of the signature, so that equal calls have equal checksums for deduplication.
         return {name: bytes(named[name]) for name in self._types if name in named}
 
     def decode(
@@ -153,6 +158,8 @@ class ActorClass:
             self.match = parse_match(match) if match else None
         except BadRequest as error:
             raise ConfigError(f"actor {name!r}: {error.message}", hint=error.hint) from None
+        # Report a bad declaration now. If an annotation names a type that is not defined yet, the first use reads them
+        # again.
         with annotations.unless_undefined():
             self.methods  # noqa: B018  # reads the annotations
 
@@ -191,6 +198,7 @@ class ActorClass:
         self._require(Context not in wanted, "fdn.Context outside a method", "it as a parameter of a method")
         wanted += [kind for method in self.methods.values() for kind in method.injected.values()]
         self.nodes = {*wanted} - {ActorContext, Context}
+        # "fdn.node" is the module of the asyncio `fdn.Node`, as opposed to `fdn.sync.Node`.
         takes_node = any(kind.__module__ == "fdn.node" for kind in self.nodes)
         self._require(not (isolated and takes_node), "isolated=True with fdn.Node", "fdn.sync.Node in a worker process")
 

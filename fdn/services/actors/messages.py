@@ -30,6 +30,7 @@ __all__ = (
 )
 
 _E = TypeVar("_E", bound=BaseException)
+# The errors that mean a call was lost in transit or in routing, unless `from_actor` has marked them; see `is_lost`.
 _LOST: Final = (Unreachable, Cancelled, NotFound)
 _KEY_BYTES_MAX: Final = 256
 TaskKey = tuple[str, str]  # the name and id of a task or workflow
@@ -139,6 +140,7 @@ class ActorRecord(msgspec.Struct, omit_defaults=True):
     """
 
     holder: str = ""
+    # The partition table's epoch, and the number of the grant under that leader.
     token: tuple[int, int] = (0, 0)
     number: int = 0
     version: int = 0
@@ -254,6 +256,7 @@ def valid_key(key: object) -> str:
     if not isinstance(text, str) or not text or not text.isprintable() or len(text.encode()) > _KEY_BYTES_MAX:
         hint = f"expected printable text of 1 to {_KEY_BYTES_MAX} bytes, a whole number or a UUID"
         raise BadRequest(f"{repr(key)[:100]} is not an actor's key", hint=hint)
+    # The plain text, even if a subclass of `str`, such as an enum, overrides `__str__`.
     return str.__str__(text)
 
 

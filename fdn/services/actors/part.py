@@ -81,6 +81,7 @@ __all__ = ("ActorStats", "ActorsPart")
 _TENANT: Final = "actors"
 _CAPABILITY: Final = "actor"  # marks a service as an actor class
 _FORWARD: Final = ForwardOptions()
+# How long a leaving node waits for the releases of its remaining actors.
 _RELEASE_S: Final = 1.0
 _LOOKUPS_MAX: Final = 32  # concurrent lookups of tasks
 _REPLY: Final = decoder_of(CallOutcome | ActorRedirect)
@@ -131,6 +132,7 @@ class ActorsPart(Part):
                 try:
                     reply = await host.call(method, call, context)
                 except BaseException as error:
+                    # `mark_forwarded` says that another node has run the call, so that only that node counts it.
                     if call.key not in host.active and _is_from_holder(error):
                         self.kernel.dispatcher.mark_forwarded(context.caller)
                     raise
@@ -144,6 +146,7 @@ class ActorsPart(Part):
 
         return DeclaredService(
             name=declared.name,
+            # An instance of a generated class that has one entry method for each of the actor's methods.
             target=type(declared.target.__name__, (), {method: entry(method) for method in declared.methods})(),
             version=str(declared.version),
             capabilities=(_CAPABILITY,),
@@ -248,12 +251,14 @@ class ActorsPart(Part):
     def nodes(self, declared: ActorClass) -> Mapping[str, ActorNode]:
         """Return the living nodes that have a class, by id."""
         index = self.kernel.directory.index
+        # No revision equals -1, so a class without an entry is computed.
         revision, nodes = self._nodes.get(declared.name, (-1, {}))
         if revision != index.revision:
             members, match, nodes = self.kernel.view().members, declared.match, {}
             for it in index.instances(declared.name):
                 # `beyond` is set for an instance in another cluster
                 if _CAPABILITY in it.capabilities and it.beyond is None and it.node in members:
+                    # An actor's `match` tests the node's tags, which therefore stand in for the instance's labels.
                     tagged = msgspec.structs.replace(it, labels=members[it.node].tags)
                     # a score of -1 means that the node must not get actors of this class
                     score = 0 if match is None else match.score(tagged) if match.test(tagged) else -1
@@ -286,6 +291,7 @@ class ActorsPart(Part):
 
     async def forward(self, node: str, target: str, call: ActorCall) -> CallOutcome | ActorRedirect:
         """Call a node within the deadline of the running call."""
+        # The timeout of a day leaves the limit to the scope's deadline. None is `retry`.
         send = functools.partial(self.kernel.caller.call, f"{target}@{node}", call, 86_400.0, _REPLY, None, _FORWARD)
         return cast("CallOutcome | ActorRedirect", await self._while_alive(node, send))
 
@@ -370,6 +376,7 @@ class ActorsPart(Part):
     async def _list(self, request: ListActors) -> ActorList:
         if request.prefix and not request.name:
             raise BadRequest("a prefix of keys needs the name of an actor class", hint="name the class too")
+        # One more than the limit is fetched, which shows whether the list is truncated.
         prefix, limit = request.name and f"{request.name}/{request.prefix}", request.limit + 1
         nodes, missing = await self._query_hosts(HeldActors(prefix, limit), request.node)
         found: dict[str, ActorInfo] = {}
@@ -383,6 +390,7 @@ class ActorsPart(Part):
                 found |= {actor: _info(actor, it) for actor, it in records.items() if it.state_bytes or it.alarms}
                 holders |= {actor: _holder_of(it) for actor, it in records.items()}
         held = ((f"{it.name}/{it.key}", it) for summary in nodes.values() for it in summary.actors)
+        # An activation replaces the stored entry, unless the record names another holder, which makes it stale.
         found |= {actor: it for actor, it in held if holders.get(actor, it.node) == it.node}
         if request.name and not found and request.name not in self._classes():
             raise self._unknown(request.name)
@@ -432,6 +440,7 @@ class ActorsPart(Part):
 
     @responds_to(ReadActorStates)
     async def _states(self, request: ReadActorStates) -> SavedStates:
+        # The cursor is (partition, last key). An empty page moves it to the next partition, and None ends the scan.
         number, after = request.start
         if number >= PARTITIONS or not (partitions := await self._partitions()):
             return SavedStates([], None, [])
@@ -447,6 +456,7 @@ class ActorsPart(Part):
     @responds_to(MoveActor)
     async def _move(self, request: MoveActor) -> str:
         await self._show(ShowActor(request.name, request.key))
+        # `_show` has raised `NotFound` for an unknown actor, which the move would otherwise start.
         holder = (await self._apply_once(ControlActor(request.name, request.key, "move", request.to))).holder
         member = self.kernel.view().members.get(holder)
         return member.name if member else holder

@@ -61,6 +61,7 @@ class ActorInfo(msgspec.Struct, frozen=True):
     state: Any = None
     undeclared: dict[str, Any] = {}
 
+    # The attributes that are shown when actors are displayed as a table.
     _columns = ("name", "key", "node", "status", "mailbox", "state_bytes")
 
 
@@ -94,6 +95,7 @@ class ActorList(msgspec.Struct, frozen=True):
     missing: dict[str, str]
 
 
+# The arguments of `request` are the name on the wire, the required permission, and whether a retry is safe.
 @request("fdn.actors.ls", ADMIN, "read")
 class ListActors(Request[ActorList]):
     """Lists the cluster's actors whose key begins with `prefix`. `node` and `active` omit actors not in memory."""
@@ -132,6 +134,7 @@ class SavedStates(msgspec.Struct, frozen=True):
     """
 
     states: list[tuple[str, int, bytes]]
+    # The partition's number, and the last key that was read in it.
     next: tuple[int, str] | None
     alarms: list[tuple[str, str, list[bytes]]] | None = None
 

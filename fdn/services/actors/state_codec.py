@@ -81,6 +81,7 @@ class StateCodec:
 
     def __init__(self, kind: Any, version: int, migrations: Mapping[int, Callable[[Any], Any]]) -> None:
         self._kind, self._version, self._migrations = kind, version, migrations
+        # Called only to raise `BadRequest` now if the type cannot be decoded.
         _decoder(kind)
         types = [*type_descriptions.types_in(type_descriptions.describe(kind))]
         # loose: the type admits values that decode as something else, such as a tuple under `Any`, or a time zone
@@ -117,6 +118,8 @@ class StateCodec:
             raise Corrupt(f"{message}: {type(error).__name__}: {error}", hint=hint, actor=actor) from error
         state.unknown, erased = _dropped_fields(stored, state.value, actor)
         if is_older:
+            # Keep the earlier nested fields with their values. Top-level fields stay in `unknown`, so only their names
+            # are noted.
             nested = {path: value for path, value in notes.undeclared.items() if "." in path or "[" in path}
             notes.undeclared = nested | erased | dict.fromkeys(map(str, state.unknown))
         elif erased:
@@ -155,6 +158,8 @@ class StateCodec:
             if state.losses and (erased := _dropped_fields(encoded, copy, actor)[1]):
                 raise _unloadable(actor, f"the type lacks the field {min(erased)}")
             self._needs_notes |= types is not None
+            # With None as the value after a migration, `drop_outdated` drops all held values, and returns whether there
+            # were any.
             if self._hides_fields and types and len(pack(types)) > _HELD_BYTES_MAX and drop_outdated(types, None, None):
                 state.losses.append("the excluded or masked values exceed 4 MiB, and are not kept")
         if not is_changed and types == notes.types:
@@ -163,6 +168,7 @@ class StateCodec:
         if types is None and not notes.undeclared:
             return encoded, b""
         notes.checksum = zlib.crc32(encoded)
+        # Level 1 is zlib's fastest compression.
         return encoded, zlib.compress(pack(notes), 1)
 
     def _may_differ(self, value: Any, copy: Any, encoded: bytes) -> bool:
@@ -208,6 +214,7 @@ def _dropped_fields(stored: bytes, value: Any, actor: str) -> tuple[dict[Any, An
     if (reencoded := _pack(value, actor)) == stored:
         return {}, {}
     before, after = PLAIN.decode(stored), PLAIN.decode(reencoded)
+    # A state that is no map has no top-level fields. Wrap it, so that its paths begin with "state".
     if not isinstance(before, dict) or not isinstance(after, dict):
         before, after = {"state": before}, {"state": after}
     known = {*after, *getattr(value, "__struct_encode_fields__", ())}
@@ -242,6 +249,7 @@ def _decoder(kind: Any) -> "msgspec.msgpack.Decoder[Any]":
 def _load_custom(kind: Any, value: Any) -> Any:
     if (origin := _origin(kind)) not in _CONTAINERS:
         return load_stored(kind, value)
+    # The container's type arguments, padded with `Any`.
     first, second, *_ = *typing.get_args(kind), Any, Any
     plain = list[first] if origin is collections.deque else dict[first, second]  # type: ignore[valid-type]
     items = _decoder(plain).decode(pack(with_unset_keys(value)))
@@ -249,6 +257,7 @@ def _load_custom(kind: Any, value: Any) -> Any:
 
 
 def _factory_of(kind: Any) -> Any:
+    """Return the `default_factory` for a `defaultdict` whose values have this type, or None."""
     if _origin(kind) is collections.defaultdict:
         return functools.partial(_load_custom, kind, {})
     return _origin(kind) if kind is not Any and isinstance(_origin(kind), type) else None

@@ -43,6 +43,7 @@ _TEXT_ENCODED_TYPES: Final = (
 )
 _SEQUENCES: Final = (list, tuple, set, frozenset, collections.deque)
 _MAPPINGS: Final = (dict, collections.Counter, collections.OrderedDict, collections.defaultdict)
+# The classes that a note can restore, by the name in `TypeNote.kind`. `_NAMES` is the reverse map.
 _KINDS: Final[dict[str, Any]] = {
     it.__name__: it for it in (*_TEXT_ENCODED_TYPES, *_SEQUENCES, *_MAPPINGS, bytearray, int, float, str)
 }
@@ -94,6 +95,7 @@ def describe(value: Any, copy: Any, path: str, losses: list[str]) -> TypeNote | 
 
     Each difference that no note can express is appended to `losses`, with its `path`.
     """
+    # `PLAIN_TYPES` maps the key-value store's result classes to the plain types that they stand for.
     kind = PLAIN_TYPES.get(type(value), type(value))
     if kind in SCALARS and (kind is type(copy) or (kind is int and type(copy) is float)):
         return None
@@ -124,6 +126,7 @@ def _describe_zone(value: datetime.datetime, copy: datetime.datetime, path: str,
         return None
     if isinstance(value.tzinfo, zoneinfo.ZoneInfo) and value.tzinfo.key:
         return TypeNote(_ZONE, value.tzinfo.key)
+    # A zone has no offset without a date only if its offset varies, as with daylight saving time.
     if value.tzinfo is not None and value.tzinfo.utcoffset(None) is None:
         losses.append(f"{path} keeps its offset, and loses the rules of its {type(value.tzinfo).__name__}")
     return TypeNote(_ZONE, offset.total_seconds()) if offset != copy.utcoffset() else None
@@ -207,6 +210,7 @@ def restore(copy: Any, note: TypeNote, declared: Any, path: str, losses: list[st
             is_named = isinstance(note.detail, str)
             zone = zoneinfo.ZoneInfo(note.detail) if is_named else datetime.timezone(datetime.timedelta(0, note.detail))
             return value.astimezone(zone)
+        # The note's class applies only where the annotation leaves the type open. Otherwise the decoded type stays.
         if not note.kind or not isinstance(
             bare_type(declared), msgspec.inspect.AnyType | msgspec.inspect.CustomType | None
         ):
@@ -248,6 +252,7 @@ def _restore_parts(copy: Any, note: TypeNote, declared: Any, path: str, losses: 
 def _rebuilt(value: Any, kind: Any, detail: Any) -> Any:
     if kind in _TEXT_ENCODED_TYPES:
         return msgspec.convert(value, kind)
+    # Text where a container was: `kind(value)` would split it into characters. `restore` reports the loss.
     if isinstance(value, str):
         raise TypeError
     if kind is collections.deque:
@@ -306,6 +311,7 @@ def _encode_held(model: Any, name: str) -> HeldField | None:
     item = vars(model).get(name)
     if isinstance(item, Iterator):  # such as an open file, which pydantic's encoder would exhaust
         return None
+    # Try the plain value first, and then conversion by the field's annotation.
     for is_typed in (False, True):
         with contextlib.suppress(*_ENCODING_ERRORS):
             held = HeldField(encode_fields(reveal_secrets(item)), is_typed, name in model.model_fields_set)
@@ -354,10 +360,11 @@ def drop_outdated(note: TypeNote, before: Any, after: Any) -> bool:
     """
 
     def part(value: Any, place: Any) -> Any:
+        # The alias None marks the root of a `RootModel`, which is stored as the value itself.
         if (key := note.aliases.get(place, place)) is None:
             return value
         if isinstance(value, dict):
-            # decode it as a map's key, so that it is hashable
+            # Decode the packed key as the key of a one-entry map with the value nil, so that it is hashable.
             [key] = PLAIN.decode(b"\x81%b\xc0" % key) if type(key) is bytes else [key]
             return value.get(key, value.get(place))
         return value[key] if isinstance(value, list) and type(key) is int and key < len(value) else None
@@ -380,6 +387,8 @@ def _has_moved_rows(before: Any, after: Any) -> bool:
     old, new = (
         [{*map(pack, it.items())} if isinstance(it, dict) else {pack(it)} for it in rows] for rows in (before, after)
     )
+    # Each row is now a set of its encoded entries. If the length has changed, each row must keep all its entries at its
+    # index.
     if len(old) != len(new):
         return not all(own <= row for own, row in zip(old, new, strict=False))
     known = {entry for row in old for entry in row}

@@ -123,6 +123,7 @@ def finding(
     subject = _sanitized(subject)
     texts = _sanitized(text), _sanitized(reason), _sanitized(look), node, _sanitized(service)
     shown_by = tuple(sorted(sources)[:_LINES_MAX])
+    # The fields after the state are `text`, `reason`, `look`, `node`, `service` and `sources`.
     alert = Alert(f"{name}:{subject}" if subject else name, name, subject, severity, "pending", *texts, shown_by)
     return AlertFinding(alert, hold_s, tuple(causes))
 
@@ -193,6 +194,7 @@ class AlertLedger(msgspec.Struct):
 
     def copy(self) -> "AlertLedger":
         """Return a copy that can be changed independently."""
+        # The 1 is `version`. The values are immutable, so shallow copies of the tables suffice.
         return AlertLedger(1, dict(self.alerts), dict(self.silences), dict(self.history), dict(self.services))
 
     def differs_from(self, other: "AlertLedger") -> bool:
@@ -209,6 +211,7 @@ class AlertLedger(msgspec.Struct):
         for table in ("alerts", "silences", "history", "services"):
             ours, before, theirs = (getattr(it, table) for it in (self, base, merged))
             for key in before | ours:
+                # `stored` has changed this entry too, and wins.
                 if theirs.get(key) != before.get(key):
                     continue
                 if key in ours:
@@ -238,6 +241,8 @@ class AlertLedger(msgspec.Struct):
         def order(alert: Alert) -> tuple[object, ...]:
             root = self.alerts.get(alert.under, alert)
             is_over = root.state == "firing" and root.absent_since > 0
+            # False sorts first, and "critical" sorts before "warning". A dependant sorts by its root, and directly
+            # after it.
             return is_over, root.state == "pending", root.severity, root.since, root.id, root is not alert, alert.id
 
         return sorted((each for each in self.alerts.values() if each.state != "closed"), key=order)
@@ -289,6 +294,7 @@ class AlertLedger(msgspec.Struct):
         if key not in self.history and not is_forgotten:
             is_silenced = self.is_silenced(action, now)
             alert = replace(action, state="firing", since=at)
+            # The two strings are `by` and `comment`. The comment is empty unless the action is silenced.
             self.history[key] = AlertEvent(key, at, "healing", alert, "", "silenced" * is_silenced, due=not is_silenced)
 
     def _admitted(self, findings: Iterable[AlertFinding], alerts_max: int) -> dict[str, AlertFinding]:
@@ -349,11 +355,14 @@ class AlertLedger(msgspec.Struct):
             A cause must be present, and must reach an operator itself. A cause that has just ended, or was acknowledged
             or silenced after its notification, keeps only the dependants that it has.
             """
+            # Whether the alert is already grouped under this cause, or under the cause's root. None keeps an empty
+            # `under` from matching.
             is_known = alert.under in (cause.id, cause.under or None)
             if cause.id not in found:
                 return is_known and cause.state == "firing" and now - cause.absent_since < _CAUSE_WAIT_S
             if cause.acked_by or self.is_silenced(cause, now):
                 return is_known and bool(cause.told_at)
+            # Whether a pending cause is due to fire within `_CAUSE_WAIT_S` of now.
             is_near = abs(cause.since + found[cause.id].hold_s - now) <= _CAUSE_WAIT_S
             return cause.state == "firing" or (cause.state == "pending" and is_near)
 
@@ -379,10 +388,15 @@ class AlertLedger(msgspec.Struct):
         lines = [each.text for each in self.alerts.values() if each.under == alert.id]
         if len(lines) > _LINES_MAX:
             lines[_LINES_MAX:] = [f"and {len(lines) - _LINES_MAX} more"]
+        # Remove an earlier, suppressed record of this event, so that the new one goes to the end of the history.
         self.history.pop(key, None)
         self.history[key] = AlertEvent(key, now, "firing", alert, dependants=tuple(lines), due=True)
 
     def _record(self, event: str, alert: Alert, now: float, by: str = "", comment: str = "", due: bool = False) -> None:
+        """Add an event to the history.
+
+        With `due` it is a notification, whose id depends on the alert's start, not on `now`.
+        """
         key = _event_id(event, alert, alert.since if due else now)
         self.history[key] = AlertEvent(key, now, event, alert, _sanitized(by), _sanitized(comment), due=due)
 

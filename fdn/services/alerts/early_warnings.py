@@ -13,7 +13,9 @@ __all__ = ("EarlyWarnings",)
 
 # share of the limit from which a trend is tracked, so idle queues and fast links cost no memory
 _WATCHED_FROM: Final = 0.02
+# A sample this soon after the previous one is not recorded; the previous forecasts are reused.
 _SAME_MOMENT_S: Final = 0.05
+# The `level_min` of a link's `ResourceTrend`, as a share of the probe's timeout.
 _LINK_LEVEL_MIN: Final = 0.4
 # least lead time of a forecast: nobody can act faster, and a busy machine causes such short rises
 _LINK_LEAD_MIN_S: Final = 20.0
@@ -27,6 +29,7 @@ class _Trends:
     def __init__(self, make: Callable[[], ResourceTrend] = ResourceTrend) -> None:
         self._make = make
         self._trends: dict[str, ResourceTrend] = {}
+        # By name: the forecast seconds until the limit, 0 at the limit, or None without a forecast.
         self._left_s: dict[str, float | None] = {}
         self._sampled_at = -_SAME_MOMENT_S
 
@@ -85,6 +88,7 @@ class EarlyWarnings:
         # keep the announced links, and those that have reached the limit (0 seconds left)
         rising = [it for it in rising if it[0] in self._announced or not it[1]]
         for peer, left_s, trend in rising:
+            # `slope` is in shares of the limit per second, so this product is the rise in seconds.
             took_s, rise_s = round_trips_s[peer], trend.slope * trend.span_s * limit_s
             when = f"will pass {format_duration(limit_s)} in about {rough_duration(left_s)}"
             yield Problem(

@@ -57,6 +57,7 @@ class AlertEvaluator:
         self._rules, patterns = load_rules(settings, self._on_ambiguous)
         self.patterns = [PatternAlerts(entry, pattern, settings) for entry, pattern in patterns]
         self._queries = asyncio.Semaphore(_QUERIES_MAX)
+        # The latest result of each rule and pattern, by name.
         self._results: dict[str, _RuleResult] = {}
 
     async def collect(self, ledger: AlertLedger) -> None:
@@ -86,6 +87,8 @@ class AlertEvaluator:
         def is_unknown(alert: Alert) -> bool:
             """Return whether the evidence is missing for an alert without a finding, so that it must not resolve."""
             sources = tuple(name for name in alert.sources if name not in members or members[name].status != "left")
+            # All members that reported the condition have left gracefully. The alert may resolve, unless its service is
+            # gone.
             if alert.sources and not sources:
                 return f"service_gone:{alert.service}" in ids
             if alert.is_rule and alert.name in self._results:
@@ -109,6 +112,7 @@ class AlertEvaluator:
         for action in self.collector.healing_actions if HEALING_ACTION not in settings.quiet else ():
             ledger.notify_once(finding_of(action, 0.0).alert, action.since, now, settings.history_max)
         waits = (ledger.alerts[it.alert.id].since + it.hold_s - now for it in found if it.alert.id in ledger.alerts)
+        # Evaluate again just after the earliest pending alert has held for long enough.
         return min([settings.interval_s, *(wait_s + 0.01 for wait_s in waits if wait_s > 0)])
 
     async def _read_rule(self, rule: MetricRule) -> None:
@@ -117,6 +121,7 @@ class AlertEvaluator:
                 result = await (await self._kernel.load(MetricsPart)).query(rule.query)
             found, seen = rule.evaluate(result.series)
         except Error as error:
+            # No findings, and the evidence of every alert is missing, so that none of the rule's alerts resolves.
             self._store_result(rule.entry.name, ([], lambda alert: True), error.message)
             return
 
@@ -157,4 +162,5 @@ class AlertEvaluator:
 
 
 def _gone_services(ledger: AlertLedger) -> dict[str, str]:
+    """Return the reason of each `service_gone` alert in the ledger, by service."""
     return {each.service: each.reason for each in ledger.alerts.values() if each.name == "service_gone"}

@@ -52,6 +52,7 @@ class LedgerStore:
         self._base = AlertLedger()
         self._lock = asyncio.Lock()
         self.ledger = AlertLedger()
+        # `_revision` is the stored revision that `_base` belongs to; 0 while no ledger is stored.
         self.written_revision = self._revision = 0
 
     @property
@@ -90,8 +91,11 @@ class LedgerStore:
             Error: There is no majority.
         """
         async with self._lock:
+            # `stored` is the write's condition: the ledger's key must still have this revision.
             written, stored = self.ledger.copy(), StoredEntry(_LEDGER, revision=self._revision)
             changes = self._archive_changes(written)
+            # None in `changes` deletes an entry. None in `_archive` is an unreadable entry, which stays until it is
+            # deleted.
             archive = {key: it for key, it in (self._archive | changes).items() if it or key not in changes}
             unarchived = {key: it for key, it in written.history.items() if archive.get(key) != it}
             values = {_HISTORY + key: msgspec.json.encode(it) if it else None for key, it in changes.items()}

@@ -38,7 +38,9 @@ class AlertDelivery:
         self._store = store
         self._settings = settings
         self._wall = wall
+        # A node that may not notify uses the default settings, and so none of the configured outputs.
         self._outputs = AlertOutputs(settings if settings.may_notify else AlertSettings(), cluster, wall)
+        # By Alertmanager output: the loop time at which the open alerts are next posted again.
         self._resend_at: dict[str, float] = {}
         self._backoff_until: dict[str, float] = {}  # by output, on the loop's clock
         self._failures: dict[str, collections.Counter[str]] = {}  # failed attempts, by output and alert id
@@ -88,12 +90,15 @@ class AlertDelivery:
         now, failed, in_a_row = asyncio.get_running_loop().time, set[str](), 0
         ends_at, due = now() + self._settings.output_timeout_s, [each for each in due if name not in each.told]
         earlier = self._failures.get(name, collections.Counter())
+        # Keep the counts of only those alerts that still have a due notification.
         failures = self._failures[name] = collections.Counter({it.alert.id: earlier[it.alert.id] for it in due})
         due.sort(key=lambda it: failures[it.alert.id])  # a message that the receiver refuses must not block the others
         while due and in_a_row < _FAILURES_MAX and max(now(), self._backoff_until.get(name, 0.0)) < ends_at:
             if (backoff_s := self._backoff_until.get(name, 0.0) - now()) > 0:
                 await asyncio.sleep(backoff_s)
                 self._backoff_until[name] = min(now(), self._backoff_until[name])
+            # After `OutputBusy`, `_try_send` has set a backoff, and the next iteration waits for it. That counts as no
+            # failure.
             group = _first_of_each(due, self._outputs.group_max.get(name, 1))
             error = await self._try_send(name, functools.partial(self._outputs.senders[name], *group))
             if isinstance(error, OutputBusy):
@@ -150,6 +155,7 @@ class AlertDelivery:
         history = self._store.ledger.history
         if event.id in history:
             notified = tuple(dict.fromkeys((*history[event.id].told, name)))
+            # `errors` has one key for each output, including "log".
             history[event.id] = replace(history[event.id], told=notified, due=not self.errors.keys() <= set(notified))
 
 

@@ -69,6 +69,7 @@ class Notifier:
         self.delivery = AlertDelivery(self.store, settings, kernel.settings.cluster, kernel.wall)
         self._now = kernel.host.loop.time
         self._task: asyncio.Task[None] | None = None
+        # The pattern matchers that run on the user's loop; see `_set_matching`.
         self._matching: list[Future[None]] = []
         self._woken = asyncio.Event()
         self._sending = asyncio.Lock()
@@ -76,6 +77,7 @@ class Notifier:
         self._record = b""
         self._others: dict[str, bytes] = {}
         self._others_read: dict[str, bytes] = {}
+        # The other nodes' records and the set of living members at the last view, to detect a change.
         self._fingerprint: object = None
         self._failing_since = math.inf
         self._ends_at = 0.0
@@ -95,6 +97,7 @@ class Notifier:
     async def close(self, timeout_s: float = 0.0) -> None:
         """Stop the loop. A delivery in flight gets `timeout_s` to finish. Idempotent."""
         with contextlib.suppress(TimeoutError):
+            # A round holds `_sending` while it delivers, so acquiring the lock waits for that delivery.
             async with asyncio.timeout(timeout_s), self._sending:
                 pass
         await stop_task(self._task)
@@ -131,9 +134,11 @@ class Notifier:
 
     async def _round(self) -> float:
         """Update this node's role, and evaluate and deliver unless it is a standby. Return the seconds to wait."""
+        # This node's place in the order of takeover; 0 is first.
         rank = succession(self._others | {self._me: self._record}).index(self._me)
         self._set_matching(wanted=rank < _MATCHERS)
         if self.role is NotifierRole.WATCHER:
+            # Another node comes first and evaluates, so this watcher ends its loop.
             if rank:
                 self._ends_at = 0.0
                 return 0.0
@@ -173,6 +178,8 @@ class Notifier:
         except Conflict:
             return False
         except Error as error:
+            # `_failing_since` is the loop time of the first of the consecutive failures, and infinite while consensus
+            # works.
             self._failing_since = min(self._failing_since, self._now())
             if self._now() - self._failing_since < _GRACE_PERIOD_S:
                 return False
@@ -200,12 +207,14 @@ class Notifier:
                 await self.store.write(lease=True)
             except Error:  # the next round finds out why
                 return False
+            # The role is unchanged, but the new revision must be gossiped, so that the standbys read the ledger again.
             self._set_role(self.role)
         return True
 
     def _set_role(self, role: NotifierRole | None) -> None:
         """Set the role, and gossip it together with the revision of this node's last write."""
         self.role = role
+        # One byte for the role, and the low 32 bits of the revision. Empty bytes withdraw the record.
         record = b"" if role is None else bytes([role]) + (self.store.written_revision % 2**32).to_bytes(4)
         if record != self._record:
             self._record = record

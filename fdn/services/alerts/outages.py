@@ -162,6 +162,7 @@ def unwell_nodes(
     """
     # the kinds `*_copies` report missing replicas
     blamed = {cause for it in reported if it.kind.endswith("_copies") for cause in it.causes}
+    # Shorter names first, so that n2 precedes n10.
     cut_off = sorted((name for name, it in members.items() if _is_cut_off(it)), key=lambda it: (len(it), it))
     if len(cut_off) > 1:
         me = next(name for name, member in members.items() if member.me)
@@ -245,6 +246,7 @@ def gone_services(
     """
     needed = {name for each in vitals.values() for names in (each.wanted, *each.callees.values()) for name in names}
     first_on: dict[Sequence[str], str] = {}  # the services of one dead node are grouped into one notification
+    # Services with callers come first, so that one of them becomes the cause under which the others are grouped.
     for name, hosts in sorted(services.items(), key=lambda it: (it[0] not in needed, it[0])):
         found = instances.get(name, ())
         if any(_works(each, members) or (each.status == "suspect" and name not in alerting) for each in found):
@@ -333,8 +335,10 @@ def consensus_problems(view: View, why_no_leader: str, hold_s: float) -> Iterato
             )
     if not any(each.cluster_id for each in statuses.values()):
         return
+    # Use the list of voters with the highest term. It is empty if no living member reports one.
     voters = max(statuses.values(), key=lambda it: (bool(it.voters), it.term)).voters
     lost = sorted(view.members[node].name if node in view.members else node for node in voters if node not in living)
+    # How many more voters may fail. It is negative without a majority, and also when no voters are known.
     spare = len(voters) - len(lost) - (len(voters) // 2 + 1)
     if spare > 0 or (spare == 0 and not lost):
         return
@@ -374,5 +378,6 @@ def _is_cut_off(member: Member) -> bool:
 
 
 def _join_names(names: Sequence[str]) -> str:
+    """Join two or more names as "a, b and c". Beyond four names, list three and count the rest."""
     last = names[-1] if len(names) <= 4 else f"{len(names) - 3} more nodes"
     return f"{', '.join(names[:-1][:3])} and {last}"

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
 __all__ = ("checked_outputs", "command")
 
+# Added to the request's timeout for `fdn alerts test`, in which the notifier waits for its outputs.
 _TEST_TIMEOUT_S: Final = 65.0
 _comment: Final = click.option("-m", "--comment", default="", help="A note for the history.")
 
@@ -108,6 +109,7 @@ def silence(invocation: Invocation, /, match: str | None, for_s: float | None, e
     if end and for_s is not None:
         raise click.UsageError("give either --for or --end")
     if match is not None:
+        # A silence of 0 seconds ends the existing one.
         seconds = 0 if end else 3600 if for_s is None else for_s
         reply = _query_notifier(invocation, SilenceAlerts(unquote(match), _user(), comment, for_s=seconds))
         note(f"note: open alerts that match: {len(reply['alerts'])}")
@@ -180,6 +182,7 @@ def checked_outputs(settings: "Settings") -> "AlertOutputs":
     from fdn.services.alerts.outputs import AlertOutputs
     from fdn.services.alerts.rules import load_rules
 
+    # Called only to raise `ConfigError` for an invalid rule or pattern.
     load_rules(settings.section("alerts"))
     return AlertOutputs(settings.section("alerts"), settings.cluster, time.time)
 
@@ -214,6 +217,7 @@ def _status_line(alert: Mapping[str, Any]) -> str:
 
 
 def _time(at: float) -> str:
+    """Format a wall time without its fraction of a second."""
     return format_clock(at).rpartition(".")[0]
 
 
