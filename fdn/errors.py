@@ -113,6 +113,7 @@ class Error(Exception):
         self.hint = hint
         self.facts: dict[str, Any] = facts
         self.node = ""
+        # This fact means that the request may have had an effect. Setting the attribute overrides the class's default.
         if facts.get("maybe_carried_out"):
             self.retryable = False
 
@@ -129,6 +130,7 @@ class Error(Exception):
     @functools.cached_property
     def node_name(self) -> str:
         """The name of the node that reported the error, or empty."""
+        # A node id is the node's name, a hyphen and a suffix.
         return self.node.rpartition("-")[0] or self.node
 
     def __str__(self) -> str:
@@ -327,6 +329,7 @@ def raised_by_handler(error: E) -> E:
     import traceback  # imported lazily, because it would add 3 ms to the import of a client
 
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    # The error came from another node, or fdn's own code raised it: it belongs to a nested request.
     if error.node or (frames and frames[-1].f_globals.get("__name__", "").startswith("fdn.")):
         return may_have_run(error)
     # The fact `not_begun` means that the request was refused before any work.
@@ -344,6 +347,7 @@ def is_refusal(error: BaseException) -> bool:
         return False
     if error._is_refusal is None:
         innermost = error.__traceback__
+        # An error without a traceback was never raised, so no application code raised it.
         if innermost is None:
             return True
         while innermost.tb_next is not None:
@@ -363,6 +367,7 @@ def retry_needs_s(error: Error) -> float:
 
     A handler reports `NoQuorum` up to 0.5 s before the deadline. A retry would replace that error with a bare timeout.
     """
+    # The 0.5 s above, with a margin.
     return 0.6 if isinstance(error, NoQuorum) else 0.0
 
 
@@ -477,6 +482,7 @@ def _ensure_initialised(error: Error) -> None:
             with contextlib.suppress(Exception):  # its `__getattr__` may raise anything
                 given[name] = getattr(error, name)
         defaults = vars(Error(given.get("message") or repr(error), hint=given.get("hint", "")))
+        # The error's own attributes win over the defaults.
         vars(error).update(defaults | vars(error))
 
 
@@ -491,6 +497,7 @@ def _subclass_of(error: Error) -> dict[str, Any] | None:
 
 def _own_attributes(found: Mapping[Any, Any]) -> dict[str, Any]:
     """Return the public attributes that a subclass has added."""
+    # A `RemoteError` has the attributes of `Error` and its own, none of which a subclass has added.
     base = RemoteError("")
     return _wire_facts({key: it for key, it in found.items() if str(key)[:1] != "_" and not hasattr(base, str(key))})
 
@@ -507,6 +514,7 @@ def _as_subclass(error: Error, subclass: Mapping[Any, Any]) -> Error:
                 rebuilt = kind.__new__(kind)
                 rebuilt.args = error.args
                 vars(rebuilt).update(vars(error))
+                # A peer's attribute must not shadow a method of the class.
                 vars(rebuilt).update({key: it for key, it in attributes.items() if not callable(getattr(kind, key, 0))})
                 str(rebuilt), getattr(rebuilt, "__notes__", None)  # check that a traceback can print it
             except Exception:  # the class needs arguments or attributes that did not travel

@@ -67,6 +67,7 @@ if TYPE_CHECKING:
     from fdn.face_types import NodeHandles, SettingOverrides
     from fdn.workers.pool_limits import PoolLimits
 else:
+    # `NodeHandles` only declares the handles for type checkers. `add_handles` below adds the real ones.
     NodeHandles = object
 
 __all__ = ("HANDLES", "Node", "NodeStats", "TransportFactory", "WhenFull")
@@ -152,6 +153,7 @@ class Node(
             injected=NodeInjectables(self),
         )
         self._runner.node = self
+        # `web_imports` has the error text of each earlier import of Django's web modules; empty after a success.
         for place, failure in web_imports.items():
             if failure:
                 self._warnings.warn(DJANGO_IMPORT_FAILED, place, failure)
@@ -161,10 +163,13 @@ class Node(
         self._added: dict[tuple[int, int], object] = {}
         self._lifespans = Lifespans(apps, self, self._begin_stop)
         self._removals = TaskSet()  # tasks that remove the services that `serve` has refused
+        # `start` creates it, and `_tear_down` sets it.
         self._stopped: asyncio.Event | None = None
+        # The caller's task, while it is inside `start`.
         self._starting: asyncio.Task[Any] | None = None
         self._conflict: Error | None = None  # set if another process has this node's identity
         self._stopping: asyncio.Task[None] | None = None
+        # The addresses on which the node listens, which may differ from the advertised `_endpoints`.
         self._bound: tuple[str, ...] = ()
         self._guard.on_fork = self._detach_after_fork
         self._disable_sends()
@@ -200,12 +205,15 @@ class Node(
         try:
             self._identity = establish_identity(self._load_credentials(), self.settings.data_dir)
             await self._assemble(self._identity, self._stop_soon)
+            # Only the command line sets `_loaded`.
             self._consensus.note_purpose(has_app=bool(self._apps), is_command=self._loaded is not None)
             self._closers += [self._close_pools, self._lifespans.leave]
+            # Without lifespans, the declarations need not wait, and are added before the join.
             if not self._lifespans:
                 await self._add_declared(classes=not has_sections())
             # `joins` is true if seeds or discovery are configured.
             if self.settings.joins or self._identity.cluster_id:
+                # Hold back published events until the node knows which subjects the cluster's streams store.
                 self._events.gate.hold()
             self._enable_calls()
             self._enable_publish()
@@ -314,8 +322,11 @@ class Node(
             VersionMismatch: The two sides share no protocol version.
         """
         self._check_running()
+        # `Settings` validates and normalises the addresses.
         joined = Settings(join=seeds, cluster=self.settings.cluster).join
         known = {node for node, member in self._view.members.items() if member.status == "alive"}
+        # `_host` is the control plane's loop: `call` runs a function there, `run` a coroutine, and `post` does not
+        # wait.
         await self._host.call(self._consensus.on_join)
         await self._host.run(self._control.join(joined))
         await self._refresh_view()
@@ -403,6 +414,7 @@ class Node(
         identity = Identity(
             node_identity.node,
             node_identity.name,
+            # The incarnation: the boot generation, and a counter that starts at 0.
             (node_identity.generation, 0),
             self._endpoints,
             self.settings.tag_map,
@@ -415,6 +427,7 @@ class Node(
         duplicates = self._control.duplicates
         duplicates.on_conflict = self._on_duplicate
         await self._host.call(lambda: self._start_control(identity, offers))
+        # This identity last ran at another address, where its process may still be running.
         if node_identity.endpoint not in ("", self.endpoint):
             await self._host.run(duplicates.check_before_start(node_identity.endpoint))
         await self._host.call(lambda: node_identity.set_endpoint(self.endpoint))
@@ -441,6 +454,7 @@ class Node(
         """Return whether this node is alone, while members of an earlier cluster may be dialling its address."""
         if len(self._view.members) > 1:
             return False
+        # For some addresses, the processes that would join them can be listed. For the others, the settings decide.
         if shows_joiners(self.endpoint):
             return bool(joiners_of(self.settings.cluster, self.endpoint, [self.id]).keys() - {self.id})
         return self.settings.joins
@@ -454,6 +468,8 @@ class Node(
         self._state = "running"
         _running.add(self)
         try:
+            # From here on, the node's gossiped record has what its clients offer. `is_offering` below adds its own
+            # services.
             self._announcer.offers_clients = True
             if self._lifespans:
                 self._announcer.publish()
@@ -558,6 +574,7 @@ class Node(
         self._own_services.begin(description, checks)
         if pool is not None:
             self._pools.offer(pooled)
+            # Other nodes' `node.map` may then run work in this node's pools.
             self._serve_map()
 
     # -- draining and stopping
@@ -572,6 +589,7 @@ class Node(
 
     def _drain_stages(self, consumers: "QueueConsumers | None" = None) -> tuple[Stage, ...]:
         """Return the drain stages in order: those of the kernel, each preceded by the parts that drain before it."""
+        # The members that have not confirmed the drain; `notify_members` updates the list.
         unaware = [member.name for member in self.reachable() if not member.me]
 
         async def notify_members() -> None:
@@ -599,6 +617,7 @@ class Node(
                 await self._caller.sleep(_FLUSH_POLL_S)
 
         kernel_stages = (
+            # Each stage has a name, a function that waits for its work, and one that counts the work that is left.
             Stage("members", notify_members, lambda: len(unaware)),
             Stage("calls", self._dispatcher.drain, lambda: self._dispatcher.unfinished),
             Stage("clients", drain_clients, clients_left),
@@ -719,6 +738,7 @@ class Node(
             self._identity.release()  # only the child's copy of the lock; the parent still holds its own
 
 
+# This adds a property to `Node` for each handle that a part declares in `fdn.parts`, and returns their names.
 HANDLES: Final = add_handles(Node)
 
 

@@ -93,6 +93,8 @@ async def up(options: UpOptions, reporter: ClusterReporter) -> int:
         status = INTERRUPTED
         try:
             work = asyncio.create_task(_start_and_demonstrate(options, cluster, reporter, dashboard_stack))
+            # `finishes` is false if a signal came first. `interrupt.first` and `.second` are set by the first and the
+            # second signal.
             if await interrupt.finishes(work):
                 status = work.result()
                 if options.stay and not interrupt.first.is_set():
@@ -120,6 +122,7 @@ async def _start_and_demonstrate(
     await until_seen(
         endpoints,
         name,
+        # The condition that every node's member list must meet, and then its description for the timeout error.
         lambda members: is_converged(members, ids),
         f"all {options.count} nodes in every view",
         _FORMATION_TIMEOUT_S,
@@ -159,6 +162,7 @@ async def _demonstrate(options: UpOptions, cluster: LocalCluster, reporter: Clus
 
 @contextlib.asynccontextmanager
 async def _driver(options: UpOptions, cluster: LocalCluster) -> AsyncIterator[Node]:
+    """Run the demonstration's driver: a stateless node in this process that joins the cluster."""
     seeds = tuple(node.endpoint for node in cluster.nodes)
     settings = dataclasses.replace(
         options.settings,
@@ -221,6 +225,7 @@ async def _watch_members(cluster: LocalCluster, reporter: ClusterReporter) -> No
                 try:
                     while node.runs:
                         members = await loop.run_in_executor(thread, client.fetch)
+                        # The first member list is only the baseline.
                         for line in describe_changes(known, members) if known else ():
                             reporter.note(f"{node.name} sees: {line}")
                         known = members

@@ -122,6 +122,7 @@ class Deployment:
         command = (*bare, self.app) if self.app else bare
         common = {"FDN_ENVIRONMENT": "prod", "FDN_CLUSTER": self.name, "FDN_SUPERVISED": "1"}
         common |= {"FDN_METRICS__PUBLIC": "true"} if self.metrics else {}
+        # `own` is for the nodes that hold state. It is a copy, so what `common` gains below reaches only the workers.
         own = common | {"FDN_DATA_DIR": "/var/lib/fdn", "FDN_EXPECT": str(self.nodes)}
         own |= {"FDN_BACKUP__DIR": "/var/backups/fdn"} if self.backups else {}
         if self.dashboard:
@@ -133,6 +134,7 @@ class Deployment:
         common |= {"FDN_STATELESS": "true"} | ({"FDN_CAPACITY__EXPORT": "true"} if self.autoscale else {})
         common |= {"FDN_METRICS__PUBLIC": "true"} if self.autoscale else {}
         return [
+            # State nodes run no app and have no CPU limit (0.0). Workers serve no dashboard (False).
             NodeGroup("state", self.name, self.nodes, image, bare, self.state_memory, 0.0, self.dashboard, own),
             NodeGroup("worker", f"{self.name}-worker", self.workers, self.image, command, *limits, False, common),
         ]

@@ -14,6 +14,7 @@ from fdn.deployment.templates import flow_list, render_template
 __all__ = ("NEEDED_INSTANCES", "manifests_of")
 
 NEEDED_INSTANCES: Final = "fdn_capacity_instances_needed"
+# The bytes that a pod requests if its group has no memory limit. With a limit, it requests the limit.
 _MEMORY_REQUEST: Final = 256 * 2**20
 
 _HEAD: Final = """\
@@ -210,6 +211,7 @@ def manifests_of(deployment: Deployment) -> str:
         documents.append(render_template(_DASHBOARD, name=deployment.name, port=DASHBOARD_PORT))
     if deployment.autoscale:
         counts = {"least": deployment.workers, "most": deployment.workers_ceiling}
+        # The last group is the workers.
         name = deployment.groups[-1].name
         documents.append(
             render_template(_AUTOSCALER, name=name, metric=NEEDED_INSTANCES, service=deployment.autoscale, **counts)
@@ -225,9 +227,11 @@ def _group(deployment: Deployment, group: NodeGroup) -> str:
         count=group.count,
         image=group.image,
         command=flow_list(group.command),
+        # 12 spaces are the indentation of the container's `env` entries in `_GROUP`.
         variables="\n".join(f'{"":12}- {{name: {key}, value: "{value}"}}' for key, value in group.variables.items()),
         resources=_resources(group),
         is_worker=group.role == "worker",
+        # A flag, not a size: it keeps the template's comment on the memory limit.
         memory=group.memory and group.role != "state",
         backups=deployment.backups and group.role != "worker",
         lacks_backups=not deployment.backups and group.role != "worker",
@@ -245,5 +249,6 @@ def _resources(group: NodeGroup) -> str:
     memory = f"memory: {exact_size(group.memory or _MEMORY_REQUEST, 'Mi')}"
     # each limit appears only if it is set
     limits = [f"cpu: {millicores}m"] * bool(millicores) + [memory] * bool(group.memory)
+    # A pod requests 100 millicores, or its limit if that is lower.
     requests = f"requests: {{cpu: {min(100, millicores or 100)}m, {memory}}}"
     return f"{{{requests}, limits: {{{', '.join(limits)}}}}}" if limits else f"{{{requests}}}"

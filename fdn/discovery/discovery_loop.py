@@ -103,6 +103,8 @@ class DiscoveryLoop:
 
     async def _poll(self, source: str, strategy: Strategy) -> None:
         """Repeat the lookup of one source for ever. Report each new failure once, and the recovery."""
+        # `reported` is the fault of the previous lookup, and `why` that of the current one. Both are empty after a
+        # success.
         failures, failed_at, reported = 0, -math.inf, ""
         while True:
             try:
@@ -138,6 +140,8 @@ class DiscoveryLoop:
         nodes = sorted(found.nodes)[: self._settings.nodes_max]
         if len(nodes) < len(found.nodes):
             _log.warning("%s names %d nodes; discovery.nodes_max is %d", source, len(found.nodes), len(nodes))
+        # An address that a watching strategy omits is gone at once. A polled strategy may omit it `misses_max` times in
+        # a row. An incomplete result removes nothing.
         change = self._addresses.update(source, nodes, is_complete=found.is_whole, is_final=strategy.is_watching)
         if change:
             _log.info("%s: found %s; gone %s", source, ", ".join(change.found) or "-", ", ".join(change.gone) or "-")

@@ -70,6 +70,7 @@ class Services:
         targets: dict[str, set[int]] = {}
         for record in records:
             targets.setdefault(str(record.target).rstrip("."), set()).add(int(record.port))
+        # The target "." lost its dot above, so its key is the empty string.
         notes = [f'{self._name} has the target ".": the service is not available'] if targets.pop("", None) else []
         hosts = await asyncio.gather(*(_try_to_resolve(resolver, name) for name in targets))
         nodes: dict[str, str] = {}
@@ -89,6 +90,7 @@ class Services:
     def _base_ports(self, listed: set[int]) -> list[int]:
         """Return the ports to dial on one target: the listed ones, or the port that the option `port` selects."""
         wanted = self._source.options.get("port")
+        # `auto` takes this node's own port if the target lists it, and otherwise the default port.
         if wanted == "auto":
             return [self._own_port if self._own_port in listed - {0} else DEFAULT_PORT]
         return [int(wanted)] if wanted else sorted(listed)
@@ -96,7 +98,7 @@ class Services:
 
 @dataclass(frozen=True, slots=True)
 class _Host:
-    """The addresses of one name, each with its record type."""
+    """The addresses of one name, each with its record type. `is_whole` is false if a query failed."""
 
     addresses: tuple[tuple[str, str], ...] = ()
     notes: tuple[str, ...] = ()
@@ -121,6 +123,8 @@ async def _search(resolver: dns.asyncresolver.Resolver, name: str) -> _Host:
         if host.addresses:
             return host
         empty[candidate] = host
+    # No candidate has an address. Prefer a result with a failed query, so that the caller does not take the name for
+    # empty.
     return next((host for host in empty.values() if not host.is_whole), empty[name])
 
 

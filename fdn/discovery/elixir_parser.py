@@ -96,6 +96,7 @@ class _Reader:
         begin = self._token()
         if depth > _DEPTH_MAX:
             raise ValueError(f"line {self._line(begin)}: nested too deeply")
+        # `known` is false if the token is no literal, such as a call or a string with interpolation.
         known, value = True, None
         match begin.lastgroup:
             case "open" if begin.group() != "(":
@@ -114,6 +115,7 @@ class _Reader:
                 value = _WORDS[begin.group()]
             case _:
                 known = False
+        # Inside a collection, a literal that more tokens follow, as in `1 + 2`, is the start of an expression.
         if known and (depth == 0 or self._at_end()):
             return value
         return self._code(begin, inside=begin.group() == "(")
@@ -134,6 +136,7 @@ class _Reader:
             if token.lastgroup == "key":
                 pairs.append((Atom(_unquoted(token.group()[:-1])), self.value(depth + 1)))
                 continue
+            # Put the token back, because it begins a value.
             self._position -= 1
             value = self.value(depth + 1)
             if self._position < len(self._tokens) and self._tokens[self._position].lastgroup == "arrow":
@@ -143,6 +146,7 @@ class _Reader:
                 plain.append(value)
         keyed = keep_repeated(pairs)
         if begin.group() == "{":
+            # Keyword pairs in a tuple become one dict, its last element.
             return (*plain, *([keyed] if keyed else []))
         if (
             plain
@@ -150,10 +154,13 @@ class _Reader:
             and all(isinstance(one, tuple) and len(one) == 2 and type(one[0]) is Atom for one in plain)
         ):
             return keep_repeated(plain)  # [{:key, value}] is the same as [key: value]
+        # A list that mixes plain values and pairs keeps only the plain values. An empty map is {}, and an empty list
+        # [].
         return plain or (keyed if keyed or begin.group() == "%{" else [])
 
     def _code(self, begin: "re.Match[str]", *, inside: bool) -> ElixirExpression:
         """Consume an expression up to the next comma or closing bracket of this level, and return its source."""
+        # `inside` means that `begin` is an opening parenthesis, which is still to be closed.
         depth, end = int(inside), begin.end()
         while self._position < len(self._tokens):
             token = self._tokens[self._position]
@@ -172,6 +179,7 @@ class _Reader:
         return token.group() == "," or token.lastgroup in ("close", "arrow")
 
     def _token(self, begin: "re.Match[str] | None" = None) -> "re.Match[str]":
+        """Consume the next token. `begin` is the unclosed bracket to name in the error if the file ends."""
         if self._position >= len(self._tokens):
             where = f"line {self._line(begin)}: {begin.group()} has no end" if begin else "the file ends too early"
             raise ValueError(where)

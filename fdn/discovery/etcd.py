@@ -28,6 +28,8 @@ _WATCH_S: Final = 60.0  # limits each watch, because a vanished server looks lik
 
 
 class _Pair(msgspec.Struct, frozen=True):
+    """A key-value pair in etcd's JSON API. Keys and values are in base64, and 64-bit integers are strings."""
+
     key: str = ""
     value: str = ""
     lease: str = ""
@@ -71,10 +73,13 @@ class Etcd:
         host = f"[{source.host}]" if ":" in source.host else source.host
         self._http = DiscoveryHttpClient(f"{'https' if ca else 'http'}://{host}:{source.port}", ca)
         self._prefix = source.path.rstrip("/") + "/"
+        # Empty in a process that only looks up nodes.
         self._endpoint = context.endpoint
         self._lease = ""
         self._registration = SelfRegistration(self._register, _RENEW_INTERVAL_S)
+        # etcd's revision at the last read; a watch starts after it.
         self._revision = 0
+        # None makes the next lookup read without waiting, and return even an unchanged result.
         self._last_result: LookupResult | None = None
 
     async def lookup(self) -> LookupResult:

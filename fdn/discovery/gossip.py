@@ -40,12 +40,15 @@ class MulticastDiscovery(asyncio.DatagramProtocol):
         self._target = (source.host, source.port)
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.DatagramTransport | None = None
+        # A second socket, only for broadcasts from a chosen interface. Without it, `_transport` sends.
         self._sender: asyncio.DatagramTransport | None = None
+        # The timer of the next announcement.
         self._next: asyncio.TimerHandle | None = None
         self._key = b""
         self._last_seen: dict[str, float] = {}  # endpoint -> time of its last announcement
         self._last_result: frozenset[str] | None = None  # the result of the last lookup
         self._changed = asyncio.Event()
+        # A send error that `lookup` has yet to raise.
         self._fault: OSError | None = None
         self._rejected_count = 0  # datagrams that were invalid, unauthenticated or from another machine
 
@@ -88,10 +91,12 @@ class MulticastDiscovery(asyncio.DatagramProtocol):
             announcement = decode_announcement(data, self._key)
             if announcement.cluster != self._context.cluster:
                 return
+            # A process that only looks up nodes announces an empty endpoint.
             endpoint = parse_join(announcement.endpoint) if announcement.endpoint else ""
         except ValueError:
             self._rejected_count += 1
             return
+        # A process also receives its own announcements.
         if endpoint == self._context.endpoint:
             return
         # the sender requests the other nodes' announcements

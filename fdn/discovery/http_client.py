@@ -73,8 +73,10 @@ class DiscoveryHttpClient:
             LookFailed: The request failed or timed out, or the response is too large.
         """
         method = "GET" if body is put is None else "PUT" if body is None else "POST"
+        # The arguments are `total` and `connect`.
         limits = aiohttp.ClientTimeout(timeout_s, _CONNECT_S)
         async with self._open_response(method, path, query, headers, put if body is None else body, limits) as response:
+            # `read` may return fewer bytes than requested. One byte beyond the limit shows that the body is too large.
             content = await response.content.read(_BYTES_MAX + 1)
             while len(content) <= _BYTES_MAX and (more := await response.content.read(_BYTES_MAX)):
                 content += more
@@ -104,6 +106,7 @@ class DiscoveryHttpClient:
         Raises:
             LookFailed: The request failed, or the stream broke off.
         """
+        # The arguments are `total`, `connect` and `sock_read`.
         limits = aiohttp.ClientTimeout(None, _CONNECT_S, silence_s)
         async with self._open_response(
             "GET" if body is None else "POST", path, query, headers, body, limits
@@ -149,6 +152,7 @@ class DiscoveryHttpClient:
 
     def _ssl_context(self) -> ssl.SSLContext | bool:
         if not self.base.startswith("https:"):
+            # aiohttp's default for `ssl`, which plain HTTP does not use.
             return True
         try:
             context = ssl.create_default_context(cafile=self._ca or None)

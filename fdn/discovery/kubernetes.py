@@ -24,6 +24,7 @@ from fdn.values.discovery_sources import DEFAULT_PORT, Source
 __all__ = ("Kubernetes",)
 
 _ACCOUNT: Final = "/var/run/secrets/kubernetes.io/serviceaccount"
+# The number of resources in one page of a list.
 _PAGE: Final = "500"
 _WATCH_S: Final = 240
 _REWATCH_DELAY_S: Final = 0.5  # delay from the end of a watch to the next watch or list
@@ -39,6 +40,7 @@ class _Metadata(msgspec.Struct, frozen=True, rename="camel"):
     name: str = ""
     resource_version: str = ""
     deletion_timestamp: str | None = None
+    # The token for the next page of a list; empty on the last page.
     more: str = msgspec.field(default="", name="continue")
 
 
@@ -113,8 +115,10 @@ class Kubernetes:
     def __init__(self, source: Source, context: DiscoveryContext) -> None:
         options = source.options
         self._account = options.get("account", _ACCOUNT)
+        # If it is empty, `_path` reads the service account's namespace.
         self._namespace = source.host
         self._selector = options["selector"]
+        # 0 takes a slice's port named `_PORT_NAME`, or else the default port.
         self._port = int(options.get("port", "0"))
         self._kind: type[_Pod | _Slice] = _Pod if options.get("of") == "pods" else _Slice
         self._resource = "pods" if self._kind is _Pod else "endpointslices"
@@ -127,6 +131,7 @@ class Kubernetes:
         self._resources: dict[str, _Slice | _Pod] = {}
         self._last_result: LookupResult | None = None
         self._watch: AsyncIterator[bytes] | None = None
+        # Keeps the response of `_watch` open between lookups.
         self._watching = AsyncExitStack()
 
     async def lookup(self) -> LookupResult:
@@ -188,6 +193,7 @@ class Kubernetes:
                 "timeoutSeconds": str(_WATCH_S),
             }
             response, lines = await self._watching.enter_async_context(
+                # The server ends a watch after `_WATCH_S`, so a longer silence means a dead connection.
                 self._http.stream(self._path(), query=query, headers=self._headers(), silence_s=_WATCH_S + 30.0)
             )
             if response.status in (403, 410):
@@ -208,6 +214,7 @@ class Kubernetes:
                 return False
             raise LookFailed(f"{self._http.base}: {api_error.code} {api_error.message}")
         one = _decoded(event.object, self._kind)
+        # A BOOKMARK event only advances the version.
         self._version = one.metadata.resource_version or self._version
         if event.type == "DELETED":
             self._resources.pop(one.metadata.name, None)

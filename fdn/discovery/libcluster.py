@@ -22,6 +22,7 @@ from fdn.values.toml_file import read_toml
 
 __all__ = ("Migration", "MigrationStep", "OptionVerdict", "migrate", "read_topologies")
 
+# For each callback option of a topology, the standard Erlang and Elixir functions, which fdn does not need.
 _DEFAULT_CALLS: Final = {
     "connect": {"net_kernel.connect_node", "net_kernel.connect", "Node.connect"},
     "disconnect": {"erlang.disconnect_node", "net_kernel.disconnect_node", "net_kernel.disconnect", "Node.disconnect"},
@@ -129,6 +130,7 @@ def migrate(topologies: Mapping[str, Mapping[str, Any]]) -> Migration:
                 )
             )
         options = LibclusterOptions(config if isinstance(config, Mapping) else {})
+        # The converter returns the sources, and records its verdicts in `options`.
         found = make(options)
         sources += found
         secrets |= options.secrets
@@ -211,6 +213,7 @@ def _topologies(path: Path) -> Iterator[tuple[str, Any]]:
 
 
 def _below(tree: Mapping[str, Any], name: str) -> list[Mapping[str, Any]]:
+    """Return the mappings under the key `name`, shadowed ones too, except a topology that has this name."""
     return [
         inner
         for key, inner in tree.items()

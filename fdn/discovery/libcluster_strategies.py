@@ -19,6 +19,7 @@ from fdn.values.units import parse_duration
 __all__ = ("STRATEGIES", "LibclusterOptions")
 
 _PORTS: Final = 4  # consecutive ports that one node uses
+# The next three texts are reasons why an option is not needed.
 _NO_NAMES: Final = "nodes are dialled by address, and report their own names"
 _ALWAYS: Final = "fdn looks for as long as a node runs"
 _WATCHED: Final = "changes are told as they happen"
@@ -76,12 +77,14 @@ class LibclusterOptions:
             interval = self.keep(option, "discovery.interval_s")
             text = trim(str(interval))
             try:
+                # A bare number is in milliseconds, but `parse_duration` reads it as seconds.
                 interval_s = parse_duration(text) / (1 if text[-1:].isalpha() else 1000)
             except ValueError:
                 interval_s = 0.0
             if 0 < interval_s < math.inf:
                 self.intervals_s.append(interval_s)
             else:
+                # An absent option lands here too. That is harmless, because only the given options are reported.
                 self.ignored[option] = "expected milliseconds above 0, such as 5000"
 
 
@@ -96,6 +99,7 @@ def _epmd(options: LibclusterOptions) -> list[str]:
             options.refused["hosts"] = f"{node} is code, and only values are read"
             continue
         host = trim(str(node).partition("@")[2] or str(node))
+        # The first node of a host gets the default port, and each further node the next block of ports.
         ports[host] = port = ports.get(host, DEFAULT_PORT - _PORTS) + _PORTS
         sources.append(_address(host, port))
     options.why_not = "hosts names no node"
@@ -112,6 +116,7 @@ def _erlang_hosts(options: LibclusterOptions) -> list[str]:
 
 
 def _gossip(options: LibclusterOptions) -> list[str]:
+    # The fallbacks for the port and the group are libcluster's defaults.
     port = options.keep("port", "the port of the source") or 45892
     group = _ipv4(options.keep("multicast_addr", "the address of the source") or "233.252.1.32")
     broadcasts = str(options.keep("broadcast_only", f"{group} as the address")).lower() in ("true", "yes", "1")
@@ -207,6 +212,7 @@ def _by_name(options: LibclusterOptions, name: str) -> list[str]:
 
 
 def _resolve(options: LibclusterOptions) -> None:
+    """Record the verdicts on the options that all DNS strategies share: the polling interval and `resolver`."""
     options.keep_poll_interval()
     options.refused["resolver"] = "functions are not called: name a server with ?resolver=ADDRESS:PORT"
 
@@ -216,6 +222,7 @@ def _address(host: str, port: int) -> str:
 
 
 def _ipv4(value: Any) -> str:
+    """Return an address as text. Elixir may write it as a tuple, such as `{127, 0, 0, 1}`."""
     return ".".join(map(str, value)) if isinstance(value, tuple | list) else str(value)
 
 

@@ -35,6 +35,7 @@ _OPTIONS: Final = (
     "TASK_DEFAULTS",
     "TASK_OPTIONS",
 )
+# Django's status for each state of an fdn task. Every other state is "READY".
 _STATUSES: Final = {"running": "RUNNING", "succeeded": "SUCCESSFUL", "failed": "FAILED", "cancelled": "FAILED"}
 
 # By process and options: Django makes a backend for each thread, and a client does not survive a fork.
@@ -80,12 +81,15 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
             at = timezone.make_aware(at, timezone.get_default_timezone())
         options: dict[str, Any] = {"id": result.id, "at": at, "priority": int(task.priority) or None}
 
+        # `change` sets fields of the `TaskResult`, which is frozen.
         def announce() -> None:
             change(result, enqueued_at=timezone.now())
             signals.task_enqueued.send(type(self), task_result=result)
 
         def store() -> None:
             function = name if definition is None else definition.function
+            # The result takes the id that the cluster returns, because `unique` or `debounce` may merge the call into
+            # another.
             change(result, id=self._client.tasks.submit(function, result.args, result.kwargs, **options).id)
             announce()
 
@@ -117,10 +121,12 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
         task = self._task_of(info.name, info.id, info.priority, info.start_at)
         times = {"enqueued_at": info.submitted_at, "started_at": info.started_at, "finished_at": info.finished_at}
         result = new_result(task, info.id, _STATUSES.get(info.state, "READY"), info.args, info.kwargs, **times)
+        # Django counts attempts by the length of `worker_ids`.
         result.worker_ids.extend([info.node] * info.attempts)
         if info.state == "succeeded":
             # `info` omits a large result, which must be fetched. An encoded None has one byte.
             is_large = info.result is None and info.result_bytes > 1
+            # `tasks.run` returns a handle of the existing run; it starts nothing.
             value = self._client.tasks.run(info.name, info.id).result() if is_large else info.result
             change(result, _return_value=value)
         elif info.state == "cancelled":

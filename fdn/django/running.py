@@ -26,6 +26,7 @@ from fdn.services.tasks.worker.soft_timeout import with_soft_timeout
 __all__ = ("current_task", "define")
 
 _SCHEDULE: Final = ("cron", "every", "timezone")
+# The parameters of `run` in `_task_function` that fdn fills in, not the caller.
 _SUPPLIED: Final = ("_fdn_task", "_fdn_context")
 _current: Final = contextvars.ContextVar[fdn.TaskContext]("fdn_django_task")
 
@@ -47,6 +48,7 @@ def define(path: str, backend: str, queue: str, *, may_share: bool = True) -> Ta
     if unknown := sorted(options.keys() - inspect.signature(define_task).parameters.keys()):
         hint = CELERY_HINTS.get(unknown[0], "expected an option of @app.task")
         raise fdn.ConfigError(f"{path} has the option {unknown[0]!r}", hint=hint)
+    # `home_of` returns the task's backend and its own queue.
     if queue != home_of(path)[1]:
         options = {key: value for key, value in options.items() if key not in _SCHEDULE}
     # A backend without `QUEUES` allows any queue, so it counts as two.
@@ -58,10 +60,12 @@ def define(path: str, backend: str, queue: str, *, may_share: bool = True) -> Ta
     function = _task_function(path, backend, queue)
     vars(function)["__signature__"] = _named_parameters(task)
     definition = define_task(function, **options | {"name": name_of(path, queue)})
+    # `queue_of` is the name under which `pause`, `cancel_all` and the like apply to all queues of the task.
     limits = msgspec.structs.replace(definition.limits, queue_of=name_of(path, "default"))
     # for an `async def`, `_call` applies it
     soft_timeout_s = 0.0 if iscoroutinefunction(task.func) else definition.soft_timeout_s
     definition = dataclasses.replace(definition, limits=limits, soft_timeout_s=soft_timeout_s).attach()
+    # This presets the cached property `signature`.
     vars(definition)["signature"] = _PlainSignature(definition.name, function, task)
     return definition
 
@@ -145,6 +149,7 @@ def _run(result: Any, own: fdn.TaskContext) -> Any:
             result.errors.append(base.TaskError(exception_class_path=path, traceback=traceback.format_exc()))
             change(result, status=statuses.FAILED, finished_at=timezone.now())
             signals.task_finished.send_robust(sender, task_result=result)
+        # `fdn.django.results.error_of` reads the exception's class from this note in the stored traceback.
         error.add_note(CLASS_NOTE + path)
         raise
     change(result, status=statuses.SUCCESSFUL, finished_at=timezone.now(), _return_value=value)

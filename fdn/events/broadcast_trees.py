@@ -90,11 +90,14 @@ class EventTrees:
             settings.gap_s, _SETTINGS.missing_max
         )
         self._reorder_buffer.on_lost = self._report_lost
+        # The pump runs the timers of two pure cores, Plumtree and the reorder buffer, and passes their effects to a
+        # callback. The empty callback is `settled`, which this class does not need.
         self._pump = CorePump(loop, lambda: None)
         self._driven = self._pump.drive(self._core, self._carry_out)
         self._pump.drive(_GapTimeouts(self._reorder_buffer), lambda event: self._deliver(*event))
         self._peers: frozenset[str] = frozenset()
         self._malformed = 0
+        # The data plane passes the CORE envelopes that are addressed to this name to `_on_message`.
         plane.protocols[EVENT_TREES] = self._on_message
 
     def set_neighbours(self, peers: frozenset[str]) -> None:
@@ -123,6 +126,7 @@ class EventTrees:
         if len(body) > _SETTINGS.payload_bytes_max:
             return False
         await self._wait_for_capacity()
+        # At least 1, because 0 means no deadline.
         left_ms = max(1, int((deadline_at - self._loop.time()) * 1000)) if deadline_at else 0
         payload = _encode(TreeEvent(event.to, event.meta, left_ms, body))
         if len(payload) > _SETTINGS.payload_bytes_max:
@@ -152,6 +156,7 @@ class EventTrees:
 
     def _report_lost(self, publisher: str, count: int) -> None:
         """Report a gap, whose subjects are unknown."""
+        # ">" is the pattern that matches every subject.
         self._data_links.on_dropped("event", ">", f"the broadcast tree of {publisher} has not brought them", count)
 
     def _connections(self) -> list[Connection]:
@@ -179,6 +184,7 @@ class EventTrees:
         match effect:
             case plumtree.PlumtreeSend(peer, message):
                 self._send(peer, message)
+            # `id.root` is the publishing node. The publisher delivers to its own subscribers itself.
             case plumtree.Delivered(id, payload) if id.root != self._node:
                 self._take(id, payload)
             case _:

@@ -89,7 +89,9 @@ class ClientRuns:
         """Return the longest prefix of `waiting` that can form a run, and its events in the form for storing."""
         run: list[WaitingMessage] = []
         events: list[RunEvent] = []
+        # `shortest_ms` is the timeout of the first event.
         longest_ms, size, subject = shortest_ms * _DEADLINE_SPREAD, 0, None
+        # An event with an invalid id or subject ends the run before it.
         with contextlib.suppress(BadRequest):
             for message in waiting:
                 envelope = message.envelope
@@ -124,6 +126,7 @@ class ClientRuns:
         """Wait until the run is stored, acknowledge each event, and release the client's credit."""
         scope_var.set(scope)
         try:
+            # The positions in `run` of the events that the stream already had.
             duplicates = frozenset(await storing)
         except Error as error:
             for message in run:
@@ -156,7 +159,9 @@ class ClientRuns:
                 else:
                     # a duplicate is not counted
                     publisher.published += ack_body is _STORED
+                # `known` is a cache of `meters[...]`. The empty argument is the peer.
                 (meters.known.get(envelope.to) or meters[envelope.to]).done(began, scope, "")
+                # An id of 0 means that the client awaits no ACK.
                 if envelope.id:
                     session.reply(Envelope(_ACK, "", envelope.id, 0, None, ack_body))
         finally:

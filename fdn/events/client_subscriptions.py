@@ -75,7 +75,10 @@ class _SlowClientGrace:
         self._queue = queue
         self._window = window
         self._loop = loop
+        # Set when the client reports that it has taken events from its window.
         self._taken = asyncio.Event()
+        # The loop times at which the lagging began, and at which the current wait without progress began (0.0 for
+        # none).
         self._behind_since = self._blocked_since = 0.0
         self.is_lagging = False  # true from the first blocked send until the client has caught up
         window.on_taken = self._taken.set
@@ -122,6 +125,7 @@ class ClientSubscriptions:
         self._per_session_max = settings.events.client_subscriptions_max
         # The limit for all sessions of one client name, so that a client with many connections cannot starve others.
         self._per_owner_max = max(1, settings.events.subscriptions_max // 2)
+        # The key of a subscription is its session and the id of its SUBSCRIBE, which the methods call `number`.
         self._receipts: dict[tuple[Session, int], ClientReceipts] = {}
         self._forwarding: dict[tuple[Session, int], asyncio.Task[None]] = {}
         self._subscriptions: dict[tuple[Session, int], Subscription[Any]] = {}  # same keys as `_forwarding`
@@ -163,6 +167,7 @@ class ClientSubscriptions:
             return
         try:
             request = _subscribe_decoder.decode(envelope.body) or SubscribeBody()
+            # There is no handler (None): `_forward` iterates over the subscription, and the payloads stay encoded.
             subscription = self._events.add(
                 envelope.to,
                 None,
@@ -255,6 +260,7 @@ class ClientSubscriptions:
 
     async def _forward(self, session: Session, number: int, subscription: Subscription[Any]) -> None:
         """Send the subscription's events to the client, in runs where possible, until the subscription ends."""
+        # `missed` counts the dropped events that the client has yet to be told about. The outlet sends to the client.
         missed, outlet = 0, session.outlet()
         reports_handled = subscription.queue and HANDLED in session.hello.features
         queue, meters = subscription._queue, self._events.recorder.tables["event.in"]
@@ -277,10 +283,12 @@ class ClientSubscriptions:
             meta = {int(MetaKey.ORIGIN): self._node, **(shared or {})}
             if not outlet.try_send(Envelope(_RUN, subject, number, 0, meta, encode(bodies))):
                 return False
+            # Count the events without timing them.
             meters[subject].untimed += len(bodies)
             window.on_sent(size, len(bodies))
             return True
 
+        # `fdn.events.publisher.Publisher.try_forward` calls it with a run that a client has published.
         subscription._forward_run = pass_on if takes_runs else None
         async for event in subscription:
             if isinstance(event, Gap):
@@ -289,6 +297,7 @@ class ClientSubscriptions:
                 continue
             meta: dict[int, Any] = {int(MetaKey.ORIGIN): event.origin, **meta_to_forward(event)}
             if event.redelivered:
+                # On the wire, ATTEMPT is the number of earlier attempts.
                 meta[int(MetaKey.ATTEMPT)] = event.attempt - 1
             if reports_handled and (receipt := subscription._take_receipt()) is not None:
                 meta[int(MetaKey.SEQUENCE)] = self._receipts_of(session, number).add(receipt)

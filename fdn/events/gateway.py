@@ -44,6 +44,7 @@ from fdn.transports.wire.runs import bodies_of, split_run
 
 __all__ = ("EventGateway",)
 
+# The key of a client's intake queue in `FlowQueues`. `_INTAKE.path[0]` names the queue itself.
 _INTAKE: Final = FlowKeys((("intake",),))
 _ACKNOWLEDGED: Final = ("acknowledged",)  # the flow path of the events that use acknowledged delivery
 _HEADERS: Final = int(MetaKey.HEADERS)
@@ -84,6 +85,7 @@ class EventGateway:
         self._no_options = NO_OPTIONS if settings.events.parallelism > 1 else None
         # sessions whose intake has started a task to store one event; a run would overtake that event
         self._storing_singly: set[Session] = set()
+        # The tasks that store events in durable streams, singly or in runs.
         self._tasks: set[asyncio.Task[None]] = set()
         # events that are being stored singly, each in its own task
         self._storing = 0
@@ -106,6 +108,7 @@ class EventGateway:
         """Handle a client's EVENT or RUN: forward it at once if possible, or else put it into the intake queue."""
         assert isinstance(origin, Session)
         queues = self._queues
+        # `must_wait` is true if earlier events of this client are still in the queue.
         if not queues.must_wait(origin, _INTAKE):
             # The fence is shut after a stall of this node, until it knows which clients have left.
             if not queues.fence.is_shut() and self._try_forward(origin, envelope):
@@ -145,6 +148,7 @@ class EventGateway:
             self._storing_singly.add(session)
             return
         options = options_from_wire(event.meta) or self._no_options
+        # With DELIVERY in the meta, the client requests acknowledged delivery.
         if event.id and (meta := event.meta) is not None and MetaKey.DELIVERY in meta:
             valid_subject(event.to)
             flow = FlowKeys((_ACKNOWLEDGED,), ((_ACKNOWLEDGED, event.to),), lambda: self._must_wait(session, event.to))
@@ -188,10 +192,12 @@ class EventGateway:
         await self._events.gate.settled()
         if not self._events.gate.stores(envelope.to) and _id_of(envelope) is None:
             return False
+        # Keep the client's credit until `_store` releases it.
         ticket.held += 1
         self._storing += 1
         storing = self._start(self._store(session, envelope, ticket))
         if self._storing + self._runs.waiting >= self._waiting_max:
+            # At the limit, this client's intake queue waits for the store, as back-pressure.
             await storing
         return True
 
@@ -289,10 +295,12 @@ class EventGateway:
 
 
 def _acknowledgement(number: int, result: int) -> Envelope:
+    """Return the ACK for a client's event. For a `Published` result, the body is (receivers, is duplicate)."""
     body = encode((int(result), result.duplicate)) if isinstance(result, Published) else None
     return Envelope(Kind.ACK, "", number, 0, None, ID_REUSED_ACK if result is ID_REUSED else body)
 
 
 def _id_of(envelope: Envelope) -> str | None:
+    """Return the id by which a durable stream deduplicates the event, or None. It is not `envelope.id`."""
     id = None if envelope.meta is None else envelope.meta.get(MetaKey.DEDUP_ID)
     return id if isinstance(id, str) else None

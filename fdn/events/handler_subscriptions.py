@@ -150,18 +150,23 @@ class HandledSubscription(Subscription[Any]):
             self._intercept = _call  # a plain function waits for its retries on a worker
         warn = self._warnings.warn
         self._key_of = None if ordered_by is None else key_function(ordered_by, self._signature, pattern, warn)
+        # Holds events back while their key is busy. None without `ordered_by`, or with one worker, which keeps the
+        # order anyway.
         self._order: KeyOrder[_EventJob] | None = None
         if self._key_of is not None and concurrency > 1:
             self._order = KeyOrder(events_max, bytes_max)
         context = _copy_context()  # the workers keep a copy
+        # This lets `drain` notice that the subscription's own handler calls it.
         context.run(own_subscription_var.set, self)
         self._workers = context.run(
             WorkerTasks, self._begin, self._end, concurrency, _UNLIMITED, loop, pattern, observer=observer
         )
         self._observer = observer
+        # The number of jobs in the workers' queue that have no event yet.
         self._empty_jobs = 0
         self._missed = 0  # events dropped since the last event was taken
         self._unfinished = 0  # events taken from the queue and not finished
+        # The task that closes the workers, once the subscription is closed and idle.
         self._closing: asyncio.Task[None] | None = None
         self._idle_waiters: list[asyncio.Future[None]] = []
         self._queue.on_more = self._on_more
@@ -202,6 +207,7 @@ class HandledSubscription(Subscription[Any]):
     async def cancel(self) -> None:
         """Cancel the running handlers and wait for them to end, because the node stops. Queued events are dropped."""
         unstarted = [*self._queue.items, *self._drop_taken()]
+        # An event with a receipt is not counted as lost, because it is given back for redelivery.
         lost = sum(type(each) is Delivery and each.receipt is None for each in unstarted)
         self._drops.report("event", self.pattern, "the node has stopped", lost)
         self._queue.clear()
@@ -278,6 +284,7 @@ class HandledSubscription(Subscription[Any]):
 
     def _run_in_scope(self, delivery: Delivery, scope: Scope) -> None:
         scope_var.set(scope)
+        # An inline handler has no queue, so it has missed 0 events.
         keywords, decode = self._keywords(delivery, scope, 0), self._signature.arguments
         if self._observer is None:
             self._function(*decode(delivery.envelope.body), **keywords)
@@ -365,6 +372,7 @@ class HandledSubscription(Subscription[Any]):
             try:
                 job.arguments = self._signature.arguments(envelope.body)
                 job.key = self._key_of(*job.arguments)
+                # `begin` marks the key as busy, and returns False if it already was.
                 if order.begin(job.key):
                     return
                 # True if the event has replaced a held event of its `latest=` series.
@@ -390,6 +398,7 @@ class HandledSubscription(Subscription[Any]):
         self._on_more()
 
     def _retried(self, job: _EventJob, delivery: Delivery, scope: Scope) -> Coroutine[Any, Any, Any]:
+        """Return the coroutine that runs the handler, and runs it again after a failure, up to `retries` times."""
         def begin(envelope: Envelope) -> Coroutine[Any, Any, Any]:
             return self._coroutine(job, msgspec.structs.replace(delivery, envelope=envelope), scope)
 

@@ -96,6 +96,7 @@ class Interests:
         self._decoded: dict[bytes, tuple[Interest, ...]] = {}
         # by node id: its encoded interests, and whether it is healthy
         self._remote_interests: dict[str, tuple[bytes, bool]] = {}
+        # Whether this node is draining, which makes it unhealthy for queue groups.
         self._own_drains = False
         self._patterns: PatternTrie[tuple[str, str, str]] | None = None  # an index of `_all`; None until it is rebuilt
         self._groups: dict[tuple[str, tuple[str, ...]], QueueGroup] = {}
@@ -167,6 +168,7 @@ class Interests:
             self._patterns = PatternTrie()
             for interest in self._all():
                 self._patterns.add(interest[0], interest)
+        # These dicts with None values are ordered sets of node ids.
         plain: dict[str, None] = {}
         groups: dict[str, dict[str, None]] = {}
         patterns: dict[str, list[str]] = {}
@@ -196,6 +198,7 @@ class Interests:
         """Yield the pattern, node id and queue group of every interest that the permissions allow."""
         for interest in self._own():
             yield interest.pattern, self._me, interest.queue
+        # Rebuilding the cache drops the entries that no member has any more.
         former, self._decoded = self._decoded, {}
         for node, (encoded, _) in self._remote_interests.items():
             interests = self._decoded[encoded] = former.get(encoded) or _valid_interests(decode_interests(encoded))

@@ -76,15 +76,18 @@ class LocalSubscriptions:
     """The subscriptions of one node, indexed by pattern."""
 
     def __init__(self) -> None:
+        # An ordered set.
         self._all: dict[Subscription[Any], None] = {}
         # the number of announced subscriptions, by pattern and queue group
         self._interest_counts: collections.Counter[tuple[str, str]] = collections.Counter()
         self._interests: list[Interest] = []  # the keys of `_interest_counts`, sorted
+        # The subscriptions that still get events, but are not announced.
         self._withdrawn: set[Subscription[Any]] = set()
         self._patterns: PatternTrie[Subscription[Any]] = PatternTrie()
         self._groups: dict[tuple[Subscription[Any], ...], LocalQueueGroup] = {}
         self._changes = 0
         self._closed_counts = [0, 0, 0]  # the dropped, failed and expired events of closed subscriptions
+        # The cache of `of`. The receive path in `fdn.events.pubsub` reads it directly.
         self.by_subject: dict[str, SubjectSubscriptions] = {}
 
     def __len__(self) -> int:

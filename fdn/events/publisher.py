@@ -59,6 +59,7 @@ from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 __all__ = ("PLAIN_GROUP", "Publisher")
 
 PLAIN_GROUP: Final = ""  # in an envelope's list of groups, the name for the subscribers without a queue group
+# Makes a receipt from an envelope, its queue group and its expiry time.
 _Issue = Callable[[Envelope, str, float], Receipt]
 _NO_TICKET: Final = NoTicket()
 _EVENT: Final = int(Kind.EVENT)  # looking up an enum member costs as much as making an envelope
@@ -103,6 +104,8 @@ class Publisher:
         self._here = here
         self._interests = interests
         links.patterns_of = interests.patterns_of
+        # The route caches of `Interests`, by subject. `_stored_routes` has the subjects of durable streams, which must
+        # miss the fast path.
         self._routes = interests.routes
         self._stored_routes = interests.stored_routes
         self._gate = gate
@@ -110,6 +113,7 @@ class Publisher:
         self._loop = loop
         self._timeout_s = settings.calls.timeout_s
         self._body_bytes_max = settings.data.body_bytes_max
+        # A larger body takes the general path, `publish_with`.
         self._large_bytes = min(settings.data.chunk_bytes, self._body_bytes_max)
         self.sends_per_pass_max = settings.data.sends_per_pass_max
         # the value of `published` at which `publish` next yields to the event loop
@@ -122,6 +126,7 @@ class Publisher:
         self._failing: dict[str, Link] = {}  # the links whose last attempt to open failed
         self.published = self.sent = self.unreachable = 0
         self.allowances = NodeAllowances(loop, of_events=True)
+        # The allowances' own dict, not a copy. It is empty while no node limits this publisher.
         self._limited = self.allowances.by_node
         self.flows = EventFlows(node, here, interests, self.allowances)
         self.savings = TrafficSavings()
@@ -176,6 +181,7 @@ class Publisher:
                 return self._publish_waiting(route, event, deadline_at)
             sent = len(route.nodes)
             done = self._sent_to.get(sent) or self._sent_to.setdefault(sent, completed_future(sent, self._loop))
+        # Count the event without timing it. `known` is a cache of `_meters[...]`.
         (self._meters.known.get(subject) or self._meters[subject]).untimed += 1
         return done if published < self._yield_at else self._yield_to_loop(sent)
 
@@ -263,6 +269,7 @@ class Publisher:
         for local_group in groups:
             shares += local_group.distribute(bodies)
         for subscription, share in shares:
+            # A client's subscription may pass the whole run on to its client, past its queue.
             if subscription._forward_run is None or not subscription._forward_run(subject, share, meta):
                 for body in share:
                     subscription.deliver(Delivery(Envelope(_EVENT, subject, 0, 0, meta, body), self._node), _NO_TICKET)
@@ -318,6 +325,7 @@ class Publisher:
 
     def on_view(self, view: View) -> None:
         """Apply a membership change: drop the links and the allowances of former members."""
+        # The first argument is the number of other members.
         self.savings.on_members(max(0, len(view.offers) - 1), self.published)
         self._direct_max = view.direct_max
         for links in (self._links, self._failing):
@@ -325,6 +333,7 @@ class Publisher:
                 del links[node]
         for node in list(self._limited):
             if not self._data_links.is_member(node):
+                # An empty mapping lifts the node's limits.
                 self.allowances.put(node, {})
 
     async def _publish_uncached(self, subject: str, payload: Any) -> int:
@@ -394,6 +403,7 @@ class Publisher:
         if len(route.nodes) > self._direct_max and await self._trees.broadcast(event, deadline_at):
             self.savings.on_spread()
             reached.update(route.nodes)
+            # The trees serve the plain subscribers on other nodes. This node's subscribers and the queue groups remain.
             route = SubjectRoute((self._node,) if self._node in reached else (), route.groups)
         later: list[_SendTarget] = []
         plainly = not route.groups and options is None
@@ -401,6 +411,7 @@ class Publisher:
             if target.node == self._node:
                 waiting = self._try_send_local(target, event, deadline_at, client)
                 later += waiting
+                # This node counts as reached unless all its subscriptions must wait.
                 if not waiting or len(waiting) < len(target.here):
                     reached.add(target.node)
             elif self._try_send_remote(target, event, deadline_at, client):
@@ -420,6 +431,7 @@ class Publisher:
                 await self._send_with_failover(later[0], {later[0].node}, reached, event, deadline_at)
             except Error as error:
                 if reached:
+                    # Some receivers have the event, so this marks the error as not retryable.
                     may_have_run(error)
                 raise
         elif later:
@@ -489,6 +501,7 @@ class Publisher:
                 reached.add(target.node)
             except Unreachable as error:
                 self.unreachable += 1
+                # No other node can stand in for a node's plain subscribers.
                 is_lost = target.plain
                 for group in target.groups:
                     other = group.next_but(tried)
@@ -581,6 +594,7 @@ class Publisher:
             if target.options is None:
                 await connection.wait_capacity(size)
             else:
+                # Lanes are a channel's parallel connections, and the send options select one.
                 link, connection = await self._data_links.lanes(target.node, Channel.EVENTS).reach(target.options, size)
         if link.connection is not connection:
             raise Unreachable(f"the events link to node {target.node} was lost while events waited for room")
@@ -625,6 +639,7 @@ class Publisher:
         envelope = Envelope(_EVENT, event.to, 0, 0, target.meta(event.meta), event.body)
         prepare_local_delivery(envelope)
         delivery = Delivery(envelope, self._node, deadline_at)
+        # A target with `issue` is for one queue group, so it has only one subscription.
         if target.issue is not None and subscriptions and not subscriptions[0].closed:
             delivery.receipt = target.issue(envelope, subscriptions[0].queue, deadline_at)
         for subscription in subscriptions:

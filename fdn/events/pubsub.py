@@ -244,6 +244,7 @@ class Events:
             if self.for_clients is not None:
                 self.for_clients.publish(origin, envelope, ticket)
             return
+        # A nonzero id is the sequence number of an event that needs an ACK.
         if envelope.id and self.on_acked_event is not None:
             self.on_acked_event(origin, envelope, ticket)
             return
@@ -298,6 +299,7 @@ class Events:
             self._n_unwanted += 1
             if groups is None and receipt is not None:
                 receipt.handled()
+            # A refusal makes the sender try another member of the group. No node can stand in for plain subscribers.
             return DispatchOutcome.ACCEPTED if groups is None else DispatchOutcome.REFUSED
         if isinstance(ticket, NoTicket) and any(subscription.full for subscription in targets):
             return DispatchOutcome.FULL  # it has no credit to hold, so a full queue would drop it
@@ -372,11 +374,13 @@ class Events:
     # -- local subscriptions
 
     def _detach(self, subscription: Subscription[Any]) -> None:
+        """Remove a subscription that has ended, and announce a lost interest without waiting."""
         if self._local.discard(subscription) and not self._closed:
             self._interests.own_changed()
             self._schedule_announcement(None)
 
     async def _withdraw(self, subscription: Subscription[Any]) -> None:
+        """Stop announcing a draining subscription, which still gets events, and wait for the members to confirm."""
         if self._local.withdraw(subscription) and not self._closed:
             self._interests.own_changed()
             await self._announced(None)
@@ -399,6 +403,7 @@ class Events:
         scope = scope_var.get()
         if scope is not None and scope.deadline_at:
             timeout_s = max(0.0, min(timeout_s, scope.deadline_at - self._loop.time()))
+        # Shielded, because several callers may share the announcement.
         return await asyncio.shield(self._schedule_announcement(timeout_s))
 
     def _schedule_announcement(self, timeout_s: float | None) -> "asyncio.Task[tuple[str, ...]]":

@@ -235,6 +235,7 @@ class EventQueue:
         while self.items and type(item := self.items[0]) is Delivery and len(bodies) < _RUN_EVENTS_MAX:
             envelope = item.envelope
             bytes_max -= len(envelope.body)
+            # A run has no place for an event's own deadline or receipt.
             is_plain = envelope.meta == meta and not item.deadline_at and item.receipt is None
             if bytes_max < 0 or not is_plain or envelope.to != subject or item.origin != origin:
                 break
@@ -271,6 +272,7 @@ class EventQueue:
             self.on_space()
 
     def _replace(self, place: Delivery, newer: Delivery) -> None:
+        """Overwrite the queued event `place` with a newer event of its series, keeping its position in the queue."""
         body = newer.envelope.body
         if len(body) <= _COPIED_BYTES_MAX:
             newer.envelope.body = body.copy()
@@ -302,6 +304,7 @@ class EventQueue:
     def _drop_newest(self) -> None:
         self.dropped += 1
         if self._policy is OverflowPolicy.WAIT:
+            # Under `wait`, the reader gets no `Gap`, so the drop is only reported.
             self.on_overrun()
             return
         last = self.items[-1]

@@ -107,6 +107,7 @@ class StreamGate:
         self._loop = loop
         self._settings = settings
         self._timeout_s = settings.calls.timeout_s
+        # The names of the streams that this node's settings declare, by subject pattern.
         self._declared: PatternTrie[str] = PatternTrie()
         for name, declared in settings.streams.items():
             for pattern in declared.subjects:
@@ -228,6 +229,7 @@ class StreamGate:
             others = [each for each in others if each.node not in self._known]
             without_record = [each for each in others if each.standing is None]
             # A member that died before it sent its record must not hold up ordinary events.
+            # An unreachable member is awaited only while no member's record has arrived.
             self._lacks_records = any(each.reachable or len(without_record) == len(others) for each in without_record)
             if self._lacks_records and len(without_record) < len(others) and self._stragglers_timer is None:
                 self._stragglers_timer = self._loop.call_later(_STRAGGLERS_S, self._skip_stragglers)
@@ -265,6 +267,7 @@ class StreamGate:
         """Fail the events that are held."""
         self._is_closed = True
         if self._early_events is not None and (self._members_min > 1 or self._knows_others):
+            # `abandon` warns of the buffered events that no stream has stored.
             self._early_events.abandon()
         for timer in filter(None, (self._alone_timer, self._stragglers_timer)):
             timer.cancel()
@@ -416,4 +419,5 @@ class StreamGate:
 
     def _may_miss_streams(self) -> bool:
         """Return whether a member may know a stream that this node does not."""
+        # Without a sink, `_has_streams` means that the streams part is still loading.
         return self._lacks_records or (self._has_streams if self.sink is None else self.sink.is_behind)

@@ -170,6 +170,8 @@ class Subscription(Generic[I_co]):
         self._decode = decoder.decode
         self._decoder = decoder
         self._loop = loop
+        # `_detach` removes the subscription from the node. `_withdraw` only stops announcing it, and waits for the
+        # members.
         self._detach = detach
         self._withdraw = withdraw
         self._log = FailureLog(loop, "%d event(s) failed, the last of %s: %s")
@@ -181,6 +183,7 @@ class Subscription(Generic[I_co]):
         self._reader: Callable[[], asyncio.Task[Any] | int | None] | None = (
             None  # returns the task or thread that reads
         )
+        # An attribute, so that `fdn.sync.node_streams` can replace it. `fdn.events.pubsub.Events.holdups` calls it.
         self._find_holdup: Callable[[], Holdup | None] = self._holdup
         self._unhandled: dict[asyncio.Task[Any] | None, Receipt] = {}  # the receipt of each reading task's last event
         self.deliver: Callable[[Delivery, Ticket], None] = self._queue.put
@@ -205,6 +208,7 @@ class Subscription(Generic[I_co]):
     def __aiter__(self) -> "Subscription[I_co]":
         if (task := asyncio.current_task(self._loop)) is not None:
             self._reader = weakref.ref(task)
+        # This task begins a new `async for` while its last at-least-once event is unhandled, which earns a warning.
         if self._unhandled and (held := self._unhandled.get(asyncio.current_task())) is not None:
             is_repeated = self._reported == held
             self._reported = held
@@ -283,6 +287,7 @@ class Subscription(Generic[I_co]):
 
     def mark_handled(self) -> None:
         """Report this task's last event as handled without requesting the next one."""
+        # This also settles the events of tasks that have ended: those of a failed or cancelled task are given back.
         own = (asyncio.current_task(), _reader_var.get())
         for reader in tuple(self._unhandled):
             if reader is not None and reader.done() and (reader.cancelled() or reader.exception()):
@@ -303,6 +308,7 @@ class Subscription(Generic[I_co]):
         """Return a holdup if the full queue makes publishers wait. A slow reader that blocks nobody is no holdup."""
         if self.policy is not OverflowPolicy.WAIT or not self.full:
             return None
+        # The first field identifies the holdup. It changes with each event that the reader takes.
         return Holdup(self._queue.taken_while_full, self.pending, self._locate)
 
     def _locate(self) -> str:
@@ -356,6 +362,7 @@ class Subscription(Generic[I_co]):
     def end(self) -> None:
         """Stop accepting events, and keep the queued events readable. The node calls this when it stops."""
         self._closed = True
+        # `_ignore` gives a late at-least-once event back for redelivery.
         self.deliver = _ignore
         self._queue.release()
         wake(self._readers)

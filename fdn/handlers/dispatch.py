@@ -123,6 +123,7 @@ class Dispatcher(QueuedJobs):
         observer: Observer | None = None,
     ) -> None:
         self._services: dict[str, Service] = {}
+        # By target, such as `math.add`. `_services` and `_workers` are by service name.
         self._methods: dict[str, Method] = {}
         self._withdrawn_at: dict[str, float] = {}  # the time of each recent withdrawal of a relayed target
         self._hints = NameHints()
@@ -134,6 +135,7 @@ class Dispatcher(QueuedJobs):
         runner = JobRunner(node_name, results, interceptors, loop, observer, node_id=node)
         super().__init__(node_name, default_timeout_s, stream_window, loop, recorder, results, runner, observer)
         self._run_inline = runner.run_inline
+        # A result of type `bytes` below this size is sent as it is, without `body_of`.
         self._plain_bytes = results.plain_bytes
         self._intercepts = bool(interceptors)
         self._accepting = True
@@ -162,6 +164,7 @@ class Dispatcher(QueuedJobs):
             raise denied
         existing = self._services.get(service.name)
         if existing is not None and existing.is_replaceable and not service.is_replaceable:
+            # `remove` frees the name at once; only the closing runs in the task.
             ending = start_task(self.remove(service.name), self._loop, name=f"fdn-yield-{service.name}")
             self._replaced_closings.add(ending)
             ending.add_done_callback(self._replaced_closings.discard)
@@ -291,6 +294,7 @@ class Dispatcher(QueuedJobs):
 
     def on_cast(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Handle a received CAST: run it inline, queue it, forward it for a client, or drop it."""
+        # A nonzero id is the sequence number of a cast that requires an ACK.
         if envelope.id and self.on_numbered is not None and not origin.is_client:
             self.on_numbered(origin, envelope, ticket)
             return
@@ -415,6 +419,8 @@ class Dispatcher(QueuedJobs):
             self._drop_unserved(method.target, len(arguments) - begun)
             return True
 
+        # `job` and `spent` are the `make_job` and `on_exhausted` of the `CastRun`. The run holds the ticket, so its
+        # jobs need none.
         def job() -> Job:
             self._unfinished += 1
             return Job(method, origin, Envelope(_CAST, method.target), _NO_TICKET, 0.0, began=timer.stop(1))
@@ -470,6 +476,7 @@ class Dispatcher(QueuedJobs):
         job = self._calls.get((origin.peer, envelope.id))
         if job is not None:
             self._cancel(job)
+        # If the call has been answered already, this cancels the unsent remainder of a large reply.
         origin.withdraw(envelope.id)
 
     def on_item(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
@@ -510,6 +517,7 @@ class Dispatcher(QueuedJobs):
     def stats(self) -> DispatchStats:
         running = collections.Counter(job.method.service for job in self._calls.values())
         services = self._services.values()
+        # `jobless` counts the running calls that have no entry in `_calls`.
         running.update({it: self._workers[it.name].jobless for it in services})
         return DispatchStats(
             services={
@@ -543,6 +551,7 @@ class Dispatcher(QueuedJobs):
         meters, began, peer = self._call_meters, now(), origin.peer
         deadline_at = began + (envelope.deadline_ms / 1000 or self._default_timeout_s)
         if envelope.meta is None:
+            # The fields after the deadline are at their defaults, except the last, `call_id`.
             scope = Scope(new_trace(), new_span(), deadline_at, None, 0.0, b"", 0, "", envelope.id)
         else:
             scope = scope_of(envelope, deadline_at)

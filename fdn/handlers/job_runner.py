@@ -79,12 +79,15 @@ class JobRunner:
         if method.relay is not None:
             return self._run_relay(job, method.relay, scope)
         arguments = method.signature.arguments(envelope.body)
+        # `plain` means an `async def` without a context or a request stream, not a plain `def`.
         if self._intercept is None and method.plain:
             coroutine: Coroutine[Any, Any, Any] = method.function(*arguments)
             return coroutine
         name = method.signature.context_name
         context = self.context(job.origin.peer, envelope, scope)
         keywords: dict[str, Any] = {} if name is None else {name: context}
+        # `incoming` receives the call's request stream, and `sender` sends its streamed reply. Each is None if there is
+        # none.
         if isinstance(job, CallJob):
             if job.incoming is not None and method.signature.stream_name is not None:
                 keywords[method.signature.stream_name] = RequestItems(job.incoming, method.signature.stream_decoder)
@@ -101,6 +104,7 @@ class JobRunner:
             try:
                 token = observer.begin(activity, envelope.to, envelope)
             except Exception:
+                # An observer's failure must not fail the handler. `token` links `begin` to `end`.
                 token = report_fault(observer)
         try:
             if fast_decode is not None and type(body) is not Parcel:
@@ -230,6 +234,7 @@ class JobRunner:
                     if not try_send(body):
                         await sender.send(body)
 
+        # True is `is_call`: only a call can have a streamed reply.
         incoming = Incoming(job.envelope.to, arguments, True, context, handler)
         try:
             await (_invoke if self._intercept is None else self._intercept)(incoming)
@@ -243,6 +248,7 @@ class JobRunner:
             job.cancelled = True  # the caller has its reply, so only the observer still sees the error
             raise
         await sender.end()
+        # This sentinel tells `QueuedJobs.end_job` that the reply has been sent.
         return STREAMED
 
 

@@ -90,9 +90,12 @@ class QueuedJobs:
         self._loop = loop
         self._now = recorder.now
         self.recorder = recorder
+        # None while metrics are off.
         self._call_meters = recorder.tables["call.in"] if recorder.is_on else None
         self._cast_meters = recorder.tables["cast.in"]
         self.observer = observer
+        # `observer` combined with the recorder, for what no meter records directly: jobs that never begin, and stream
+        # items.
         self._all_observers = recorder.combined_with(observer)
         self._calls: dict[tuple[str, int], CallJob] = {}  # (caller, id) of calls that are queued or running
         self._unfinished = 0  # queued or running jobs, plus one for each run that is not fully taken
@@ -172,6 +175,8 @@ class QueuedJobs:
                     self._reply_error(origin, envelope.id, misuse)
                     return
             elif envelope.deadline_ms > _OPEN_ENDED_MS and (reply_ms := reply_ms_of(envelope.meta)):
+                # The caller allowed for a stream, but this method replies once, so the caller's timeout for a single
+                # reply applies.
                 job.deadline_at = min(deadline_at, now() + reply_ms / 1000)
             if self._calls.setdefault((origin.peer, envelope.id), job) is not job:
                 duplicate = BadRequest(f"call {envelope.id} is under way", hint="give each call an id of its own")
@@ -193,6 +198,7 @@ class QueuedJobs:
         if job.series is None or (older := places.setdefault(job.series, job)) is job:
             return False
         job.ticket.held += 1
+        # The older job keeps its place in the mailbox, and takes the newer cast's content and credit.
         older_ticket, older.ticket = older.ticket, job.ticket
         older.envelope = job.envelope
         older.deadline_at = job.deadline_at
@@ -204,6 +210,7 @@ class QueuedJobs:
         """Refuse a call, or drop a cast, because the mailbox is full."""
         if job.series is not None:
             del job.method.service.latest_jobs[job.series]
+        # Undo what the caller counted before its `put`.
         job.ticket.held -= 1
         self._unfinished -= 1
         self._n_overloaded += 1
@@ -388,6 +395,7 @@ class QueuedJobs:
             self._unfinished -= 1
             return
         self._finish(job)
+        # Admission control learns the method's run times from the calls that it has admitted.
         if type(job) is CallJob and job.admitted_at:
             job.method.admission.on_ended(
                 job.admitted_at, job.deadline_at, job.envelope.deadline_ms / 1000, self._now()

@@ -141,6 +141,7 @@ class Method:
         if service.warnings is not None:
             report = functools.partial(service.warnings.warn_or_refuse, UNKNOWN_ARGUMENT, f"service {target}")
             self.signature.report_unknown(report)
+        # `is_plain` means a plain `def`. The attribute `plain` below means something else: see the class docstring.
         is_plain = not (is_async_handler(function) or inspect.isasyncgenfunction(inspect.unwrap(underlying)))
         self.executor = service.executor if is_plain else None
         self.admission = CallAdmission()
@@ -263,6 +264,7 @@ class Service:
         self.executor = _thread_executor(self.runner, name, min(threads, concurrency)) if threads else None
         self.latest_jobs: dict[Series, Any] = {}  # the queued job of each `latest=` series
         self.callees: set[str] = set()  # see `fdn.handlers.callees`
+        # Each inline handler gets a copy of this context, which lacks the scope of the code that creates the service.
         context = contextvars.copy_context()
         context.run(callees_var.set, self.callees)
         context.run(scope_var.set, None)
@@ -270,6 +272,7 @@ class Service:
         self.methods: dict[str, Method] = {}
         if inspect.isroutine(target) or isinstance(target, functools.partial):
             self.methods[name] = Method(name, target, self, relay)
+            # The method names for the offer. A function has none, because its target is the service's name.
             self._names: tuple[str, ...] = ()
         else:
             instance = target() if inspect.isclass(target) else target
@@ -303,6 +306,7 @@ class Service:
     @property
     def offer(self) -> Offer:
         """The description of the service that the node announces to the cluster."""
+        # The idempotent methods by their short names, or the service's name for a function.
         marked = tuple(
             full if full == self.name else full.rpartition(".")[2]
             for full, method in self.methods.items()

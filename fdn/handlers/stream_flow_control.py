@@ -89,10 +89,12 @@ class StreamSender:
     def __init__(
         self, stream: str, call_id: int, outlet: Outlet, window: Window | None, loop: asyncio.AbstractEventLoop
     ) -> None:
+        # The `to` of each ITEM and END tells the directions apart. It is empty for the reply stream.
         self._to = REQUEST_STREAM if stream == REQUEST_STREAM else ""
         self._call_id = call_id
         self._outlet = outlet
         self._loop = loop
+        # The cumulative totals that the receiver has granted; in effect unlimited without a window.
         self._items_max, self._bytes_max = window or (1 << 63, 1 << 63)
         self._yield_at = _ITEMS_PER_PASS_MAX
         # the item count at which `try_send` refuses, for lack of credit or to yield to the loop
@@ -216,6 +218,7 @@ class StreamReceiver:
         self.ended = False
         self.is_single_reply = False
         self.failure: Exception | None = None
+        # The future on which the one reader waits, or None.
         self.waiter: asyncio.Future[None] | None = None
 
     def open(self) -> None:

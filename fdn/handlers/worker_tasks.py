@@ -106,6 +106,7 @@ class CastRun:
         collections.deque(self._messages, maxlen=0)
 
 
+# The callbacks `begin` and `end`, which `WorkerTasks` documents.
 Begin = Callable[[Any], Coroutine[Any, Any, Any] | None]
 End = Callable[[Any, Any, BaseException | None, bool], None]
 
@@ -159,6 +160,7 @@ class WorkerTasks:
         self._extra_messages = 0  # the sum of `size - 1` over the queued runs, each of which is one entry of `_jobs`
         self._tasks: set[asyncio.Task[Any]] = set()
         self._task_count = 0  # all tasks ever started, to number their names
+        # One future for each sleeping worker; completing it wakes that worker.
         self._idle: list[asyncio.Future[None]] = []
         self._awake = 0  # workers that will check the queue without being woken
         self._running: dict[WorkItem, _Cancellable] = {}  # jobs whose handler is suspended
@@ -262,6 +264,7 @@ class WorkerTasks:
     def holdup(self, executor: "FunctionExecutor | None" = None) -> Holdup | None:
         """Return a holdup for the newest running job, if messages queue because no worker or thread is free."""
         if executor is not None and executor.slots is not None and executor.slots.waiting:
+            # The first field of a `Holdup` stays equal for as long as there is no progress.
             return Holdup(executor.stats()["runs"], executor.slots.waiting + self.queued, self.locate)
         if not self._jobs or len(self._running) < self._concurrency:
             return None
@@ -291,6 +294,7 @@ class WorkerTasks:
         Queued runs are dropped instead, because no caller waits for a cast.
         """
         self._closing = True
+        # This makes the first test in `put` true, so that `put` reaches `full` and refuses.
         self._queue_max = 0
         jobs = list(self._jobs)
         self._jobs.clear()
@@ -313,7 +317,7 @@ class WorkerTasks:
             await asyncio.wait(tasks)
 
     def _may_exceed_limit(self, job: Any) -> bool:
-        """Return whether a job is queued although the queue is full."""
+        """Return whether a job is queued although the queue is full. It is a hook for subclasses."""
         return False
 
     def _wake_group(self) -> None:
@@ -377,6 +381,8 @@ class WorkerTasks:
             series = _JobSeries(left, context)
             coroutine = self._run_series(series)
             try:
+                # Step the series by hand. `StopIteration` means that no job suspended; otherwise `waits_for` is what
+                # the job yielded.
                 waits_for = context.run(coroutine.send, None)
             except StopIteration:
                 left = series.left
@@ -443,6 +449,7 @@ class WorkerTasks:
                         break
                 except Exception:  # an incomparable value, so a variable has changed
                     break
+            # Clear the scope that `begin` has set, so that the next job can reuse the context.
             if scope() is not None:
                 set_scope(None)
                 if self._must_yield:
@@ -517,6 +524,7 @@ class WorkerTasks:
             run, job = job, job.make_job()
             if not run.left:
                 self._drop(run)
+        # While its job is suspended, this worker does not check the queue, and so does not count in `_awake`.
         waiting = self._running[job] = _SuspendedJob(task)
         self._awake -= 1
         if self._jobs and not self._awake:
@@ -534,10 +542,12 @@ class WorkerTasks:
                 bucket.discard(waiting)
             del self._running[job]
             self._awake += 1
+        # Take back the cancellations that were meant for the job, so that only those of the worker remain.
         for _ in range(waiting.cancels):
             task.uncancel()
         self._end(job, result, failure, waiting.expired)
         if failure is not None:
+            # Only the closing of the worker's own coroutine, or a signal's exception, ends the worker.
             if rest.closed or from_signal(failure):
                 raise failure
             release_frames(failure)

@@ -89,6 +89,7 @@ def source_folders(names: Sequence[str]) -> list[Path]:
                 hint=f'did you mean "{near}"?' if near else f"fdn searches {cwd} and sys.path",
             )
         folders.append(Path(spec.origin).resolve().parent)
+    # A folder inside another of these folders is left out.
     return sorted({folder for folder in folders if not any(other in folder.parents for other in folders)})
 
 
@@ -119,6 +120,7 @@ def _import_app_module(name: str, module_name: str, cwd: str) -> types.ModuleTyp
     try:
         return importlib.import_module(module_name)
     except ModuleNotFoundError as error:
+        # The test is whether the missing module is `module_name` itself, or one of its parent packages.
         if error.name is None or not f"{module_name}.".startswith(f"{error.name}."):
             raise  # the module exists, but one of its own imports is missing; the traceback shows where
         near = _closest_module(error.name)
@@ -131,7 +133,8 @@ def _import_app_module(name: str, module_name: str, cwd: str) -> types.ModuleTyp
 def _run_user_code(failed: str, function: Callable[[], Any]) -> Any:
     """Run the app's own code, and report an exception with its location in the app.
 
-    An `fdn.Error` gets a note with the file and line. Any other exception is logged, and becomes an `fdn.Error`.
+    An `fdn.Error` gets a note with the file and line. Any other exception is logged, and becomes an `fdn.Error` whose
+    message begins with `failed`.
     """
     try:
         return function()

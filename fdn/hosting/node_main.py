@@ -68,6 +68,7 @@ def run_node(
     Raises:
         Error: The node could not start.
     """
+    # `RESTARTERS` is the process-wide table in which `fdn restart` finds a node's restarter.
     restarter = RESTARTERS[node] = restarter or ProcessRestarter(may_exec=False)
     status = run_loop(_NodeMain(node, on_ready, on_hangup, notify).run())
     _discard_output_to_closed_terminal()
@@ -83,7 +84,9 @@ def run_node(
 def run(*apps: "App", **settings: Any) -> None:
     """Run a node with these apps until Ctrl-C or SIGTERM; see `App.run`."""
     _check_main_thread_without_loop()
+    # As PID 1, the process forks here: the parent reaps orphans, and the child runs the node.
     leave_pid_1()
+    # Tunes the interpreter and the limits of the process for a node.
     settle_process()
     handler = logging.StreamHandler()
     handler.addFilter(LogLimit())
@@ -125,6 +128,7 @@ def _restore_signals_in_child(previous: Sequence[tuple[int, Any]]) -> None:
     SIGINT does nothing there: Ctrl-C reaches all children, and they must keep working during the drain.
     """
     for number, handler in previous:
+        # A previous handler is None if it was not installed from Python.
         signal.signal(number, (lambda number, frame: None) if number == signal.SIGINT else handler or signal.SIG_DFL)
 
 
@@ -197,6 +201,7 @@ class _NodeMain:
             self._loop.call_soon_threadsafe(function)
 
     def _on_sighup(self, number: int, frame: types.FrameType | None) -> None:
+        # The terminal has closed only if the process had one at the start, and has none now.
         if not self._has_terminal or _has_controlling_terminal():
             self._post(self._on_hangup)
         elif self._signals.first_at is None:  # the kernel and the shell both report one closed terminal
@@ -210,6 +215,7 @@ class _NodeMain:
             os._exit(INTERRUPTED)
         if meaning == "drain":
             ignore_sigterm_at_exit()
+            # A stop signal overrides a requested restart.
             RESTARTERS[self._node].is_wanted = False
             self._post(lambda: self._stop(signal.Signals(number).name))
 

@@ -49,6 +49,7 @@ class AuditLog:
         self._node = node
         self._wall = wall
         self._suppressor = PeerLogSuppressor()
+        # `_chain` is the hash of the newest entry; empty for an empty log.
         self._file, self._chain, unfinished = _open(path)
         self._writer = concurrent.futures.ThreadPoolExecutor(1, "fdn-audit")
         if unfinished:
@@ -119,9 +120,11 @@ def _repair_tail(file: int, path: str) -> tuple[str, str]:
     """Truncate a torn last entry. Return the newest hash, and the removed text."""
     size = os.fstat(file).st_size
     tail = os.pread(file, _TAIL_BYTES, max(0, size - _TAIL_BYTES))
+    # `whole` holds the complete lines, and `rest` a torn entry after them.
     whole, _, rest = tail.rpartition(b"\n")
     chain = whole.rpartition(b"\n")[2].decode("ascii", "replace").rpartition(_CHAIN)[2].removesuffix('"}')
     begun = rest.rstrip(b"\0")  # some file systems leave zeros in place of unwritten data
+    # A hash has 64 hex digits, and a torn entry must begin like an entry. Anything else may be another kind of file.
     if (whole and len(chain) != 64) or begun[: len(_ENTRY_PREFIX)] != _ENTRY_PREFIX[: len(begun)]:
         raise ConfigError(
             f"audit_file = {path!r} does not end with a whole entry",

@@ -125,6 +125,7 @@ class Authorized:
                 item = _read_line(line)
             except ValueError as error:
                 refused.append(unreadable := f"line {number}: {error}")
+                # A last line without a newline means that the text may be cut off.
                 if strict or not _only_grants(line) or not line.endswith("\n"):
                     raise ValueError(unreadable) from None
                 continue
@@ -146,6 +147,7 @@ class Authorized:
 
         Comments, blank lines and unchanged lines stay in place.
         """
+        # An ordered set of the keys and rules that `former` has not shown yet. Those that remain are appended.
         missing: dict[object, None] = dict.fromkeys((*self.entries, *self.rules.all))
         lines = []
         for line in former.splitlines():
@@ -157,6 +159,7 @@ class Authorized:
             if item is None or item in missing:
                 missing.pop(item, None)
                 lines.append(line)
+            # The line's key or rule is removed, but its comment stays.
             elif comment := split_comment(line)[1]:
                 lines.append(comment)
         lines = [line for line in lines if not _REVISION.match(line)]
@@ -215,6 +218,7 @@ def _read_line(line: str) -> AuthorizedKey | Rule | None:
 
 def _only_grants(line: str) -> bool:
     """Return whether a line can only add access, so that skipping it grants nothing."""
+    # "deny " within the line may be a deny rule that has lost its line break.
     return line.lower().split()[0] in (*ROLES, "allow") and "deny " not in line.lower()
 
 

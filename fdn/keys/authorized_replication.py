@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 __all__ = ("KEY", "AuthorizedSetReplicator", "changes_authorized_set")
 
 KEY: Final = "fdn/authorized"
+# A write to any key with this prefix counts as a change of the authorised set.
 _RESERVED: Final = "fdn/"
 _POLL_S: Final = 1.0  # the interval between two checks whether the Raft group exists
 
@@ -98,9 +99,11 @@ class AuthorizedSetReplicator:
             raise BadRequest(f"this is not a valid authorised set: {error}") from None
         self._check_no_lockout(wanted)
         entry = await self._store.read(KEY)
+        # The revision of the set in the store; 0 if none is stored.
         held = 0 if entry.value is None else Authorized.parse(entry.value.decode()).revision
         newest = max(held, self._keyring.authorized.revision)
         agreed = Authorized(wanted.entries, newest + 1, wanted.rules.all)
+        # `replace` returns 0 if the entry has changed since it was read.
         if wanted.revision < newest or not await self._store.replace([entry], {KEY: str(agreed).encode()}):
             raise Conflict(
                 f"this set was made from revision {wanted.revision}, and there is a newer one",
@@ -120,6 +123,7 @@ class AuthorizedSetReplicator:
         leaders = [it.standing for it in alive.values() if it.standing and it.standing.role == "leader"]
         future_voters = [node for node, it in alive.items() if not it.is_stateless]
         voters = max(leaders, key=lambda it: it.term).voters if leaders else future_voters
+        # The number of living voters that would still have a valid node key.
         left = sum(
             any(map(self._keyring.is_member, wanted.entries_of(alive[node].name))) for node in voters if node in alive
         )

@@ -94,6 +94,7 @@ def read_authorized(folder: Path) -> Authorized:
         ConfigError: The file is missing or damaged, or other users can write it.
     """
     path = folder / AUTHORIZED
+    # 0o022 is write permission for the group or for others.
     text = _read(path, forbidden=0o022, risk="others can write it, and could let themselves in", chmod_hint="go-w")
     try:
         return Authorized.parse(text)
@@ -175,6 +176,7 @@ class KeyFolder:
         path = self.path / f"{name}{_SUFFIX}"
         try:
             _write_atomically(
+                # The key file has no expiry: only the authorised set states it.
                 path, f"{_HEAD.format(name=name)}{entry._replace(until='')} {secret.hex()}\n{storage}", 0o600
             )
         except OSError as error:
@@ -191,6 +193,7 @@ class KeyFolder:
             paths = {self.path / f"{entry.name}{_SUFFIX}" for entry in entries if entry.role == "node"}
             texts = {path: _read_secret(path) for path in sorted(paths) if path.exists()}
             try:
+                # The nodes' key files may hold storage keys that `storage-keys` lacks, so these are merged in first.
                 self._add_storage_key(key for path in texts for key in read_key(path).storage_keys)
                 storage = _storage_lines(self._storage_keys())
                 for path, text in texts.items():

@@ -64,6 +64,7 @@ class Keyring:
         self._suppressor = PeerLogSuppressor()
         self.on_changed: Callable[[str], None] = lambda difference: None
         self._file_stamp = self._read_file_stamp()
+        # None if no second copy is kept: there is no data directory, or it is the key folder itself.
         self._data_dir = Path(data_dir) if data_dir and Path(data_dir).resolve() != own.folder.resolve() else None
         self._failed = FailedHandshakes()
         # `_authorized` is the set in force, and `_agreed` the set that belongs in the key folder. `_persisted` is the
@@ -91,6 +92,8 @@ class Keyring:
         if entry is None:
             return f"key {key.hex()[:16]}... is not authorised"
         if self.is_member(entry):
+            # A node that authenticates explains the anonymous failures around this time: it may have tried other keys
+            # first.
             self._failed.admitted()
         return f"key {key.hex()[:16]}... was authorised until {entry.until}" if entry.is_expired(self._wall()) else ""
 
@@ -105,6 +108,8 @@ class Keyring:
 
         A repeated refusal is reported only once a minute, so that a peer cannot fill the log.
         """
+        # A node that knows only an address tries each node key in turn, so an anonymous failure may be harmless.
+        # `_failed` holds it back for `report_failed_handshakes`.
         if not who and len(self._authorized.node_keys(self._wall())) > 1:
             self._failed.failed(endpoint, reason)
         else:
@@ -215,6 +220,7 @@ class Keyring:
                 old,
                 now,
             )
+            # This makes `persist` overwrite the stale file with the set in force.
             self._agreed, self._persisted = self._authorized, after
             return False
         return self._replace(after)
@@ -329,4 +335,5 @@ def _difference(before: Authorized, after: Authorized) -> str:
         for word, some in (("added", after.lines - before.lines), ("revoked", before.lines - after.lines))
         for line in sorted(some)
     ]
+    # At most 20 changes are listed.
     return "; ".join(words[:20])

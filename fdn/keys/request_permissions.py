@@ -47,10 +47,12 @@ def is_audited(request: str) -> bool:
 def acts_of(request: str, payload: Any) -> Iterator[tuple[str, str]]:
     """Yield each act that a request needs, with its subject."""
     act, subject = permission_of(request)
+    # An empty act marks a request that any key may send.
     if not act:
         return
     fields = payload if isinstance(payload, Mapping) else {}
     match subject:
+        # Without a declared subject, the request's own name is the subject.
         case "":
             yield act, request.removeprefix("fdn.")
         case "<key>" | "<prefix>":
@@ -78,6 +80,7 @@ def owners_of(key: str, prefix: bool = False) -> list[str]:
 
 
 def _declared(request: str) -> tuple[Permission, bool]:
+    """Return a request's permission, and whether the request is audited."""
     if request in UNRESTRICTED_REQUESTS:
         return Permission(""), False
     if request not in _UNTYPED and (found := typed_request(request)):

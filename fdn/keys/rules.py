@@ -64,6 +64,7 @@ class Rule(NamedTuple):
         if len(words) != 4 or words[0].lower() not in _EFFECTS:
             raise ValueError("expected allow or deny, and WHO ACT WHAT")
         effect, who, act = (unquote(word).lower() for word in words[:3])
+        # WHAT keeps its letter case, unlike the other words.
         rule = cls(effect, who, act, unquote(words[3]) or words[3])
         if not _WHO.fullmatch(rule.who):
             raise ValueError(f"{rule.who!r} is not a valid WHO: expected a name, @node or @client")
@@ -153,6 +154,8 @@ def split_comment(line: str) -> tuple[str, str]:
     """Split a line into content and comment. In a rule about keys or locks, `issue #5` is content."""
     line = trim(line)
     words = line.lower().split()
+    # Subjects that are separated by slashes may contain blanks. There, a `#` begins a comment only after two blanks or
+    # a tab, or if it stands alone.
     has_blanks = len(words) > 2 and ACTS.get(words[2]) == "/"
     comment = re.search(r"^#|(\s\s|\t)#|\s#(\s|$)" if has_blanks else r"(^|\s)#", line)
     return (line[: comment.start()].rstrip(), line[comment.start() :].lstrip()) if comment else (line, "")

@@ -36,6 +36,7 @@ _SCANNED_MAX: Final = 4096
 _COPY_SCANNED_MAX: Final = 128
 _plain = msgspec.msgpack.Decoder()
 _BUFFER_TYPES: Final = (memoryview, bytes, Any)
+# The `take` of a body without attachments.
 _NOTHING: Final = attachment_taker(())
 _BUFFERS: Final = (bytes, bytearray, memoryview, array.array)
 
@@ -82,6 +83,7 @@ def unpack(parcel: Parcel, decoder: "msgspec.msgpack.Decoder[T]") -> T:
         ValueError, TypeError, RecursionError: The parcel does not match the type, or violates the specification.
     """
     kind: Any = decoder.type
+    # The buffer, if the whole payload is one buffer; otherwise None.
     only = parcel.only
     if only is not None and kind in _BUFFER_TYPES:
         return memoryview(only).toreadonly() if kind is memoryview else bytes(only)  # type: ignore[return-value]
@@ -128,6 +130,7 @@ def on_ext(code: int, data: memoryview, take: Callable[[int], Buffer] = _NOTHING
 def on_ext_writable(code: int, data: memoryview) -> Any:
     """Do `on_ext` for data that its reader owns: each array is a writable copy."""
     value = on_ext(code, data)
+    # "K" keeps the array's memory layout.
     return value.copy("K") if code == EXT_ARRAY else value
 
 
@@ -146,7 +149,9 @@ class _PartExtractor:
 
     def __init__(self, attachments_max: int = _ATTACHMENTS_MAX) -> None:
         self._attachments_max = attachments_max
+        # An extension in the MessagePack names an attachment by its index in this list.
         self.attachments: list[Buffer] = []
+        # The number of values that may still be searched.
         self._left = _SCANNED_MAX
 
     def replace_parts(self, value: Any) -> Any:
@@ -226,6 +231,7 @@ class _BufferCopier(_PartExtractor):
             return copy.copy(value)
         if is_model_instance(value):
             return self._replace_in_fields(value, tuple(vars(value)), object.__setattr__)
+        # The base class returns a changed tuple as a list, so the type is restored.
         copied = super().replace_parts(value)
         return tuple(copied) if type(value) is tuple else copied
 

@@ -12,6 +12,7 @@ from fdn.messages.blob_reference import HOLDERS_MAX, Reference
 
 __all__ = ("Blob", "BlobBackend", "Progress", "backends_of")
 
+# Gets the bytes present, and the total size.
 Progress = Callable[[int, int], object]
 
 
@@ -62,6 +63,7 @@ class Blob:
 
     def __init__(self, reference: Reference, home: BlobBackend | None = None, times: int = 0) -> None:
         self.reference = reference
+        # None for a received blob; `_find_backend` then picks a node of the current loop.
         self._backend = home
         self._holds = times  # the holds on the content that `release` must drop
 

@@ -180,6 +180,7 @@ def sees_messages(interceptor: Interceptor) -> bool:
         for name in ("on_send", "on_dispatch", "on_run")
         if getattr(getattr(interceptor, name, None), "__func__", None) is not vars(Interceptor)[name]
     ]
+    # An interceptor that overrides nothing stays in the chains too.
     return overridden != ["on_run"]
 
 

@@ -30,6 +30,7 @@ from fdn.warnings.values import MODEL_CHANGES, OFFSET_LOST, TYPE_LOST, UNSET_FIE
 
 __all__ = ("has_timestamp", "may_differ", "report_changes", "stored_changes")
 
+# The types that reach an untyped receiver as text.
 _TEXTS: Final = (decimal.Decimal, uuid.UUID, datetime.date, datetime.time, datetime.timedelta, pathlib.PurePath)
 _ITEMS_MAX: Final = 100  # of one container, whose items are mostly alike
 # finds the three forms of a MessagePack timestamp
@@ -39,6 +40,7 @@ has_timestamp: Final = re.compile(rb"\xff(?<=[\xd6\xd7\x0c]\xff)").search
 def may_differ(sent: Any, arrived: Any, packed: bytes) -> bool:
     """Return whether a value is worth the walk of `report_changes`. Equality ignores a `datetime`'s offset."""
     try:
+        # 0xFF is the extension type of a timestamp; this cheap test comes before the search.
         return bool(sent != arrived or (0xFF in packed and has_timestamp(packed)))
     except Exception:  # an array has no truth value
         return True
@@ -105,6 +107,7 @@ def _changes(value: Any, kind: Any, is_reply: bool) -> Iterator[tuple[WarningKin
     name = type(value).__name__
     fields = _fields_of(value)
     is_untyped = isinstance(kind, kinds.AnyType) or getattr(kind, "cls", None) is object
+    # The values to descend into, each with its type at the receiver, or None if that is unknown.
     parts: Iterable[tuple[Any, Any]] = ()
     if isinstance(value, datetime.datetime) and value.tzinfo is not None:
         if value.utcoffset():
@@ -115,6 +118,7 @@ def _changes(value: Any, kind: Any, is_reply: bool) -> Iterator[tuple[WarningKin
             form = "text" if isinstance(value, _TEXTS) else "a plain value"
             yield TYPE_LOST, f"a {name} arrives as {form}, and the annotation {name} would keep it"
     elif is_model_instance(value):
+        # Whether the receiver decodes the model as its own class. An unknown annotation counts as that.
         is_own = kind is None or isinstance(value, getattr(kind, "cls", ()) if type(kind) is kinds.CustomType else ())
         if is_own and not is_reply and (detail := _model_change(value)):
             yield MODEL_CHANGES, detail

@@ -26,6 +26,7 @@ from fdn.warnings.log import WarningLog
 __all__ = ("OTHER", "FoldedSubject", "Meter", "MeterTable", "Recorder", "RunTimer")
 
 T = TypeVar("T")
+# The name under which targets and error kinds beyond their limits are counted.
 OTHER: Final = "(other)"
 
 _log = logging.getLogger("fdn.messages.meters")
@@ -94,10 +95,13 @@ class Meter(HistogramMetric):
 
     def done(self, began: float, scope: Scope | None, peer: str, call_id: int = 0, name: object = None) -> None:
         """Record a message that has just succeeded. A caller's `call_id` joins its span to the handler's."""
+        # `_pending` is the base class's buffer of durations. At `_batch` entries, `_fold` moves them into the histogram
+        # `_folded`.
         now, pending = self._now, self._pending
         seconds = now() - began
         pending.append(seconds)
         if call_id or scope is not None:
+            # A `fdn.messages.spans.RingEntry`. `name` is the `FoldedSubject` that stands for this meter, if any.
             self._ring.append((name or self, began, seconds, scope, peer, call_id, None))
             if scope is not None and (scope.headers or scope.tracestate):
                 self._spans.on_headers(scope)
@@ -114,6 +118,7 @@ class Meter(HistogramMetric):
         now = self._now()
         self.observe(now - began)
         self._spans.on_failed((name or self, began, now - began, scope, peer, call_id, None), error)
+        # A cancellation that another node reports (it has a `node`) counts as an ordinary error.
         if not isinstance(error, asyncio.CancelledError | GeneratorExit | Cancelled) or getattr(error, "node", None):
             self.count_exception(error)
         elif scope is not None and 0 < scope.deadline_at <= now + _DEADLINE_SLACK_S:
@@ -183,6 +188,7 @@ class Meter(HistogramMetric):
         super()._take_pending()
         # follow the p99, so that `on_long` gets fewer spans to reject
         if self._was_slow and self._folded.count >= _P99_SAMPLES_MIN:
+            # The factor 0.99 lowers the p99 by one bucket of the histogram.
             self._slow_s = max(self._spans.slow_min_s, 0.99 * (self._folded.quantile(0.99) or 0.0))
             self._was_slow = self._slow_s > self._spans.slow_min_s
         if messages := self.untimed - self._booked:
@@ -246,8 +252,10 @@ class MeterTable:
             whole = str(target)
             name = whole[:_TARGET_CHARACTERS_MAX]
             if not self._activity.startswith("event"):
+                # All instances of a service (`service@instance`) share one meter.
                 name = name.partition("@")[0]
             if not name.isprintable():
+                # Escape control characters. A lone surrogate stays, so that `_add` counts the name as "(invalid)".
                 name = "".join(it if it.isprintable() or "\ud800" <= it <= "\udfff" else ascii(it)[1:-1] for it in name)
             meter = self.meters.get(name) or self.meters.get(self.fold(name)) or self._add(name)
             # subjects with ids may fill only half the cache, which leaves space for later names
@@ -268,6 +276,7 @@ class MeterTable:
         return name if self._shapes is None or self._is_named(name) else self._shapes.fold(name)
 
     def _is_named(self, name: str) -> bool:
+        """Return whether a subscription has declared this name, and it has no digit. It is then never folded."""
         return name in self.declared and not has_digit(name)
 
     def _add(self, name: str) -> Meter:
@@ -275,6 +284,7 @@ class MeterTable:
         if name == OTHER or not name.isprintable():
             name = "(invalid)"
         elif self._shapes is not None and not self._is_full and not self._is_named(name):
+            # `family` holds the existing targets that a newly learned shape may cover.
             family = self._shapes.learn_numbers(self.fold(name), self.meters)
             if not family and len(self.meters) >= self._targets_max:
                 family = self._shapes.learn_words({it: meter.read().count for it, meter in self.meters.items()})
@@ -419,6 +429,7 @@ def _covers(pattern: str, subject: str) -> bool:
 
 
 def _clock_of(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
+    """Return the loop's clock, or `time.monotonic` where that gives the same time faster or more precisely."""
     is_standard = getattr(loop.time, "__func__", None) is asyncio.BaseEventLoop.time
     is_rounded = type(loop).__module__ == "uvloop" and abs(loop.time() - time.monotonic()) < 1  # to milliseconds
     return time.monotonic if is_standard or is_rounded else loop.time

@@ -56,6 +56,7 @@ def _bounded(cls: Any, **bounds: Any) -> Any:
 def _may_hold(kind: Any, value: Any) -> bool:
     if not isinstance(kind, kinds.CustomType):
         return type(value) in classes_of(kind)
+    # A `CustomType` is a leaf: a stand-in class, whose `original` is the annotation that it replaces.
     plain, _ = unwrapped(getattr(kind.cls, "original", None))
     return value in typing.get_args(plain) if typing.get_origin(plain) is typing.Literal else type(value) is plain
 
@@ -103,6 +104,7 @@ def _outline(annotation: Any, seen: dict[Any, Any]) -> kinds.Type | None:
             shell.item_types = tuple(map(inner, arguments))
         elif isinstance(shell, kinds.DictType) and len(arguments) == 2:
             shell.key_type, shell.value_type = map(inner, arguments)
+    # Without `_is_meta`, `unwrapped` returns pydantic's constraints instead.
     _, metadata = unwrapped(annotations.resolved(annotation, {}))
     return Constrained(kind, annotation=plain, metadata=metadata) if metadata else typing.cast(kinds.Type, kind)
 
@@ -111,6 +113,7 @@ def _outermost(plain: Any, metas: tuple[Any, ...]) -> kinds.Type | None:
     """Describe a type without its arguments. Return None if msgspec does not know it, or refuses its `Meta`."""
     blanks = tuple(it if it is ... else Any for it in typing.get_args(plain))
     try:
+        # The final None keeps `Annotated` valid when there is no `Meta`.
         kind = kinds.type_info(Annotated[(typing.get_origin(plain)[blanks] if blanks else plain, *metas, None)])
     except TypeError:
         return None
@@ -132,6 +135,7 @@ def _record(plain: Any, hints: Mapping[str, Any], inner: Callable[[Any], kinds.T
         record, defaults = kinds.TypedDictType(plain, ()), dict.fromkeys(cls.__optional_keys__, msgspec.NODEFAULT)
     seen[plain] = record  # before its fields, which may refer to it
     record.fields = tuple(
+        # The first two arguments are the field's name and its encoded name.
         kinds.Field(
             name,
             name,
@@ -156,6 +160,7 @@ def _hints_of(plain: Any) -> dict[str, Any]:
     except NameError:
         return {}
     names = [it.name for it in dataclasses.fields(cls)] if dataclasses.is_dataclass(cls) else hints
+    # The type arguments of a generic class, by type variable.
     bound = dict(zip(getattr(cls, "__parameters__", ()), typing.get_args(plain), strict=False))
     return {name: annotations.resolved(hints[name], bound) for name in names}
 

@@ -42,6 +42,7 @@ class Observer:
     continues. Every `begin` is followed by exactly one `end`.
     """
 
+    # How often this observer has raised; `report_fault` counts it.
     _faults = 0
 
     def begin(self, activity: Activity, target: str, envelope: Envelope | None) -> Any:
@@ -98,6 +99,7 @@ def combined(observers: Sequence[Any]) -> Observer | None:
 
 def report_fault(observer: Observer) -> Any:
     """Log the exception being handled, on an observer's 1st, 2nd, 4th, 8th... failure. Returns None, as a token."""
+    # Written through `vars`, so that it also works for a frozen subclass.
     faults = vars(observer)["_faults"] = observer._faults + 1
     if faults.bit_count() == 1:
         log_failure(
@@ -170,6 +172,7 @@ def observed_eagerly(
         except BaseException as error:
             end(observer, token, "", error)
             raise
+        # A `CompletedFuture` means that the message has already been sent.
         if type(sending) is not CompletedFuture:
             return _ending(observer, token, "", sending)
         try:

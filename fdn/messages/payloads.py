@@ -76,6 +76,7 @@ def encode(value: object) -> Any:
         return _encode_parts(value)
     try:
         body = msgspec.Raw(_encoder.encode(value))
+    # `encode_hook` raises `TooLarge` for a large array, and msgspec `BufferError` for a view that is not contiguous.
     except (TooLarge, BufferError):
         return _encode_parts(value)
     except _UNENCODABLE as error:
@@ -243,7 +244,9 @@ class Signature:
         self._name = name
         self.names = tuple(parameter.name for parameter in taken)
         self._by_keyword = _needs_keywords(parameters, injected)
+        # Whether the only parameter has a default, which a nil body then selects.
         self._optional = len(taken) == 1 and taken[0].default is not inspect.Parameter.empty
+        # With several parameters, `_by_name` decodes a map and `_by_position` an array. With one, only `_value` is set.
         self._by_name: msgspec.msgpack.Decoder[Any] | None = None
         self._by_position: msgspec.msgpack.Decoder[Any] | None = None
         self._value: msgspec.msgpack.Decoder[Any] | None = None
@@ -255,6 +258,7 @@ class Signature:
             self._by_position = decoder(_struct(name, taken, hints, array_like=True))
         self.single = None if self._optional else self._value
         required = {each.name: hints.get(each.name, Any) for each in taken if each.default is each.empty}
+        # The request stream's item type is checked too. Without a stream it is `Any`, under an empty name.
         self.config_error = undecodable_error(name, required | {self.stream_name or "": item})
 
     def arguments(self, body: Body) -> tuple[Any, ...]:
@@ -356,6 +360,7 @@ def is_async_handler(function: Callable[..., Any]) -> bool:
     # a fast path, because this runs for each step
     if inspect.isfunction(function) and function.__code__.co_flags & inspect.CO_COROUTINE:
         return True
+    # asyncio's mark is a bare `object()`. The exact type test excludes the attributes that a mock invents.
     return inspect.iscoroutinefunction(function) or type(getattr(function, "_is_coroutine", None)) is object
 
 
@@ -365,6 +370,7 @@ def _needs_keywords(parameters: Mapping[str, inspect.Parameter], injected: Colle
     for name in injected:
         if name is not None and parameters[name].kind is inspect.Parameter.POSITIONAL_ONLY:
             raise TypeError(f"its parameter {name!r} cannot be given by keyword; remove the / after it")
+    # The last parameters, as many as are injected. If one of them is not injected, it follows an injected one.
     behind = list(parameters)[len(parameters) - len(injected) :]
     return inspect.Parameter.KEYWORD_ONLY in kinds or bool(set(behind) - set(injected))
 

@@ -105,6 +105,7 @@ class _CompletionBuilder:
         self._is_new = is_new
         # the depth of enclosing pydantic dataclasses, whose senders run the current type's validators
         self._dataclasses = 0
+        # The completion of each record type by the `id` of its description, so that recursive types end.
         self._records: dict[int, _Completion] = {}
 
     def build(self, kind: Any) -> _Completion | None:
@@ -150,6 +151,7 @@ class _CompletionBuilder:
         fields: list[tuple[str, _Completion]] = []
         defaults = _defaults_of(kind)
         cls = typing.get_origin(kind.cls) or kind.cls
+        # `unnoted` holds the defaults that are not in `FILLED` yet.
         unnoted = {name for name, _, _ in defaults if cls.__dictoffset__}  # msgspec itself fills slots
 
         def complete_map(value: Any) -> Any:
@@ -269,6 +271,8 @@ def _check_of(kind: Constrained, make: Callable[[Constrained, Any], Callable[[An
     """Let pydantic check the outermost level only, because it knows no Struct. The value itself is handed on."""
     classes = classes_of(kind)
     is_scalar = not any(isinstance(it, RecordType | Constrained | kinds.CustomType) for it in types_in(kind.type))
+    # The type that pydantic gets: the whole annotation if it has no nested record or constraint, else the bare
+    # container, else `Any`.
     base = kind.annotation if is_scalar else classes[0] if classes in ([list], [set], [tuple], [dict]) else Any
     try:
         validate = make(kind, base)

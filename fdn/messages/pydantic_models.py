@@ -56,6 +56,8 @@ _WIRE_FORMS: Final = (
 
 
 class _AcceptsAll(type):
+    """A metaclass that counts every value as an instance, so that msgspec accepts any result of `load_model`."""
+
     def __instancecheck__(cls, instance: object) -> bool:
         return True
 
@@ -134,6 +136,7 @@ def load_stored(kind: Any, value: Any) -> Any:
     try:
         return load_marked(kind, value)
     except ValueError:
+        # The predicate treats every key as marked unset.
         return load_model(kind, without_defaults(_annotation_of(kind), value, lambda key: True))
 
 
@@ -189,6 +192,7 @@ def validator_of(annotation: Any, *, reads_marks: bool = False) -> Callable[[Any
             except invalid as error:
                 if not all(each["type"] in _WIRE_FORMS for each in error.errors()):
                     raise
+                # Every error is about a wire form, so a strict model gets a second, lax validation.
                 return run(value, strict=False)
         except invalid as error:
             title = "value" if "function-" in error.title else error.title  # pydantic lists the validators there
@@ -308,4 +312,5 @@ def _marked(dump: dict[Any, Any], model: Any) -> dict[Any, Any]:
 
 
 def _names_model(kind: Any) -> bool:
+    # `__value__` is the target of a `type` alias.
     return is_model(kind) or any(map(_names_model, typing.get_args(getattr(kind, "__value__", kind))))

@@ -28,6 +28,7 @@ __all__ = ("KNOWS", "OFFERS_BYTES_MAX", "RecordAcks")
 KNOWS: Final = "fdn.node.knows"
 # Beside the offers, the record holds the node's state, and each part's bytes with their name and framing.
 _PARTS_BYTES_MAX: Final = sum(each.record_bytes_max + len(each.name) + 4 for each in PARTS if each.record_bytes_max)
+# 256 bytes are reserved for the node's state.
 OFFERS_BYTES_MAX: Final = RecordsSettings().record_bytes_max - 256 - _PARTS_BYTES_MAX
 _REQUEST_TIMEOUT_S: Final = 0.5  # the timeout of one request
 _WAITING_MAX: Final = 128  # requesters that wait here at once
@@ -93,6 +94,7 @@ class RecordAcks:
         self._waiting += 1
         try:
             async with asyncio.timeout(min(max(timeout_ms, 0), _TIMEOUT_MS_MAX) / 1000):
+                # Without a record of that node, (-1, -1) sorts before every version.
                 while (self._control.record_version(node) or (-1, -1)) < wanted:
                     await self._control.next_view()
                 await self._caught_up()
@@ -106,6 +108,7 @@ class RecordAcks:
         """Return the members that must confirm: all live ones, or the neighbours in a large cluster or join storm."""
         view = self._control.view()
         living = _living(view)
+        # `direct_max` is the largest number of nodes that this node contacts directly.
         if len(living) <= view.direct_max and not (is_start and self._control.is_join_storm()):
             return living
         return {node for node in living if view.members[node].neighbour}

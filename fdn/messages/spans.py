@@ -25,7 +25,9 @@ __all__ = ("ErrorGroup", "RingEntry", "SpanFailure", "SpanRing", "Symptom", "gro
 _PACKAGE: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _STANDARD_LIBRARY: Final = os.path.dirname(os.__file__) + os.sep
 _DEADLINE_SLACK_S: Final = 0.001
+# Each kind may report `kept_per_method` symptoms in this period.
 _QUOTA_S: Final = 60.0
+# The limit of the kinds with a quota, and also of the queued symptoms.
 _QUOTAS_MAX: Final = 4096
 _SAMPLES_MIN: Final = 100  # fewer samples have no p99
 _HEADERS_BYTES_MAX: Final = 16 << 20  # for the headers in the whole ring
@@ -150,6 +152,7 @@ class SpanRing:
         if seconds >= p99_s and not meter.target.startswith("fdn."):
             if meter.activity.endswith(".in") and not trace_id_of(entry):  # a cast or event from outside any trace
                 entry = (*entry[:3], Scope(new_trace(), new_span()), *entry[4:])
+            # `entry[5]` is the id of an outgoing call, whose trace begins at the receiver.
             if entry[5] or trace_id_of(entry):
                 self._offer("slow", f"{meter.activity} {meter.target}", entry)
 
@@ -175,6 +178,7 @@ class SpanRing:
         self._offer("deadline" if failure.type == "DeadlineExceeded" else "error", kind, entry)
         if isinstance(error, Error) and not _counts_here(error, meter.activity, scope, began + seconds):
             return
+        # Popping and inserting moves the group to the end, as the most recent.
         group = self.groups[kind] = self.groups.pop(kind, ErrorGroup(failure, meter.target, began + seconds))
         group.failure, group.last, group.count = failure, began + seconds, group.count + 1
         group.trace_id = trace_id_of(entry)
@@ -204,6 +208,7 @@ class SpanRing:
         if full_at <= now:
             full_at, slowest_s = now, 0.0
         full_at += _QUOTA_S / self._per_method
+        # The bucket is empty if refilling it would take more than one period. 1e-6 absorbs rounding errors.
         if full_at - now > _QUOTA_S + 1e-6 and seconds <= 2 * slowest_s:
             self.skipped += 1
             return
@@ -241,6 +246,8 @@ def _counts_here(error: Error, activity: str, scope: Scope | None, now: float) -
 def _failure_of(error: BaseException, with_place: bool) -> SpanFailure:
     name = error.remote_type if isinstance(error, RemoteError) else type(error).__qualname__
     message = clipped(str(vars(error).get("message", "")) if isinstance(error, Error) else message_of(error), 200)
+    # `is_own` is set by the first frame outside installed packages. From then on, a library's frame cannot become the
+    # place.
     place, is_own = None, False
     for frame, line in traceback.walk_tb(error.__traceback__ if with_place else None):
         file = frame.f_code.co_filename

@@ -65,6 +65,7 @@ def valid_event_id(id: object) -> str:
         raise BadRequest(
             f"id={id!r:.300}", hint=f"expected 1 to {_CHARACTERS_MAX} printable characters: write id=str(value)"
         )
+    # This turns a subclass of `str`, such as an enum member, into its plain text.
     return str.__str__(id)
 
 
@@ -163,6 +164,7 @@ class PatternTrie(Generic[T]):
         """Return the values of all patterns that match a subject, once for each time that they were added."""
         found: list[T] = []
         reached = [self._root]
+        # Whether wildcards may match the current token. They cannot match a system subject's first token.
         wild = not _is_system(subject)
         for token in subject.split("."):
             below: list[_Branch[T]] = []

@@ -41,6 +41,7 @@ _CONVERTERS: Final = frozenset({"AfterValidator", "PlainValidator", "WrapValidat
 _PREPARERS: Final = frozenset({"BeforeValidator", "WrapValidator"})  # they get the value before the constraints do
 _VALIDATORS: Final = _CONVERTERS | _PREPARERS
 _REPLACERS: Final = frozenset({"PlainValidator", "SkipValidation"})  # pydantic ignores the type under them
+# The class of the decoded values, for each description that has no `cls` of its own.
 _CLASSES: Final[dict[type, type]] = {
     kinds.BoolType: bool,
     kinds.IntType: int,
@@ -80,6 +81,7 @@ class Constrained(kinds.Metadata, kw_only=True):
 
     def __post_init__(self) -> None:
         names = {(it if isinstance(it, type) else type(it)).__name__ for it in self.metadata}
+        # `metadata` arrives with all of pydantic's items, and is reduced to the constraints at the end.
         if names & _REPLACERS:
             self.lenient = Annotated[(Any, *self.metadata)]
         elif names & _PREPARERS:
@@ -143,6 +145,7 @@ def alias_paths(kind: kinds.Type) -> list[tuple[str, list[Any]]]:
     for name, info in fields.items():
         alias = info.validation_alias or info.alias
         paths = (getattr(it, "path", [it]) for it in getattr(alias, "choices", [alias] if alias else []))
+        # A path has several keys if the alias points into a nested value (pydantic's `AliasPath`).
         found += [(name, path) for path in paths if len(path) > 1 or path[0] not in fields]
     return found
 
@@ -211,6 +214,7 @@ def _constrain_fields(record: RecordType, seen: dict[Any, RecordType]) -> None:
 def _is_converted(cls: Any, name: str, metadata: Iterable[Any]) -> bool:
     """Return whether a pydantic dataclass changes a field after its constraints. A sender then sends the result."""
     validators = (it.info for it in cls.__pydantic_decorators__.field_validators.values())
+    # A field validator for "*" applies to every field.
     return any(it.mode != "before" and {name, "*"} & {*it.fields} for it in validators) or any(
         type(it).__name__ in _CONVERTERS for it in metadata
     )
@@ -249,6 +253,7 @@ def unwrapped(annotation: Any, is_wanted: Callable[[Any], bool] = _is_for_pydant
             annotation = annotation.__origin__
         elif getattr(origin, "_name", "") in _WRAPPERS:
             [annotation] = typing.get_args(annotation)
+        # `__supertype__` marks a `NewType`.
         elif hasattr(annotation, "__supertype__"):
             annotation = annotation.__supertype__
         else:

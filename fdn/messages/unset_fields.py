@@ -56,6 +56,7 @@ def without_defaults(annotation: Any, value: Any, may_omit: Callable[[Any], bool
     [kind] = members
     arguments = [it for it in typing.get_args(kind) if it is not ...] or [Any]
     if type(value) is list:
+        # A list has one item type, and a tuple one for each position; the modulo serves both.
         return [without_defaults(arguments[at % len(arguments)], it, may_omit) for at, it in enumerate(value)]
     if not hasattr(kind, "model_fields"):
         is_mapping = len(arguments) == 2
@@ -109,6 +110,7 @@ def with_sent_fields_set(schema: Any) -> Any:
     aliases = {it.get("serialization_alias"): name for name, it in copy["fields"].items()}
 
     def forget(sent: Any, validate: Callable[[Any], Any]) -> Any:
+        # A "model-fields" schema returns the field values, the extra fields, and the set of the fields that were given.
         values, extra, given = validate(sent)
         marked = filter(is_unset, sent) if type(sent) is dict else ()
         return values, extra, given - {aliases.get(key, key) for key in marked}
@@ -119,6 +121,7 @@ def with_sent_fields_set(schema: Any) -> Any:
 def borrows_name(model: Any, name: str) -> bool:
     """Return whether a field reads the name of another field as its alias."""
     alias = model.model_fields[name].validation_alias
+    # Of an `AliasChoices`, only the first choice counts, and of an `AliasPath` only the first key.
     alias = getattr(alias, "choices", [alias])[0]
     key = getattr(alias, "path", [alias])[0]
     return key != name and key in model.model_fields

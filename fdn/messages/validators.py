@@ -36,6 +36,7 @@ __all__ = (
 )
 
 _T = TypeVar("_T")
+# The first detail of each warning during `decode_validated`. Outside it, the value is None, and no validator runs.
 _findings: Final = contextvars.ContextVar[dict[WarningKind, str] | None]("fdn_findings", default=None)
 
 
@@ -124,6 +125,7 @@ def dataclass_check(annotation: Any) -> Callable[[Any], Any]:
             if plain_form(once) != plain_form(value) and are_equal(once, validator()(_input_of(once))):
                 note_finding(VALIDATOR_RESULT_UNUSED, f"the validators of {cls.__name__} would change a value")
         except (TypeError, ValueError, RuntimeError) as error:
+            # The field that each error names; empty for an error of the whole dataclass.
             for name in (next(iter(it["loc"]), "") for it in _errors_of(error)):
                 if not _is_converted(value, name):
                     where = f"{cls.__name__}.{name}" if name in cls.__pydantic_fields__ else cls.__name__
@@ -141,6 +143,7 @@ def ignored_bounds(annotation: Any, seen: set[Any], field: str = "") -> Iterator
         yield from [field] if field and any(getattr(annotation, it) is not None for it in BOUNDS) else ()
     elif not is_model(annotation):
         yield from (name for it in typing.get_args(annotation) for name in ignored_bounds(it, seen, field))
+    # A stand-in class; see `fdn.messages.pydantic_models`.
     elif not hasattr(annotation, "model_fields"):
         yield from ignored_bounds(annotation.original, seen)
     elif annotation not in seen:
@@ -169,6 +172,7 @@ def _is_converted(instance: Any, name: str) -> bool:
     after = sys.modules["pydantic"].AfterValidator
     declared = instance.__pydantic_decorators__.field_validators.values()
     own = [after(it.func) for it in declared if it.info.mode == "after" and {name, "*"} & {*it.info.fields}]
+    # The final None keeps `Annotated` valid when there is no validator.
     steps = (*(it for it in info.metadata if isinstance(it, after)), *own, None)
     held = getattr(instance, name, None)
     with contextlib.suppress(TypeError, ValueError):

@@ -144,6 +144,7 @@ class MetricFamily(Generic[M]):
                 f"metric {self._name} got {len(values)} label value(s) in order, and {sorted(named)} by name",
                 hint=f"pass one value for each of {', '.join(self._labels)}",
             )
+        # The round trip replaces lone surrogates, which UTF-8 cannot encode.
         key = tuple(str(value).encode(errors="replace").decode() for value in ordered)
         return self._series.get(key) or self._add(key)
 
@@ -171,6 +172,7 @@ class MetricFamily(Generic[M]):
             values.series[labels] = value = each.read()
             if isinstance(each, GaugeMetric):
                 low, high = each._range(restart)
+                # `low` is above `high` if the gauge has never been set. A range that is just the value is left out.
                 if low <= high and not low == high == value:
                     values.ranges[labels] = low, high
         return values
@@ -190,12 +192,14 @@ os.register_at_fork(after_in_child=_after_fork)
 class Metrics(Handle):
     """A node's metrics. Declaring a name again returns the same metric. Declarations are safe from any thread."""
 
+    # The blocking wrapper of `fdn.sync` calls these methods directly, on the caller's thread.
     _THREAD_SAFE = ("counter", "gauge", "histogram")
 
     def __init__(self, settings: MetricsSettings, run: Callable[[MetricsQuery], Awaitable[MetricsResult]]) -> None:
         self._settings = settings
         self._run = run
         self._families: dict[str, MetricFamily[Any]] = {}
+        # The names that the metrics take when exported, with each histogram's suffixes.
         self._exported: set[str] = set()
         self._checked: set[tuple[str, ...]] = set()  # the checked labels, each followed by its query's metric names
         self._lock = threading.RLock()
@@ -292,6 +296,7 @@ class Metrics(Handle):
         # An empty result suggests a wrong label in `where`; otherwise only `by` can have one.
         given = (query.by or ()) if result.series else query.where
         labels = [it for it in given if it != "*" and (it, *query.names) not in self._checked]
+        # A member that is missing for another reason than having left may have the label, so no warning is given then.
         if not labels or set(result.missing.values()) - {"left"} or len(self._checked) >= _CHECKED_MAX:
             return
         if not result.series:

@@ -26,10 +26,12 @@ _WEEK: Final = 7  # the seasons (days) in a week
 _RULES: Final = 9
 _SHARPNESS: Final = 8  # a rule with twice the error of the best has 2 ** -8 of its weight
 _SCALE_MAX: Final = 3.0  # the largest factor by which the current level may scale an earlier day
+# The share of outcomes that the bound should cover, and the step by which `_coverage_level` adapts to reach it.
 _COVERAGE: Final = 0.9
 _COVERAGE_GAIN: Final = 0.01
 _CHECKS_PER_HORIZON: Final = 3
 _CHECKS_MIN: Final = 5  # with fewer checked forecasts, the spread of the guesses widens the bound
+# The relative error up to which a forecast counts in `within_20`.
 _CLOSE: Final = 0.2
 _TINY: Final = 1e-12
 
@@ -86,14 +88,18 @@ class Forecaster:
     """
 
     def __init__(self, ahead: int, season: int, *, peak: bool = False) -> None:
+        # `_width` is the number of latest values whose maximum is the outcome.
         self._ahead, self._season, self._width = ahead, season, ahead if peak else 1
         # the steps between two "checks": forecasts that are recorded, and scored once their outcome is known
         self._every = max(1, ahead // _CHECKS_PER_HORIZON)
         self._memory = max(_CHECKS_MIN * _CHECKS_PER_HORIZON, season // self._every)  # in checks
         self._days = [season * (math.ceil(ahead / season) + day) for day in range(_WEEK)]  # lags, in steps
+        # The lag in steps of the latest whole week whose outcome is known.
         self._week = _WEEK * season * math.ceil(ahead / (_WEEK * season))
+        # For each of the seven earlier days, these pick the level at this time, and the outcome one horizon later.
         self._day_levels = operator.itemgetter(*(-1 - lag for lag in self._days))
         self._day_outcomes = operator.itemgetter(*(ahead - 1 - lag for lag in self._days))
+        # The number of values that the longest lag needs.
         self._kept = max(self._days[-1], self._week) + ahead + 1
         self._count = 0
         self._levels: list[float] = []  # the values, smoothed
@@ -105,6 +111,7 @@ class Forecaster:
         self._losses = [0.0] * _RULES
         # recent outcomes, and recent changes from the level to the outcome one horizon later
         self._typical, self._rises = SortedWindow(self._memory), SortedWindow(self._memory)
+        # Recent values of outcome minus median. Their quantile at `_coverage_level` is the margin of the bound.
         self._errors = SortedWindow(3 * self._memory)
         self._coverage_level = _COVERAGE
         # counts of forecasts: scored, within `_CLOSE` of the outcome, and with the outcome under their bound
@@ -176,6 +183,7 @@ class Forecaster:
     def _check(self, outcome: float, guesses: list[float], median: float, high: float) -> None:
         """Score a past forecast: update the rules' losses, the error windows and the coverage level."""
         self._checked = checked = self._checked + 1
+        # The gain gives a plain mean for the first `_memory` checks, and an exponential average afterwards.
         size, gain = abs(outcome) + _TINY, 1 / (checked if checked < self._memory else self._memory)
         losses = self._losses
         for rule, guess in enumerate(guesses):

@@ -29,7 +29,9 @@ _PAUSES_MAX: Final = 8192  # between two calls of `drain`
 _LOCATIONS_MAX: Final = 64
 _LATE_S: Final = 0.05  # ten switch intervals: Python code yields the lock sooner
 _CALLBACKS_S: Final = 0.25  # allowed for one pass of the loop, which competes for the lock after each system call
+# The shortest interval between two checks of `WatchingSelector`.
 _BASELINE_S: Final = 0.02
+# The process's processor seconds between two readings of each thread's time.
 _THREAD_BASELINE_S: Final = 0.1
 _FEW_THREADS: Final = 16  # with more threads than this, their times are read less often
 _WARN_S: Final = 1.0
@@ -87,7 +89,9 @@ class GilWatch:
     def __init__(self) -> None:
         self.holds: dict[str, HistogramMetric] = {}
         self.freezes = collections.deque[tuple[float, float, str, bool]]((), _LOCATIONS_MAX)
+        # The end in monotonic time, the seconds and the name of each call that `on_run` has recorded.
         self._long_runs = collections.deque[tuple[float, float, str]]((), _LOCATIONS_MAX)
+        # Each thread's processor seconds at the last `mark`, by thread id.
         self._threads: dict[int, float] = {}
         self._threads_at = self._reported_at = 0.0  # both in processor time
 
@@ -130,6 +134,7 @@ class GilWatch:
             """
             is_own = not frames[thread].f_code.co_filename.startswith((*_STANDARD_LIBRARY, _FDN))
             return (
+                # Whether the thread computed for over a quarter of the hold. `freezes` records this flag.
                 used.get(thread, 0.0) > seconds / 4,
                 # in a freeze: 2 for application code that fdn has called, 1 for other application code
                 1 + _is_handler(frames[thread]) if is_own and seconds >= _FREEZE_S else 0,
@@ -155,6 +160,7 @@ class WatchingSelector(selectors.DefaultSelector):
     def __init__(self) -> None:
         super().__init__()
         self._woke_at = time.monotonic()
+        # This thread's voluntary context switches at the last check.
         self._wakes = 0
         self._check(self._woke_at, 0.0, 0.0)
 
@@ -169,6 +175,10 @@ class WatchingSelector(selectors.DefaultSelector):
         return ready
 
     def _check(self, now: float, elapsed_s: float, allowed_s: float) -> None:
+        """Report a hold of the GIL if a step of the loop took `elapsed_s`, clearly longer than `allowed_s`.
+
+        `others_s` is the processor time of all other threads. Each call also refreshes the baselines.
+        """
         frames = current_frames() if elapsed_s > allowed_s + _LATE_S else None
         process_s = time.process_time()
         others_s = process_s - time.thread_time()
@@ -226,5 +236,6 @@ def _location(innermost: FrameType) -> str:
     return location.encode(errors="replace").decode()
 
 
+# One watch of each kind serves all nodes of the process.
 GC: Final = GcWatch()
 GIL: Final = GilWatch()

@@ -45,6 +45,7 @@ class _RunningCheck:
     def __init__(self, service: str, check: Check, endpoint: str) -> None:
         self.service = service
         self.check = check
+        # The service's `host:port`, for the TCP and HTTP checks that name no address themselves.
         self.endpoint = endpoint
         # the debounced health, which changes only after `fall` or `rise` consecutive results; `result` is the latest
         # one
@@ -139,6 +140,7 @@ class HealthChecker:
                 "last": one.result,
                 "note": one.note,
                 "age_s": round(now - one.checked_at, 3) if one.run_count else None,
+                # The number of runs so far.
                 "looks": one.run_count,
             }
             for service, running in self._running.items()
@@ -156,6 +158,7 @@ class HealthChecker:
         one.task = start_task(self._run(one), self._loop, name=f"fdn check {one.check.name} of {one.service}")
 
     def _wake(self, service: str, what: str, wanted: Callable[[Check], bool]) -> None:
+        """Wake a service's checks that are `wanted`. `what` describes them in the error if there is none."""
         waiting = [one for one in self._running.get(service, ()) if wanted(one.check)]
         if not waiting:
             raise NotFound(f"service {service!r} has no check {what} here", hint="declare it with the service")
@@ -189,6 +192,7 @@ class HealthChecker:
         one.checked_at = self._loop.time()
         one.run_count += 1
         one.has_run.set()
+        # True if the debounced health has changed.
         if one.verdict.update(one.result):
             _log.log(
                 logging.INFO if one.result is Health.PASSING else logging.WARNING,
@@ -226,6 +230,7 @@ class HealthChecker:
             return Health.CRITICAL, brief(f"{type(error).__name__}: {message_of(error)}")
 
     async def _probe_once(self, one: _RunningCheck) -> Result:
+        # Either a function, or a text of the form `scheme:rest`.
         what = one.check.what
         if not isinstance(what, str):
             returned = what()
@@ -239,6 +244,7 @@ class HealthChecker:
         if scheme == "tcp":
             host, _, port = (rest or one.endpoint).rpartition(":")
             return await connect_tcp(host.strip("[]"), int(port))
+        # `rest` is either the rest of a whole URL, or a path at the service's endpoint.
         return await probe_http(what if rest.startswith("//") else f"{scheme}://{one.endpoint}{rest}")
 
 
@@ -255,6 +261,7 @@ def _combined_status(running: Sequence[_RunningCheck]) -> ServiceCheckStatus:
     """Combine the states of a service's checks into its health and readiness."""
     waiting = next((one for one in running if one.verdict.health is None), None)
     if waiting is not None:
+        # The fields are the health, `is_ready`, the deciding check, and its note.
         return ServiceCheckStatus(Health.PASSING, False, waiting.check.name, waiting.note, is_known=False)
     unready = next((one for one in running if one.check.readiness and one.verdict.health is not Health.PASSING), None)
     health_checks = [one for one in running if not one.check.readiness]

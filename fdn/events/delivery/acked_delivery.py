@@ -149,6 +149,7 @@ class AckedDelivery:
         self._past = CausalPast(node, bounds.causal_labels_max, bounds.causal_past_max)
         self._living: dict[str, int] = {}  # the boot generation of each alive or suspect member, by node id
         self._view = EMPTY_VIEW
+        # The sequence number of the last `MessageId` that this node has generated.
         self._sequence = rng.getrandbits(_SEQUENCE_BITS)
         self._timer: asyncio.TimerHandle | None = None
         self._redelivery = Redelivery(
@@ -159,6 +160,7 @@ class AckedDelivery:
             bounds,
             loop,
             members=self._members,
+            # A lambda, because `_local` is created below.
             take_here=lambda copy: self._local.take(copy),
             publish_fact=publish_fact,
             on_change=self._on_change,
@@ -195,6 +197,7 @@ class AckedDelivery:
             Unreachable: With `confirm`, a receiver is gone without having acknowledged. Or this node stopped while the
                 caller waited for buffer space.
         """
+        # Whether a durable stream has stored the event as new; None without a stream.
         is_new = None
         # an invalid subject raises first
         if self._events.publisher.route(subject).is_stored or guarantees.id is not None:
@@ -205,6 +208,7 @@ class AckedDelivery:
             if is_new is False and guarantees.identified:
                 return Published(0, duplicate=True)
         message, ends_at = await self._build_message(Kind.EVENT, subject, payload, guarantees, identity)
+        # The destination and the queue group of each copy. The group is empty for plain subscribers.
         copies: list[tuple[Destination, str]] = []
         route = self._events.publisher.route(subject)  # look up again: the subscribers may have changed during the wait
         # A plain subscriber is one outside any queue group.
@@ -237,9 +241,11 @@ class AckedDelivery:
             self._sends = 0
             await yield_to_loop()
         members = len(copies) + plain_here + len(groups_here)
+        # `is_new` also adds the message to the dedup window. A duplicate still counts in `members`.
         plain_here = plain_here and self._local.is_new(message, "")
         groups_here = [group for group in groups_here if self._local.is_new(message, group.name)]
         if plain_here:
+            # To the plain subscribers (True), and to no queue group.
             await self._events.publisher.send_local(_event(message), True, (), message.deadline_at)
         passed_on = [await self._deliver_to_local_group(message, group, guarantees) for group in groups_here]
         if guarantees.confirm:
@@ -286,6 +292,7 @@ class AckedDelivery:
                     hint="`fdn service ls` lists the nodes that serve it",
                 )
             node = node_of_key(guarantees.key, others) if guarantees.key else others[0]
+        # The group of a cast is its target, and a cast has no causal label.
         self._submit(message, [((node, _DATA), target)], "")
         self._sends += 1
         if self._sends >= self._sends_per_pass_max:
@@ -322,6 +329,7 @@ class AckedDelivery:
             return
         destination = self._sender.destination_of(origin.peer, ack.stream)
         if destination is not None:
+            # `incarnation[0]` below is the receiver's boot generation. None tells `Redelivery` to expect no HANDLED.
             assert isinstance(origin, Session)
             hello = origin.hello
             self._redelivery.on_ack(
@@ -341,6 +349,7 @@ class AckedDelivery:
 
     def on_view(self, view: View) -> None:
         """Apply a membership change: redeliver the copies of members that have died, left or restarted."""
+        # `ended` collects each node and boot generation that has died, left or been replaced by a restart.
         former, self._view, ended = self._view, view, []
         for node in view.changed_since(former):
             member, generation = view.members.get(node), self._living.get(node)
@@ -390,6 +399,7 @@ class AckedDelivery:
         if count:
             _log.warning("the drain has ended: %d unhandled message(s) are given back", count, extra={"left": count})
         self.intake.send_acks()
+        # `send_acks` has passed returned messages that no other node keeps on to other members.
         if self._sender.unacked > unacked:
             await done_within(_HAND_OVER_S, self.drain())
 
@@ -434,6 +444,7 @@ class AckedDelivery:
         if type(body) is Parcel:
             body = body.copy()  # a retransmission must not see later changes to the caller's buffers
         scope = scope_var.get()
+        # `deadline_at` is when the message expires, or 0.0 for never. `ends_at` only limits the caller's wait.
         deadline_at = 0.0 if scope is None else scope.expires_at
         ends_at = (0.0 if scope is None else scope.deadline_at) or self._loop.time() + self._timeout_s
         if self._sender.full:
@@ -473,6 +484,8 @@ class AckedDelivery:
                 Dependency(self._node, each.destination[0], self._sender.stream_of(each.destination), each.number)
                 for each in numbered
             ]
+            # The message also lists its own copies, so that what a receiver sends next depends on the copies for the
+            # other nodes.
             message.meta[int(MetaKey.CAUSAL)] = pack_causal(label, (*predecessors, *own)[-self._past_max :])
             self._past.on_sent(label, own)
         for destination in dict.fromkeys(destination for destination, _ in copies):
@@ -509,6 +522,7 @@ class AckedDelivery:
     async def _wait_confirmed(self, message: Message, ends_at: float) -> None:
         """Wait until every copy of `message` is settled, and raise unless all were acknowledged."""
         if message.open:
+            # `Redelivery` completes it when no copy is `open`, that is, when all are acknowledged or given up.
             message.waiter = self._loop.create_future()
             try:
                 async with asyncio.timeout_at(ends_at):
@@ -592,6 +606,7 @@ class AckedDelivery:
                 nodes = next((each.nodes for each in self._events.publisher.route(to).groups if each.name == group), ())
         except (BadRequest, NotFound, Unreachable):
             return ()
+        # This node counts until it stops, and another node while it is alive or suspect.
         return [node for node in nodes if (not self._stopping if node == self._node else node in self._living)]
 
     async def _deliver_to_local_group(

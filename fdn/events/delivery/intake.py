@@ -42,7 +42,9 @@ class _Incoming:
         self.origin = origin
         self.envelope = envelope
         self.ticket = ticket
+        # The loop time at which the message expires, or 0.0 for never.
         self.deadline_at = deadline_at
+        # The causal label, or empty.
         self.label = label
         self.is_dispatched = False
         self.holds_credit = False  # whether the message is held back, and so keeps the credit of its batch
@@ -104,11 +106,13 @@ class DeliveryIntake:
         item = _Incoming(origin, envelope, ticket, deadline_at, label, tag.stream)
         peer = origin.peer
         self._acks_due[peer, tag.stream] = origin
+        # `envelope.id` is the message's sequence number in its stream.
         ready = self._receiver.on_message(peer, tag, envelope.id, item, self._loop.time(), read_message_id(meta), past)
         self._deliver(ready)
         if not item.is_dispatched and self._receiver.held_item(peer, tag.stream, envelope.id) is item:
             item.holds_credit = True  # a held message counts against its sender's credit
             ticket.held += 1
+            # The body is a view into the received frame; a copy lets that frame be freed.
             envelope.body = envelope.body.copy()
             self._on_held()
 
@@ -171,6 +175,7 @@ class DeliveryIntake:
             self._events.recorder.drops.report(kind, item.envelope.to, EXPIRED)
             if receipt is not None:
                 receipt.handled()
+            # An expired message is acknowledged, so that its sender neither retransmits nor reroutes it.
             return DispatchOutcome.ACCEPTED
         if self.check_permission is not None and self.check_permission(item.origin, item.envelope) is not None:
             outcome = DispatchOutcome.REFUSED
@@ -187,6 +192,7 @@ class DeliveryIntake:
         session, envelope = item.origin, item.envelope
         if not isinstance(session, Session) or HANDLED not in session.hello.features:
             return None
+        # The group names the receivers that could take the message over. It is empty for plain subscribers.
         match (envelope.meta or {}).get(MetaKey.GROUPS):
             case [str(group)]:
                 pass

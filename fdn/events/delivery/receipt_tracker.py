@@ -61,6 +61,7 @@ class ReceiptTracker:
         self._ranges_max = ranges_max
         self._on_report_due = on_report_due
         self._on_returned = on_returned
+        # By the sender's node id and the stream id; the least recently used stream is first.
         self._streams: collections.OrderedDict[tuple[str, int], _StreamReceipts] = collections.OrderedDict()
         # the stream of each open receipt; None for a message from this node
         self._open: dict[Receipt, _StreamReceipts | None] = {}
@@ -127,6 +128,7 @@ class ReceiptTracker:
         return orphans
 
     def _state_of(self, session: Session, stream: int) -> _StreamReceipts:
+        """Return a stream's state, created if needed. Mark it as recently used, and report to `session` from now on."""
         key = (session.peer, stream)
         state = self._streams.get(key)
         if state is None:
@@ -138,6 +140,7 @@ class ReceiptTracker:
         return state
 
     def _on_end(self, receipt: Receipt, handled: bool) -> None:
+        """Record the result of a receipt, which calls this when its message is handled or given back."""
         if not handled:
             self._on_returned(receipt)
             if not self.has_sender(receipt):

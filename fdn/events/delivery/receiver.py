@@ -130,6 +130,7 @@ class Receiver:
         # a heap of (end of the causal wait, tie-breaker, message)
         self._overdue_at: list[tuple[float, int, Arrival]] = []
         self._serial = itertools.count()
+        # An ordered set of the streams that are owed an ACK.
         self._to_acknowledge: dict[_Stream, None] = {}
         self._dropped: list[Any] = []  # the driver's items, for `take_dropped`
         self._offered: set[MessageId] = set()  # passed to the driver, with no outcome reported yet
@@ -163,6 +164,7 @@ class Receiver:
             if held is not None and held.previous != tag.previous:  # the sender has given up the former predecessor
                 unblocked += self._replace_predecessor(held, inbound, tag.previous)
             return self._ready(unblocked)
+        # All numbers up to `upto` are settled.
         if number > inbound.progress.upto + self._window_max:
             self._overflowed += 1
             return self._ready(unblocked)
@@ -204,6 +206,7 @@ class Receiver:
         unblocked: list[Arrival] = []
         while self._overdue_at and self._overdue_at[0][0] <= now:
             _, _, arrival = heapq.heappop(self._overdue_at)
+            # Only waits for other streams time out. A predecessor in the message's own stream is still awaited.
             past = [wait for wait in sorted(arrival.waits_for) if wait[:2] != (arrival.peer, arrival.stream)]
             if past:
                 self._overdue += 1
@@ -352,7 +355,11 @@ class Receiver:
         return not arrival.waits_for
 
     def _ready(self, unblocked: Iterable[Arrival]) -> list[Arrival]:
-        """Return the unblocked messages without duplicates. Settling a duplicate may unblock further messages."""
+        """Return the unblocked messages without duplicates, and stop holding them.
+
+        Settling a duplicate may unblock further messages. Each returned message that has an identity stays in
+        `_offered` until `on_outcome`.
+        """
         ready: list[Arrival] = []
         queue = collections.deque(unblocked)
         while queue:

@@ -96,6 +96,7 @@ class Redelivery:
         self._local_retries: dict[MessageCopy, asyncio.TimerHandle] = {}
         self._query_timer: asyncio.TimerHandle | None = None
         self._park_timer: asyncio.TimerHandle | None = None
+        # `_dropped_logged` is the value of `_dropped` at the last warning. `RedeliveryStats` describes the others.
         self._handled = self._dropped = self._dropped_logged = self._lost = 0
         self._closed = False
         self.unflushed = 0
@@ -121,6 +122,7 @@ class Redelivery:
         self._handled += len(self._copies.take(destination, handled))
         if copies := self._copies.take(destination, returned):
             reason = "the receiver gave it back"
+            # Unacknowledged copies with the same keys move too, after the returned ones, to keep their order.
             behind = self._sender.recall_keys(destination, copies, reason)
             self.carry_out([*self._sender.readmit(copies, reason), *behind])
 
@@ -131,6 +133,7 @@ class Redelivery:
 
     def on_gone(self, node: str, reason: str) -> None:
         """Redeliver all copies for a node that is dead or has left, the acknowledged copies first."""
+        # `math.inf` selects the copies of every boot generation.
         self.carry_out([*self._recall(node, math.inf, reason), *self._sender.on_gone(node, reason)])
 
     def adopt(self, receipts: Iterable[Receipt]) -> None:
@@ -138,6 +141,7 @@ class Redelivery:
         copies = []
         for number, receipt in enumerate(receipts):
             copy = MessageCopy(_message_of(receipt), destination_of(self._node, receipt.envelope.kind), receipt.group)
+            # The copy is in no stream: its number only spreads the copies over the members in `_candidates`.
             copy.number, copy.sends = number, attempt_of(receipt.envelope.meta)
             copies.append(copy)
         self.carry_out(self._sender.readmit(copies, "its subscription or service has ended"))
@@ -155,6 +159,8 @@ class Redelivery:
 
     def carry_out(self, effects: Iterable[Effect]) -> None:
         """Carry out the sender's effects, and log the copies that are given up."""
+        # The subjects or targets of the lost copies, by node, reason and `was_queued`, so that each group is logged
+        # once.
         given_up: dict[tuple[str, str, bool], list[str]] = {}
         queue = collections.deque(effects)
         while queue:
@@ -222,9 +228,11 @@ class Redelivery:
                 return []
             copy.tried.append(node)
         copy.parked_until = copy.parked_until or now + self._settings.member_wait_s
+        # `was_queued` means that a receiver has acknowledged the copy before. Only such a copy is parked.
         if not copy.was_queued or now >= copy.parked_until:
             return self._sender.give_up(copy, reason)
         self._copies.park(copy)
+        # A parked copy counts against the limits of `_copies`, not against the sender's buffer.
         return self._sender.release(copy)
 
     def _retry_locally(self, copy: MessageCopy, reason: str) -> None:
@@ -268,6 +276,7 @@ class Redelivery:
             self._watch_copies()
 
     def _on_park_timer(self, rounds: int) -> None:
+        """Retry the parked copies with backoff. `rounds` counts the timer's consecutive runs, from 1."""
         self.unpark()
         self._park_timer = None
         if parked := self._copies.parked:

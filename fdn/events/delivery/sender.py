@@ -113,8 +113,10 @@ class _Outbound:
         self.stream = stream
         self.next_number = 1
         self.floor = 1
+        # The open copies by number, in ascending order.
         self.open: dict[int, MessageCopy] = {}
         self.last_by_key: dict[tuple[str, str | bytes], int] = {}  # the last open number of each group and key
+        # The copies that wait for their first transmission on the current connection.
         self.due: collections.deque[MessageCopy] = collections.deque()
         # retransmissions; they go before `due`, because the window may be waiting for them
         self.retransmits: collections.deque[MessageCopy] = collections.deque()
@@ -158,8 +160,9 @@ class Sender:
         self._backoff = backoff
         self._rng = rng
         self._streams: dict[Destination, _Outbound] = {}
-        # by group and key: the destination of the open copies, and their number
+        # by group and key: the destination of the open copies, and how many they are
         self._pinned: dict[tuple[str, str | bytes], tuple[Destination, int]] = {}
+        # A heap of (expiry time, tie-breaker from `_serial`, copy). Copies that are not open are removed lazily.
         self._deadlines: list[tuple[float, int, MessageCopy]] = []
         self._serial = itertools.count()
         self._unacked = self._bytes = 0
@@ -236,6 +239,7 @@ class Sender:
         for old in copies:
             new = MessageCopy(old.message.copy(), old.destination, old.group)  # `confirm` counts only the first ACK
             new.message.copies = new.message.open = 1
+            # `was_queued` (True) records that a receiver has acknowledged the copy.
             new.number, new.sends, new.parked_until, new.was_queued = old.number, old.sends, old.parked_until, True
             # A parked copy (one that waits for a member of its group) has its last receiver in `tried` already.
             new.tried = old.tried if old.parked_until else [*old.tried, old.destination[0]]
@@ -373,6 +377,8 @@ class Sender:
         effects: list[Effect] = []
         last = min(ack.upto, outbound.next_number - 1)
         refused = set(ack.refused)
+        # An ordered set of the copies to reroute. They leave the stream first, because the ACK's ranges cover refused
+        # numbers too.
         displaced: dict[MessageCopy, None] = {}
         for number in sorted(refused):
             copy = outbound.open.get(number)
@@ -449,6 +455,7 @@ class Sender:
     def _outbound(self, destination: Destination) -> _Outbound:
         outbound = self._streams.get(destination)
         if outbound is None:
+            # A stream id must be above 0.
             outbound = self._streams[destination] = _Outbound(self._rng.getrandbits(_STREAM_BITS) + 1)
         return outbound
 

@@ -73,6 +73,7 @@ class DeliveryTransmitter:
                 if message.kind == Kind.CAST and link is not None and link.lanes_admitted > 1:
                     self._data_links.lanes(link.peer, link.channel).on_cast(message.to)
                 if message.priority:
+                    # The empty argument is `latest`: these messages are never conflated.
                     connection.send_ranked(_envelope(transmission), message.priority, "", message.deadline_at)
                 else:
                     connection.send(_envelope(transmission), message.deadline_at)
@@ -164,7 +165,10 @@ def _envelope(transmission: Transmission) -> Envelope:
     message = copy.message
     meta = {**message.meta, int(MetaKey.DELIVERY): transmission.tag}
     if copy.sends > 1:
+        # On the wire, ATTEMPT is the number of earlier transmissions.
         meta[int(MetaKey.ATTEMPT)] = copy.sends - 1
+    # Without GROUPS, the receiver takes a cast's `to` as its group.
     if copy.group and (message.kind == Kind.EVENT or copy.group != message.to):
         meta[int(MetaKey.GROUPS)] = [copy.group]
+    # The envelope's `id` is the sequence number. The connection fills in `deadline_ms` (0 here) when it sends.
     return Envelope(message.kind, message.to, copy.number, 0, meta, message.body)

@@ -41,8 +41,10 @@ HANDLED: Final = "handled"  # the feature of peers that send and understand HAND
 QUERY: Final = "query"  # the `to` of a HANDLED that requests a report
 _HANDLED_MAX: Final = 2048  # numbers in one array of a HANDLED
 _Numbers = Annotated[list[int], msgspec.Meta(max_length=_HANDLED_MAX)]
+# The body of a report is (handled numbers, returned numbers).
 _handled_decoder = msgspec.msgpack.Decoder(tuple[_Numbers, _Numbers])
 _query_decoder: "msgspec.msgpack.Decoder[list[int]]" = msgspec.msgpack.Decoder(_Numbers)
+# The body of an ACK is (upto, ranges, refused), as in `DeliveryAck`.
 _ack_decoder = msgspec.msgpack.Decoder(tuple[int, list[tuple[int, int]], list[int]])
 
 
@@ -175,6 +177,7 @@ def read_ack(stream: int, body: Any) -> DeliveryAck | None:
 def pack_handled(stream: int, handled: Sequence[int], returned: Sequence[int]) -> Iterator[Envelope]:
     """Yield the HANDLED messages that report the handled and the returned numbers of a stream."""
     for at in range(0, max(len(handled), len(returned)), _HANDLED_MAX):
+        # An empty `to` marks a report, and `QUERY` a query.
         yield _handled("", stream, (handled[at : at + _HANDLED_MAX], returned[at : at + _HANDLED_MAX]))
 
 

@@ -70,6 +70,7 @@ class PatternMatcher:
     @property
     def due_at(self) -> float:
         """The end of the oldest open window; infinity if none is open."""
+        # A window ends `seconds` after its last event. Only a `times` window has more than one event.
         return next(iter(self._open.values()))[-1] + self._form.seconds if self._open else math.inf
 
     def steps_of(self, subject: str) -> list[int]:
@@ -99,6 +100,7 @@ class PatternMatcher:
         if form.verb == "times":
             return self._count(key, now)
         if form.verb == "then":
+            # `first` holds the time of the key's last A, or is empty. One event can be both a B and the next A.
             first = self._close(key)
             if 0 in steps:
                 self._keep(key, [now])
@@ -106,6 +108,7 @@ class PatternMatcher:
             return [PatternMatch(self._name, key, first[0], now)] if is_match else []
         if form.verb == "without":
             self._await_second(key, steps, getattr(event, "origin", ""), now)
+        # The remaining verb is `holds`: a failing event closes the window, and a passing one opens it.
         elif not all(test.passes(values[test.field]) for test in form.holds):
             self._close(key)
             self._remember(self.lasting, key, None)
@@ -172,6 +175,7 @@ class PatternMatcher:
         if 1 in steps and not self._close(key) and 0 not in steps:
             self._remember(self._early, key, (now, origin))
         if 0 in steps and key not in self._open:
+            # Without an early B, the default has this event's origin, so the window opens.
             early_at, early_origin = self._early.pop(key, (now, origin))
             if early_origin == origin or now - early_at > _OVERTAKE_S:
                 self._keep(key, [now])
@@ -179,6 +183,7 @@ class PatternMatcher:
             self._remember(self.lasting, key, None)
 
     def _keep(self, key: str, times: list[float]) -> None:
+        """Open a key's window with these event times, and drop the oldest windows beyond `state_max`."""
         self._open[key] = times
         self._size += len(times)
         while self._size > self._state_max:
@@ -186,6 +191,7 @@ class PatternMatcher:
             self.lost[f"windows were dropped at state_max={self._state_max}"] += 1
 
     def _close(self, key: str) -> list[float]:
+        """Remove a key's window, and return its event times; an empty list if it has none."""
         times = self._open.pop(key, [])
         self._size -= len(times)
         return times
@@ -203,4 +209,5 @@ def _key(values: list[Any]) -> str:
     key = parts[0] if len(parts) == 1 else ",".join(it.replace("\\", "\\\\").replace(",", "\\,") for it in parts)
     if len(key) <= _KEY_CHARACTERS_MAX:
         return key
+    # 17 characters are the "~" and 16 hex digits.
     return f"{key[: _KEY_CHARACTERS_MAX - 17]}~{hashlib.blake2b(ascii(key).encode(), digest_size=8).hexdigest()}"

@@ -13,6 +13,7 @@ from fdn.values.units import AmbiguousValue, parse_duration, parse_long_duration
 
 __all__ = ("AmbiguousSentence", "FieldTest", "SentenceReader")
 
+# The order matters: `test` tries the signs in this order, so ">=" must precede ">".
 _OPERATORS: Final[dict[str, Callable[[Any, Any], Any]]] = {
     ">=": operator.ge,
     "<=": operator.le,
@@ -24,6 +25,7 @@ _OPERATORS: Final[dict[str, Callable[[Any, Any], Any]]] = {
 }
 _CONSTANTS: Final = {"true": True, "false": False, "null": None, "none": None}
 _FIELD: Final = r"[\w.-]+"
+# These two patterns match the field names that imply a unit. A name that ends in `per_s` is a rate.
 _IN_SECONDS: Final = re.compile(r"(?<!per)_s\b|(\b|_)(seconds|secs|age|duration|elapsed|latency|uptime)(\b|_)")
 _IN_BYTES: Final = re.compile(r"(\b|_)bytes(\b|_)")
 
@@ -106,11 +108,13 @@ class SentenceReader:
     def duration(self, *, may_be_months: bool = False) -> float:
         """Consume a duration above 0."""
         before, start = self._rest, self.position
+        # One or more numbers, each with an optional unit. A keyword that follows a number is not its unit.
         written = self.take(r"(?:(?:[.,_]?\d)+\s*(?!(?:by|for|over|where)\b)[^\W\d]*\s*)+")
         with contextlib.suppress(ValueError):
             try:
                 seconds = (parse_long_duration if may_be_months else parse_duration)(written)
             except AmbiguousValue as error:
+                # The fallback reads "M" as "m", minutes. Other ambiguous durations have no fallback.
                 self.refuse_ambiguous(str(error), (start, self.position) if "M" in written else None, written.lower())
             if 0 < seconds <= NO_LIMIT_S:
                 return seconds
@@ -152,6 +156,7 @@ class SentenceReader:
         if quoted := self.take("\"[^\"]*\"|'[^']*'"):
             return FieldTest(field, sign, quoted[1:-1], quoted[1:-1])
         before = self._rest
+        # A bare value ends at a blank, a comparison sign or a quote, typographic quotes included.
         written = self.take("[^\\s\"'<>=\u2018-\u201e]+").removesuffix(",") or self.fail("a value")
         # "5M" or "5m" may mean millions, megabytes or minutes; the field's name may settle it.
         found = re.fullmatch(r"([0-9][0-9_]*(?:\.[0-9]+)?)([Mm])", written)

@@ -61,6 +61,7 @@ class PatternWatch:
         self._matcher = PatternMatcher(name, form, state_max)
         self._matches: collections.deque[PatternMatch] = collections.deque(maxlen=state_max)
         self._more = asyncio.Event()
+        # Holds the subscriptions, one for each distinct subject of the pattern.
         self._held = contextlib.AsyncExitStack()
         self._ticks: asyncio.Task[None] | None = None
         # the names of the members that count towards a majority, and when each was last seen alive
@@ -118,6 +119,7 @@ class PatternWatch:
         return sorted(self._matcher.unknown_fields)
 
     def _handler(self, index: int) -> Callable[..., None]:
+        """Return the handler for the subscription to the pattern's first (0) or second (1) subject."""
         def take(payload: Any, context: Context) -> None:
             if index == 0 or 0 not in self._matcher.steps_of(context.target):  # both subscriptions may get one event
                 event = _LiveEvent(context.target, payload, context.caller, context.headers, context.trace_id)
@@ -129,6 +131,7 @@ class PatternWatch:
         for match in matches:
             if len(self._matches) == self._matches.maxlen:
                 self._matcher.lost["matches were dropped unread"] += 1
+            # The matcher runs on loop time, and a `PatternMatch` for the user has wall time.
             offset_s = self._node._wall() - self._now()
             self._matches.append(PatternMatch(match.pattern, match.key, match.since + offset_s, match.at + offset_s))
             self._more.set()
@@ -155,6 +158,7 @@ class PatternWatch:
             elif self._now() - slept_at < 2 * _TICK_S + (_PING_S if silent else 0):  # if late, events may be unread
                 self._emit(matcher.advance(now))
             else:
+                # The loop ran late, so close only the windows that ended well before this sleep.
                 self._emit(matcher.advance(slept_at - _TICK_S))
             if matcher.lost and now >= report_at:
                 report_losses(self._name, matcher)

@@ -156,6 +156,7 @@ class LocalCluster:
         """
         assert not node.runs
         if self.plan.base_port:
+            # Ask for the port that the node actually had, which a search may have moved.
             node.bind = f"tcp://{HOST}:{node.endpoint.rpartition(':')[2]}{'+' * self.plan.search}"
         await self._finish_pump(node)
         await self._start(node)
@@ -191,6 +192,7 @@ class LocalCluster:
     async def _start(self, node: LocalNode) -> None:
         seeds = [other.endpoint for other in self.nodes if other is not node and other.runs and other.endpoint]
         arguments = ["node", "run", *self._arguments(node, seeds)]
+        # Where this start's output begins, so that an error of an earlier process is not reported.
         log_size = node.log.stat().st_size
         with node.log.open("ab") as log:
             node.process = await self._spawner.spawn(arguments, _environment(os.environ), stderr=log)
@@ -198,6 +200,7 @@ class LocalCluster:
         assert node.process.stdout is not None
         try:
             async with asyncio.timeout(_START_TIMEOUT_S):
+                # The first line is the node's start report in JSON. An empty result means that the process has ended.
                 line = await node.process.stdout.readline()
         except TimeoutError:
             self.kill(node)  # otherwise it would count as running

@@ -47,18 +47,22 @@ class _Spare:
         self, command: list[str], env: Mapping[str, str], stderr: IO[bytes] | None, limit: int, pass_fds: Sequence[int]
     ) -> None:
         """Send the spare its command line, environment and standard streams, which makes it run the command."""
+        # `theirs` closes this process's copies of the child's pipe ends. `_pipes` keeps the other ends until the child
+        # exits.
         with self.command_socket, contextlib.ExitStack() as theirs:
             stdin, leash_end = os.pipe()
             theirs.callback(os.close, stdin)
             self._pipes.callback(os.close, leash_end)
             self.stdout, output = await self._pipe(theirs, limit)
             self.stderr, errors = await self._pipe(theirs, limit) if stderr is None else (None, stderr.fileno())
+            # The last list has the descriptor numbers that the sent descriptors get in the child.
             message = json.dumps([command, dict(env), [0, 1, 2, *pass_fds]]).encode()
             # The descriptors travel with the first byte of the message.
             socket.send_fds(self.command_socket, [message[:1]], [stdin, output, errors, *pass_fds])
             await self._loop.sock_sendall(self.command_socket, message[1:])
 
     async def _pipe(self, theirs: contextlib.ExitStack, limit: int) -> tuple[asyncio.StreamReader, int]:
+        """Create a pipe for the child's output. Return its reader, and the descriptor for the child to write to."""
         reading, writing = os.pipe()
         theirs.callback(os.close, writing)
         reader = asyncio.StreamReader(limit)
@@ -75,6 +79,7 @@ class _Spare:
     def _on_end(self, status: int) -> None:
         self.returncode = status
         self._ended.set()
+        # After a failure, this kills the process's own children. It closes the pipes a little later in any case.
         end_group(self.pid, status, self._pipes.close)
 
 

@@ -171,6 +171,7 @@ class WorkerProcesses:
                     continue
                 self._note(f"{names} changed: the workers are replaced")
                 exit_reports.cancel()
+                # An event that is never set: only the timeout cuts this drain short.
                 await self.stop(asyncio.Event())
                 try:
                     await self.start()
@@ -243,6 +244,7 @@ class WorkerProcesses:
                 backoff_s = _BACKOFF.after(backoff_s)
             since = loop.time()
             try:
+                # Meanwhile, the ended process's watchdog tells the members that a successor is starting.
                 with worker.watchdog.reporting_start() if worker.watchdog else contextlib.nullcontext():
                     await self._start(worker)
             except Error as error:
@@ -277,6 +279,7 @@ class WorkerProcesses:
         )
         worker.ready, worker.error = {}, None
         watchdog = WorkerWatchdog(lambda: self._kill_frozen(worker))
+        # These environment variables tell the worker that it will be restarted, and where to send its heartbeats.
         variables = {SUPERVISED: "1", WATCHDOG: f"{os.getpid()}:{watchdog.descriptor}"}
         process = None
         shared = []
@@ -307,6 +310,7 @@ class WorkerProcesses:
         worker.pumps = [start_task(_copy_stderr(process.stderr, worker))]
         try:
             async with asyncio.timeout(_START_TIMEOUT_S):
+                # The first line is the worker's start report in JSON. An empty result means that the process has ended.
                 line = await process.stdout.readline()
         except TimeoutError:
             worker.send(signal.SIGKILL)
@@ -338,6 +342,8 @@ async def supervise(options: WorkerOptions, reporter: WorkerReporter) -> int:
         status = INTERRUPTED
         try:
             start = start_task(_start(workers, watch, reporter))
+            # `finishes` is false if a signal came first. `interrupt.first` and `.second` are set by the first and the
+            # second signal.
             if await interrupt.finishes(start):
                 start.result()
                 work = workers.keep_alive() if watch is None else workers.reload(watch, reporter)

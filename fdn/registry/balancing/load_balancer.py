@@ -76,6 +76,7 @@ class LoadBalancer:
         An instance that returns counts as new, and gets a slow start.
         """
         for service in sorted(
+            # `after` is None for an instance that is gone.
             {change.instance.service for change in changes if change.after is None} & self.pools.keys()
         ):
             pool = self.pools[service]
@@ -120,6 +121,7 @@ class LoadBalancer:
         pool = self._groups.setdefault(group, BackendPool(policy, now))
         members = self._view.members
         backends = [
+            # All members of a queue group have the same weight.
             pool.backend(node, BackendTraits(1.0, members[node].tags if node in members else {}), now) for node in nodes
         ]
         return InstancePicker(pool, backends, policy, self._local_tags, self._now, self._rng)
@@ -153,10 +155,12 @@ class LoadBalancer:
         return kind(pool, backends, policy, self._local_tags, self._now, self._rng)
 
     def _traits(self, instance: Instance) -> BackendTraits:
+        """Return an instance's weight and tags. Its own labels override its node's tags."""
         member = self._view.members.get(instance.node)
         return BackendTraits(instance.weight, {**({} if member is None else member.tags), **instance.labels})
 
     def _on_ejected(self, service: str, backend: Backend, seconds: float) -> None:
+        """Publish the fact of an ejection for `seconds`, or of a recovery if `seconds` is 0."""
         member = self._view.members.get(backend.node)
         name = backend.node if member is None else member.name
         if seconds:

@@ -121,6 +121,7 @@ class BackendPool:
             backend.latency.observe(took_s, now)
             backend.failures = 0
             if backend.ejections and not backend.ejected_until:
+                # The instance was on trial, and this success restores it.
                 backend.ejections = 0
                 self._changed()
                 self._on_ejected(backend, 0.0)
@@ -151,6 +152,7 @@ class BackendPool:
         )
 
     def _changed(self) -> None:
+        """Count a change, so that the pickers refresh, and recompute `trials` and `next_change_at`."""
         self.changes += 1
         self.trials = tuple(
             backend for backend in self.backends.values() if backend.ejections and not backend.ejected_until
@@ -185,6 +187,7 @@ class InstancePicker:
         self._backends = backends
         self._choose = STRATEGIES[policy.balance]
         self._by_key = policy.balance == "hash"
+        # The name of a tag. Instances that have this node's value of it are preferred.
         self._prefer = policy.prefer
         self._local_tags = local_tags
         self._clock = clock
