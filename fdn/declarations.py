@@ -134,6 +134,7 @@ class AppContents:
         found = [app for importer in self._importers for app in importer()]
         for name, task in shared_tasks.tasks.items():
             known = self.tasks.get(name, task)
+            # No conflict if both are one function, or if `known` is itself an earlier shared task.
             if known.function is not task.function and known.app != task.app:
                 hint = f"give one of them a name=: {known.origin}, or {task.origin}"
                 raise ConfigError(f"the task {name!r} of the app {self.name!r} is also a shared task", hint=hint)
@@ -197,6 +198,7 @@ def streams_of(apps: Sequence[AppContents], settings: Settings) -> dict[str, dic
             if name in settings.streams:
                 continue
             values = dataclasses.asdict(stream)
+            # Only the options that the app has stated are merged. Without a record of them, all count as stated.
             file, stated = app._stream_origins.get(name, ("", values))
             # Many programs use these two default names, so the file name tells their apps apart.
             declarer = f"{app.name} in {file}" if app.name in ("app", "__main__") else app.name

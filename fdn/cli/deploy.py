@@ -25,6 +25,7 @@ def _parse_size(written: str) -> int:
     text = written.strip()
     try:
         if found := re.fullmatch(r"([\d.,]+)\s*([kmgt])i?b?", text.lower()):  # 1G, 1Gi, 1GB and 1GiB are all binary
+            # 1024 for k, and a further factor of 1024 for each later letter.
             return round(parse_number(found[1]) * (1024 << 10 * "kmgt".index(found[2])))
         return parse_size(text)
     except ValueError as error:
@@ -37,6 +38,7 @@ def _parse_cores(written: str) -> float:
         cores = parse_number(text.removesuffix("m")) / (1000 if text.endswith("m") else 1)
     except ValueError as error:
         raise click.BadParameter(f"{error}, such as 2, 0.5 or 500m") from None
+    # 0 passes, because it is the default of `--cpu`.
     if cores and not 0.01 <= cores <= 1024:
         raise click.BadParameter("expected 0.01 to 1024 cores")
     return cores
@@ -47,6 +49,7 @@ def _read_description(context: click.Context, parameter: click.Parameter, path: 
     if path is None:
         return
     values = {key.replace("-", "_"): value for key, value in read_toml(Path(path))[0].items()}
+    # One file serves all three commands. `compose` has only options that `k8s` has too.
     known = {str(it.name) for each in (k8s, systemd) for it in each.params if it.expose_value}
     if unknown := sorted(values.keys() - known):
         raise click.BadParameter(f'{path} has the unknown key "{unknown[0]}"; the keys are {", ".join(sorted(known))}')
@@ -156,6 +159,7 @@ def systemd(invocation: Invocation, /, app: str, name: str, program: str, direct
     # `--role` implies a cluster with workers, so count at least one.
     described["workers"] = described["workers"] or int(bool(role))
     program = program_path(program)
+    # Without `--directory`, use the app's folder. A state node runs no app, so it gets none.
     directory = user_path(directory) if directory else "" if role == "state" else app_folder(app)
     _print(invocation, made(app, name or name_of(app), program, directory, role, **described))
     for folder in home_folders(program, directory):

@@ -17,6 +17,7 @@ __all__ = ("explain_frame",)
 _FIELDS: Final = ("kind", "to", "id", "deadline_ms", "meta", "body")
 _META_KEYS_MAX: Final = 64
 _ENVELOPES_MAX: Final = 65_535
+# The first octet of a MessagePack array with a 32-bit length.
 _ARRAY32: Final = 0xDD
 _UNREADABLE: Final = (ValueError, TypeError, msgpack.UnpackException)
 
@@ -48,6 +49,7 @@ def explain_frame(frame: bytes) -> dict[str, Any]:
     if not 1 <= count <= _ENVELOPES_MAX:
         problems.append(_problem(1, f"{count} envelopes are announced: expected 1 to {_ENVELOPES_MAX}"))
     for index in range(count):
+        # Until a field is read, an error names the whole envelope: "it cannot be read".
         reader.field_at, reader.field = reader.at, "it"
         try:
             decoded["envelopes"].append(_envelope(reader))
@@ -65,6 +67,7 @@ class _Reader:
     """A MessagePack reader that tracks its offset in the frame and the current field, for error messages."""
 
     def __init__(self, frame: bytes) -> None:
+        # Offsets count the version octet, which the unpacker does not get. So they begin at 1, here and in `at`.
         self.field_at, self.field = 1, ""
         self.unpacker: Any = msgpack.Unpacker(
             strict_map_key=False, unicode_errors="surrogateescape", max_buffer_size=max(len(frame), 1)
@@ -88,6 +91,7 @@ def _envelope(reader: _Reader) -> dict[str, Any]:
         decoded["problems"].append(_problem(at, "an empty array: expected a kind at least"))
     for index in range(count):
         name = _FIELDS[index] if index < len(_FIELDS) else f"element {index + 1}"
+        # Store the field's offset and name in the reader, and keep the offset in the local `field_at` too.
         reader.field_at, reader.field = field_at, _ = reader.at, name
         value = reader.unpacker.unpack()
         if index >= len(_FIELDS):
@@ -111,6 +115,7 @@ def _check_kind(value: Any, size: int) -> str:
 def _check_to(value: Any, size: int) -> str:
     if not isinstance(value, str):
         return f"{_kind_of(value)}: expected a string"
+    # The reader's `surrogateescape` turns each invalid byte into a character of this range.
     if any("\udc80" <= character <= "\udcff" for character in value):
         return "a string that is not UTF-8"
     return "" if len(value) <= TO_LENGTH_MAX else f"{len(value)} characters: expected at most {TO_LENGTH_MAX}"
@@ -136,6 +141,7 @@ def _check_body(value: Any, size: int) -> str:
     return ""  # any value is valid
 
 
+# Each check takes a field's value and its encoded size in bytes. It returns the problem, or "" for a valid value.
 _CHECKS: Final = {
     "kind": _check_kind,
     "to": _check_to,

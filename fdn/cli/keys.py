@@ -32,6 +32,7 @@ folder_option = click.option(
 
 def _read_days(text: str) -> float | None:
     """Parse `--days`: a plain number of days, or a duration with a unit. Return None for no expiry."""
+    # A plain number passes the parser unchanged, and means days. A duration with a unit comes back in seconds.
     days = parse_long_duration(text) / (_DAY_S if text.strip()[-1:].isalpha() else 1)
     if 36_500 < days < math.inf:
         raise ValueError("expected at most 36500 days")
@@ -106,6 +107,7 @@ def rotate(invocation: Invocation, /, name: str, folder: Path | None, days: floa
 
     To rotate without downtime, distribute `authorized`, restart NAME with the new key, then revoke the old key.
     """
+    # `former` is the entry of the old key, which the operator still has to revoke.
     former = _issue(invocation, folder, name, days, client=False, rotate=True)
     note(f"once {name} runs with it, revoke the old key: fdn keys revoke {former.key.hex()[:16]}")
 

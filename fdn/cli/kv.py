@@ -26,6 +26,7 @@ _COLUMNS: Final = (Column("key"), Column("value"), Column("modified", "REVISION"
 # the node's share of --timeout, so that its specific error arrives before the client times out
 _TIMEOUT_SHARE: Final = 0.9
 _LONG_POLL_S: Final = 2.0
+# Control characters other than tab and line ends. A value that has one counts as binary.
 _CONTROL: Final = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
 _consistency = click.option(
@@ -119,6 +120,7 @@ def delete(invocation: Invocation, /, key: str, prefix: bool) -> None:
     except BadRequest as error:
         if reason_of(error) != "too_large" or "count" not in error.facts:
             raise
+        # The deletion has happened, but its reply exceeded one message. The error carries `count` and `revision`.
         result = dict(error.facts)
     deleted = result["count"] if "count" in result else len(result["rows"][0])  # older nodes send no count
     if not deleted and not prefix:
@@ -141,6 +143,8 @@ def ls(invocation: Invocation, /, prefix: str, consistency: str) -> None:
         return send_request(client, "fdn.kv.get", request | options)
 
     with connected(invocation) as client:
+        # `read` blocks and never suspends, so `at_once` can iterate over the asynchronous `pages` without an event
+        # loop.
         rows = [_format_entry(row) for page in at_once(pages(read, prefix)) for row in page["rows"]]
     invocation.emit(rows, *_COLUMNS)
 
@@ -177,6 +181,8 @@ def watch(invocation: Invocation, /, prefix: str, since: int) -> None:
                     raise
                 request["skip"] = 0  # one revision's changes exceed a message: request them in pages
                 continue
+            # `compacted` is 0, or the oldest revision that is still kept. `with_cursor` sets it to 1 if the cluster has
+            # another history.
             if changes["compacted"]:
                 raise NotFound(
                     f"changes from revision {request['since']} on are not kept any more",
@@ -186,6 +192,7 @@ def watch(invocation: Invocation, /, prefix: str, since: int) -> None:
             since = changes["next"]
             request |= {"since": revision_of(since), "wait_s": min(_LONG_POLL_S, invocation.timeout_s / 2)}
             request.pop("skip", None)
+            # A reply with `skip` is one page of a revision's changes. The next request continues at that position.
             if changes.get("skip"):
                 request["skip"] = changes["skip"]
             rows = [

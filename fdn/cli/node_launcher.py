@@ -65,11 +65,13 @@ class NodeOptions:
         sources = tuple(filter(None, discover))  # `--discover=` clears the sources of the settings files
         if alone and sources:
             raise click.UsageError("--alone conflicts with --discover: leave one of them out")
+        # An absent `--insecure` becomes None, so that it does not override the other sources of settings.
         given: dict[str, object] = {**flags, "insecure": insecure or None}
         if stateless:
             given["stateless"] = True
         if concurrency is not None:
             given["tasks.concurrency"] = str(concurrency)
+        # With `--alone`, this value and the next two are empty, which overrides the context and the settings files.
         if alone or join:
             given["join"] = split_addresses(join)
         if alone or discover:
@@ -92,6 +94,7 @@ class NodeOptions:
 
         A value in `overrides` overrides its option, and an empty value drops the option.
         """
+        # The settings that do not have the form `--key=value`. All but `join` are added below.
         lists = ("join", "discovery.sources", "insecure", "stateless")
         given = {key: value for key, value in self.flags.items() if key not in lists and value} | overrides
         words = [f"--{key.removeprefix('tasks.').replace('_', '-')}={value}" for key, value in given.items() if value]
@@ -184,6 +187,7 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
     node._loaded = loaded  # for `fdn config explain`
 
     def on_ready(node: Node) -> None:
+        # The restarter appends its arguments to the command line. After a `--`, they would not count as options.
         if not loaded.settings.name and "--" not in sys.orig_argv:
             restarter.arguments = [f"--name={node.name}"]  # a generated name outlives the restart
         _print_ready(invocation, node)

@@ -93,6 +93,7 @@ class Invocation:
     join: tuple[str, ...] = ()
     timeout_s: float = 5.0
     env: Mapping[str, str] = dataclasses.field(default_factory=lambda: os.environ)
+    # Keeps the note about an ignored context to one per run, although the settings are loaded repeatedly.
     _has_noted_ignored_context: bool = False
 
     @property
@@ -166,6 +167,7 @@ class Invocation:
         given = {"join": self.join or None, **(flags or {})}
         context, files = self.context_file(), None if config is None else [config]
         if serves and context is not None and not (self.context or unquote(self.env.get("FDN_CONTEXT", ""))):
+            # The settings without any context.
             own = load(given, self.env, None, files)
             if _names_other_cluster(context, own):
                 if not self._has_noted_ignored_context:
@@ -186,6 +188,7 @@ def _names_other_cluster(context: Path, own: "LoadedSettings") -> bool:
     """Return whether a context names another cluster than the settings files do, by name or else by addresses."""
     from fdn.settings.config_file import load
 
+    # Load each side alone, without flags and environment. The origin "default" means that a side does not set the key.
     files, from_context = load(files=own.files), load(context=context, files=())
     if files.origins["cluster"] != "default":
         return from_context.origins["cluster"] != "default" and from_context.settings.cluster != own.settings.cluster

@@ -48,6 +48,7 @@ class Column:
 
 
 _WIDTH_MAX: Final = 100  # a longer cell is printed whole, and widens only its own row
+# The name under which `_escape` is registered below as an encoding error handler.
 _ESCAPE: Final = "fdn.escape"
 # JSON allows these raw, but they control a terminal, break a line or reverse its direction.
 _CONTROLS: Final = re.compile(r"[\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
@@ -87,6 +88,7 @@ class Printer:
         """
         stream = self._stream or sys.stdout
         if self.is_json:
+            # `json.dumps(...)[1:-1]` is the character's JSON escape without the quotes.
             text = _CONTROLS.sub(lambda found: json.dumps(found[0])[1:-1], _json(data, self._output))
             is_utf8 = codecs.lookup(getattr(stream, "encoding", None) or "utf-8").name == "utf-8"
             stream.write(text if is_utf8 else text.encode("ascii", _ESCAPE).decode())
@@ -200,6 +202,7 @@ def _table_lines(rows: Sequence[Any], columns: Sequence[Column], wide: bool, col
         max((len(text) for text in texts if len(text) <= _WIDTH_MAX), default=0)
         for texts in zip(titles, *cells, strict=True)
     ]
+    # For each column, whether it holds only numbers and is therefore aligned to the right.
     numeric = [
         bool(rows) and all(isinstance(row.get(column.key), int | float | None) for row in rows) for column in shown
     ]

@@ -165,6 +165,7 @@ def remove(invocation: Invocation, /, node: str, yes: bool) -> None:
         confirm(f"Remove {member['name']} from the consensus group?", yes)
         if member["status"] == "alive":
             with member_client(client, member) as leaving:
+                # Exclude the member from the log replicas first, so that it is not added again automatically.
                 send_request(leaving, "fdn.raft.aside", True)
         invocation.emit(_change_membership(client, remove=member["node"]))
 

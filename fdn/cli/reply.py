@@ -23,6 +23,7 @@ from fdn.errors import DeadlineExceeded, Error
 __all__ = ("ReplyProgram", "command")
 
 _ReplyFunction = Callable[[Any, ClientContext], Any]
+# The poll interval of the final wait for the requests in flight.
 _INTERVAL_S: Final = 0.01
 _RUN_S_MAX: Final = 24 * 3600.0  # a streaming caller's deadline may be a year away, which overflows poll()
 _ERROR_SHOWN_MAX: Final = 1000  # characters of a command's standard error that are sent to the caller
@@ -111,6 +112,7 @@ class ReplyProgram:
         """
         program = self._words[0]
         left_s = _RUN_S_MAX
+        # 0.0 means that the caller has no deadline.
         if context.deadline_at:
             left_s = min(max(context.deadline_at - time.monotonic(), 0.001), _RUN_S_MAX)
         try:
@@ -154,7 +156,10 @@ class _Replier:
         self._count = count
         self._replied = 0
         self._lock = threading.Lock()
+        # Set after `count` requests, when the output is closed, or when the service has ended.
         self._ended = threading.Event()
+        # An `Error` has ended the service, and is raised at once. An `OSError` of the output is raised after the
+        # requests in flight.
         self._error: Error | OSError | None = None
 
     def handle(self, payload: Any, context: ClientContext) -> Any:

@@ -104,12 +104,14 @@ class _LazyGroup(click.Group):
         assert isinstance(command, click.Command)
         for part in PARTS:
             if cmd_name in part.subcommands:
+                # The import adds the part's subcommands to `command`.
                 importlib.import_module(part.subcommands[cmd_name])
         return command
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
+        # click sets `resilient_parsing` during shell completion.
         if args[0].startswith("-") or ctx.resilient_parsing:
             return super().resolve_command(ctx, args)
         path, command, arguments = find_command(ctx, args)
@@ -122,6 +124,7 @@ class _LazyGroup(click.Group):
     def invoke(self, ctx: click.Context) -> Any:
         try:
             return super().invoke(ctx)
+        # Add advice, unless no command was resolved or the error's message is only the help text.
         except click.UsageError as error:
             if (
                 _TYPED_COMMAND_KEY not in ctx.meta

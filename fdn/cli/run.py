@@ -100,6 +100,7 @@ def _worker_plans(options: NodeOptions, loaded: LoadedSettings, apps: Sequence[s
     if not base and count == 1:
         base = read_key(settings.key_file).entry.name if settings.key_file else stored_name(settings.data_dir)
     idle = _stopped_workers(settings.data_dir) if count > 1 else []
+    # Reuse the name of an earlier run, so that its workers find their data folders again.
     base = base or next((name.removesuffix("-1") for name in idle if name.endswith("-1")), "")
     base = base or default_name()  # chosen here, so that a worker keeps its name across restarts
     plans = []
@@ -108,6 +109,7 @@ def _worker_plans(options: NodeOptions, loaded: LoadedSettings, apps: Sequence[s
         folder = settings.data_dir and (os.path.join(settings.data_dir, name) if count > 1 else settings.data_dir)
         arguments = options.arguments(
             name=name,
+            # A node takes one port for each channel.
             bind=_offset_address(settings.bind, settings.bind_address, number * len(Channel)),
             http=settings.http and _offset_address(settings.http, parse_listen(settings.http), number),
             dns=settings.dns and _offset_address(settings.dns, parse_listen(settings.dns), number),
@@ -126,6 +128,7 @@ def _stopped_workers(data_dir: str) -> list[str]:
     found: dict[str, float] = {}
     for folder in Path(data_dir).glob("*-[0-9]*") if data_dir else ():
         with contextlib.suppress(Error, OSError):
+            # Raises if the folder is not a node's data directory, or if a running node has locked it.
             open_identity(str(folder)).release()
             found[folder.name] = folder.stat().st_mtime
     return sorted(found, key=found.__getitem__, reverse=True)
@@ -133,6 +136,7 @@ def _stopped_workers(data_dir: str) -> list[str]:
 
 def _offset_address(written: str, bind: Bind, offset: int) -> str:
     """Return a worker's address: the first worker's port plus an offset."""
+    # Port 0 gives each worker any free port.
     if bind.port == 0:
         return written
     stem = written.removesuffix("+").rpartition(":")[0]

@@ -25,8 +25,10 @@ _PORT_MIN: Final = 7500
 _PORT_GROUPS: Final = 400
 _PORTS_PER_APP: Final = 20
 _RESERVED_NAMES: Final = frozenset({"fdn", "transports", "topologies", "consensus", "tests"})
+# The modules of a new app, which no service may be named after. Keep them in step with `_APP`.
 _APP_MODULES: Final = frozenset({"app", "contracts", "greeter", "counter"})
 
+# File contents by path. Both are `string.Template` texts: `_render` fills in `$name`, and `$$` is a dollar sign.
 _APP: Final[Mapping[str, str]] = {
     "README.md": """# $name
 
@@ -221,6 +223,7 @@ async def test_every_node_reports() -> None:
 """,
 }
 
+# The files of `new_service`, in the format of `_APP`.
 _SERVICE: Final[Mapping[str, str]] = {
     "$package/$module.py": '''"""The service `$name`: what can be called, and what does it."""
 
@@ -375,6 +378,7 @@ def _import_position(body: list[ast.stmt], module: str) -> int:
     earlier = [statement for statement in siblings if (statement.module or "") < module]
     if siblings and not earlier:
         return siblings[0].lineno - 1
+    # Line numbers begin at 1, so a statement's last line number is the index of the line after it.
     return next((statement.end_lineno or 0 for statement in reversed(earlier or imports)), 0)
 
 

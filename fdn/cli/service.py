@@ -23,6 +23,8 @@ from fdn.errors import Error, NotFound
 
 __all__ = ("command",)
 
+# An offer is one instance of a service: a row of `fdn.node.services`. Its `node` is the node's name, whereas a member's
+# `node` is its id.
 _OFFERS: Final = (
     Column("service"),
     Column("node"),
@@ -80,6 +82,7 @@ def ls(invocation: Invocation, /, name: str | None, match: str | None, watch: bo
         return sorted(rows, key=lambda row: (row["service"], row["node"]))
 
     if watch:
+        # Never returns: it runs until Ctrl-C.
         watch_rows(invocation, _OFFERS, lambda: connected(invocation), fetch, key=("service", "node"))
     with connected(invocation) as client:
         rows = fetch(client)
@@ -98,6 +101,7 @@ def info(invocation: Invocation, /, name: str) -> None:
     targets = {f"{name}.{method}" for offer in offers for method in offer["methods"]}
     row = {
         "service": name,
+        # A service without methods is called by its plain name.
         "targets": sorted(targets) or [name],
         "nodes": [offer["node"] for offer in offers],
         "versions": sorted({offer["version"] for offer in offers if offer["version"]}),
@@ -203,6 +207,7 @@ def _stats_of(client: Any, member: dict[str, Any], services: Sequence[str], name
     if work is None:
         return {**row, **no_counters, "error": "its event loop is blocked"}
     counts = work["dispatch"]
+    # `counts` holds the node's totals, and under `services` the counters of each service.
     if name and "services" in counts:
         counts = counts["services"].get(name, no_counters)  # an external service has no counters
     elif name:

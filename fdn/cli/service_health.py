@@ -43,6 +43,7 @@ def health(invocation: Invocation, /, name: str | None) -> int:
             raise NotFound(f'no node offers a service "{name}"', hint="`fdn service ls` shows what is offered")
         checks: dict[str, list[dict[str, Any]]] = {}
         for member in members_of(client):
+            # Both are node ids. In a service's row, `node` is the node's name.
             if any(row["id"] == member["node"] for row in rows):
                 checks[member["node"]] = _checks(client, member)
     for row in rows:

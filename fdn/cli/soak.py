@@ -99,6 +99,7 @@ def command(
         return _remove(invocation, remove.strip(), kinds)
     display = _SoakDisplay(extent["duration_s"])
     with contextlib.ExitStack() as stack:
+        # `extent` holds the options `duration_s`, `rate` and `grace_s`.
         plan = RunPlan(folder=_make_run_folder(stack, folder), kinds=kinds, **extent)
         ignored: dict[str, str] = {}
         if config is None:
@@ -109,6 +110,7 @@ def command(
         run = SoakRun(plan, target, display.report, display.progress)
         report = asyncio.run(_run(run)) | {"ignored_settings": ignored}
     status = ExitCode.OK if report["passed"] else ExitCode.FAILED
+    # The report has a fraction, and the option is a percentage.
     if report["passed"] and availability and round(100 * report["availability"], 3) < availability:
         report["passed"] = False
         status = ExitCode.TARGET_MISSED
@@ -231,7 +233,10 @@ class _SoakDisplay:
 
     def __init__(self, duration_s: float) -> None:
         self._duration_s = duration_s
+        # The escape sequence that erases the bar. It is empty without a terminal, so it also says whether to draw a
+        # bar.
         self._clear_line = "\r\x1b[K" if sys.stderr.isatty() else ""
+        # The elapsed time at which the next progress line is due.
         self._line_at_s = _LINE_EVERY_S
 
     def report(self, text: str) -> None:

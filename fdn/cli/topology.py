@@ -59,6 +59,7 @@ def show(invocation: Invocation, /, node: str | None) -> None:
     with node_client(invocation, node) as client:
         found: dict[str, Any] = send_request(client, "fdn.topology.show")
         node_name = client.node["name"]
+    # `preparing` is the topology to which a switch is under way, or empty.
     changing = f", changing to {found['preparing']}" if found["preparing"] else ""
     note(
         f"{found['topology']} (epoch {found['epoch']}{changing}): "
@@ -86,6 +87,7 @@ def set_(invocation: Invocation, /, topology: str) -> int:
         client.timeout = max(client.timeout, _SWITCH_TIMEOUT_S)
         result: dict[str, Any] = send_request(client, "fdn.topology.set", topology)
     invocation.emit(result)
+    # `why_not` is the reason if the switch was abandoned, and empty after a success.
     if result["why_not"]:
         note(f"the topology stays {result['topology']}: {result['why_not']}")
         return ExitCode.DEGRADED

@@ -86,6 +86,7 @@ def command(
         apps=apps,
         keys=_ensure_keys(folder / "keys", count) if keys else None,
     )
+    # The dashboard's address, or empty for none. With `--base-port 0`, the dashboard takes any free port too.
     page = "" if no_dashboard else "127.0.0.1:0" if base_port == 0 else DEFAULT_LISTEN
     up_options = UpOptions(
         plan, count, demo=demo, stay=not end, restart=restart, settings=loaded.settings, dashboard=page
@@ -129,6 +130,7 @@ def _ensure_keys(path: Path, count: int) -> Path:
     for name in [*(f"n{number + 1}" for number in range(count)), DRIVER, VIEWER]:
         if not known.entries_of(name):
             public, secret = new_keypair()
+            # `DRIVER` is the demonstration's own node. `VIEWER` is the client whose key other commands use.
             folder.issue(AuthorizedKey("client" if name == VIEWER else "node", name, public), secret)
     folder.set_rule(Rule("allow", VIEWER, EVERYTHING, ">"))  # this key is for the user that started the cluster
     return path
@@ -152,6 +154,7 @@ class _UpConsole:
         self._plan = plan
         self._demo = demo
         self._exit_stack = exit_stack
+        # The dashboard's link. `dashboard` sets it before `ready` is called.
         self._link: str | None = None
 
     def dashboard(self, link: str) -> None:
@@ -187,6 +190,7 @@ class _UpConsole:
             note(f"dashboard: {self._link}")
 
     def fact(self, text: str) -> None:
+        """Print one line of the demonstration; with JSON output, on standard error."""
         click.echo(text, err=self._invocation.is_json)
 
     def result(self, result: dict[str, Any]) -> None:

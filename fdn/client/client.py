@@ -62,11 +62,13 @@ __all__ = ("Client", "ClientService")
 T = TypeVar("T")
 _BURST_MESSAGES: Final = 8  # this many messages in one read are a burst, and the sends that they cause are batched
 _REQUEST_BATCH: Final = 128  # messages per early frame; a smaller frame costs both ends more than its head start gains
+# The counterpart of `_REQUEST_BATCH` for casts and events that get no reply.
 _ONE_WAY_BATCH: Final = 320
 # messages of one loop iteration that are sent early; further ones fill the send queue, so that their sender waits and
 # the loop runs
 _EARLY_MAX: Final = 1024
 _EXIT_S: Final = 1.0  # how long the program's exit waits for a client whose loop runs on another thread
+# The clients that are bound to a loop, for `_after_fork` and `_close_at_exit`.
 _open: weakref.WeakSet[Client] = weakref.WeakSet()
 
 
@@ -104,6 +106,7 @@ class Client(ClientMethods):
         key_file: The path of the secret key, or empty.
     """
 
+    # `ClientMethods` returns instances of these two classes from `stream` and `subscribe`.
     _STREAM = ClientStream
     _SUBSCRIPTION = ClientSubscription
     _BLOCKS = False
@@ -124,6 +127,7 @@ class Client(ClientMethods):
         self._is_read_scheduled = False  # whether `_resume_reading` is scheduled
         self._closing = False
         self._timer: asyncio.TimerHandle | None = None
+        # The core's deadline for which `_timer` is armed, or None.
         self._timer_at: float | None = None
         # Set while `_flush_batch` is scheduled. New messages then join the batch.
         self._flush_handle: asyncio.Handle | None = None
@@ -238,6 +242,8 @@ class Client(ClientMethods):
         send_options = meta_of(self, target, headers, key, priority, match)
         if channel == "data":
             timeout = within_deadline(target, timeout, self._operations.timeout_s)
+            # `_direct` is None without `direct=True`. Only a call without routing options or retries may bypass the
+            # node.
             if (direct := self._direct) and items is None and key is None and not (retry or priority or match):
                 result: Decoded = await direct.call(target, payload, timeout, headers, send_options)
                 return result if convert is None else convert(result)
@@ -247,6 +253,8 @@ class Client(ClientMethods):
             begun = (
                 None if retry else self._operations.begin_call(target, payload, timeout, headers, channel, send_options)
             )
+            # The fast path. After a failure, the general operation takes over the attempt `begun`, and raises or
+            # retries.
             if begun is not None and await self._wait_for_success(begun):
                 result = begun.result()
                 return result if convert is None else convert(result)
@@ -345,6 +353,7 @@ class Client(ClientMethods):
             self._send_soon(_ONE_WAY_BATCH)
         elif (
             headers
+            # 0 means that the client knows of no durable stream.
             or not self._core.stream_changes
             or (pending := self._operations.begin_storing(subject, payload, send_options)) is None
         ):
@@ -435,6 +444,7 @@ class Client(ClientMethods):
             steps.close()
             self._pump_soon()
 
+    # Code that serves both clients calls `_await_steps`. On this client, `_run_steps` is a coroutine already.
     _await_steps = _run_steps
 
     async def _wait_for_success(self, pending: Pending) -> bool:
@@ -486,6 +496,7 @@ class Client(ClientMethods):
     def _pump_soon(self) -> None:
         """Send the first message after an idle period at once, and later ones in one batch after this iteration."""
         if self._flush_handle is not None:
+            # Any value above 0 makes `_flush_batch` send.
             self._queued = self._queued or 1
         elif self._loop is not None and not self._loop.is_closed():
             self._flush_handle = self._loop.call_soon(self._flush_batch)
@@ -520,6 +531,7 @@ class Client(ClientMethods):
     def _resume_reading(self) -> None:
         """Go on reading the sockets that an earlier pump has left unread."""
         self._is_read_scheduled = False
+        # `()`: no descriptor has signalled, so the pump need not check every socket.
         self._pump(self._sockets.pump, ())
 
     def _pump(self, pump: Callable[..., bool], *arguments: object) -> None:
@@ -532,6 +544,7 @@ class Client(ClientMethods):
         self._is_pumping = True
         received = self._core.connection.received
         try:
+            # True if a socket is left with unread messages.
             more = pump(*arguments)
         finally:
             self._is_pumping = False

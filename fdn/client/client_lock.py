@@ -50,7 +50,9 @@ class Acquisition(ClientClaimService):
 
     def __init__(self, port: ClientPort, **fields: Any) -> None:
         super().__init__(port)
+        # Creates an unused acquisition with the same fields. It copies `fields` before the lines below remove some.
         self.clone = functools.partial(Acquisition, port, **fields)
+        # Wakes `wait_lost_steps` when the lease changes.
         self.changed = Signal()
         # only the blocking client goes on renewing after `close`, as in earlier releases
         self.outlives_close = port.blocks
@@ -69,6 +71,7 @@ class Acquisition(ClientClaimService):
     async def acquire(self, timeout: float | None, waits: bool = True) -> bool:
         """Wait until the claim is granted. Return False if it is not granted at once and must not wait."""
         wanted = self.wanted if waits else self.wanted._replace(waits=False)
+        # None stays None, and a negative timeout becomes 0.
         take = functools.partial(self.acquire_claim, wanted, self._ttl, self._delay, timeout and max(timeout, 0.0))
         hold: Any = None
         try:
@@ -99,6 +102,7 @@ class Acquisition(ClientClaimService):
         while self.ticket is None or self.ticket.state is not LeaseState.EXPIRED:
             if (left_s := ends_at - self.port.steady()) <= 0:
                 return False
+            # A lease also changes its state by the passing of time, which fires no signal. So wake up by then.
             change_s = math.inf if self.ticket is None else self.ticket.lease.next_change_s() or 0.0
             yield from self.port.client._operations.sleep(min(left_s, change_s), self.changed)
         return True
@@ -115,6 +119,7 @@ class BaseClaim:
         self._acquisition = acquisition
         self._timeout = to_seconds("timeout", timeout)
         self._is_preacquired = False  # whether `try_acquire` has already taken the lock for the next `with` block
+        # The acquisition of each open `with` block, because several tasks or threads may share this object.
         self._blocks = OpenBlocks[Acquisition]()
 
     def __repr__(self) -> str:
@@ -160,6 +165,7 @@ class BaseClaim:
     def _reserve(self) -> Self:
         """Return this object for one acquisition, or a copy if another acquisition uses it."""
         is_busy = self._acquisition.in_use
+        # An acquisition that has had a ticket is not reused.
         acquisition = self._acquisition.clone() if is_busy or self._acquisition.ticket else self._acquisition
         acquisition.in_use = True
         if is_busy:
@@ -175,6 +181,7 @@ class BaseClaim:
         return got
 
     async def _try_acquire(self) -> Self | None:
+        # The result is a separate object, so that only its next `with` block skips the acquisition.
         claim = type(self)(self._reserve()._acquisition, self._timeout)
         claim._is_preacquired = await claim._acquisition.acquire(None, waits=False)
         return claim if claim._is_preacquired else None
@@ -202,6 +209,8 @@ class BaseClaim:
             "the lock was lost meanwhile", hint="another holder may have acquired it", reason="lost"
         )
         try:
+            # The first argument is `done`: after an exception, a queue item returns to its queue. False means that the
+            # hold was lost.
             if await acquisition.release(error is None, self._timeout):
                 return
         except Error as release_error:

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from fdn.services.streams.consumers.moments import Moment
     from fdn.services.streams.consumers.subscription import DurableSubscription
 else:
+    # For type checkers, `ClientHandles` declares the members that `add_handles` adds at the end of this module.
     ClientHandles = object
 
 __all__ = ("ClientMethods", "CoordinationDriver")
@@ -52,9 +53,11 @@ class CoordinationDriver(Driver, Generic[_Claim]):
     On `fdn.sync.Client`, the coroutines of this class never suspend.
     """
 
+    # True for `fdn.sync.Client`. `fdn.Client` overrides it with False.
     _BLOCKS = True
 
     if TYPE_CHECKING:
+        # Each client implements it: it runs a coroutine function in a task or on a thread.
         _in_background: Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
 
         def call(
@@ -131,6 +134,7 @@ class CoordinationDriver(Driver, Generic[_Claim]):
         """Fetch the members from the connected node. `only` names a boolean field that each must have set."""
         from fdn.client.typed import members_of
 
+        # "read" is the request's retry safety: the port may retry it.
         rows = await self._port.send_untyped("fdn.node.members", None, "read")
         return members_of([row for row in rows if not only or row[only]])
 
@@ -152,6 +156,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
     """The shared methods of `fdn.Client`. `fdn.sync.Client` generates its blocking forms from this class."""
 
     if TYPE_CHECKING:
+        # Each client sets these two to its own stream and subscription classes.
         _STREAM: Callable[..., ClientStream[Any]]
         _SUBSCRIPTION: Callable[..., ClientSubscription[Any]]
 
@@ -205,6 +210,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         # Any other iterable runs user code, which may block or use this client. So its payloads go one at a time.
         # `zip` wraps each payload in a batch of one.
         for batch in [payloads] if type(payloads) in (list, tuple) else zip(payloads):
+            # `_await_steps` runs an operation on either client. The casts have no headers, no key and the priority 0.
             await self._await_steps(self._operations.cast_each(target, batch, meta_of(self, target, None, None, 0)))
 
     async def flush(self, timeout: Duration | None = None) -> None:
@@ -214,6 +220,8 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             Unreachable: The connection was lost since the last flush, so events may be missing.
             Denied: The node has refused an event or cast since the last flush.
         """
+        # `_run_steps` returns a coroutine on `fdn.Client`, and the result on `fdn.sync.Client`. `resolved` accepts
+        # both, so this equals `_await_steps`.
         await resolved(self._run_steps(self._operations.flush(timeout)))
 
     @overload
@@ -284,6 +292,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             ConfigError: The pattern, the handler or an option is invalid.
             Overloaded: The node has too many subscriptions, or their names exceed its record.
         """
+        # The last argument is the number of handler threads; 0 on an event loop.
         handler = limited_handler(pattern, handler, handler_timeout, max(1, concurrency) if self._BLOCKS else 0)
         concurrency_options: dict[str, Any] = {"concurrency": concurrency, "ordered_by": ordered_by}
         if durable or since is not None or backoff is not None:
@@ -349,4 +358,5 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         return proxy
 
 
+# Adds the members that the parts declare in `PartOf.handle`. Each is imported at its first use.
 add_handles(ClientMethods, functools.cached_property)

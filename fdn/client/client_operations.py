@@ -58,6 +58,7 @@ _RETRY_BACKOFF_S: Final = 0.02  # the backoff before the second retry, as in `fd
 _RETRY_BACKOFF_S_MAX: Final = 1.0
 _MOVE_BACKOFF_S: Final = 0.2  # the wait after a refusal by a stopping node
 _DELIVERIES: Final = ("at_most_once", "at_least_once", "effectively_once")
+# The payload of `fdn.stream.subjects`. It requests a map that also says whether the list is complete.
 _DETAILED: Final = {"detailed": True}
 _NODE_FRACTION: Final = 0.9  # the node's fraction of a timeout, so that its error arrives before the client gives up
 _NODE_TIMEOUT_S_MAX: Final = 3600.0  # older nodes refuse a longer timeout
@@ -86,6 +87,7 @@ class ClientOperations:
         timeout_s: float,
         is_strict: bool = False,
         warnings_off: Sequence[str] = (),
+        # `bool()` is constant, so by default all senders count as one.
         sender: Callable[[], object] = bool,
     ) -> None:
         self._sender = sender
@@ -144,6 +146,7 @@ class ClientOperations:
             self._samples.inspect(target, payload, self._warn)
         body, core = encode(payload), self.core
         pending = Pending(target, channel, core.new_number(), self._deadline_at(timeout))
+        # With this count, `call` can tell whether the client has moved since the attempt began.
         pending.moves = core.failover.moves
         core.call(pending, body, headers=headers and headers_of(headers), send_options=send_options)
         return pending
@@ -223,6 +226,8 @@ class ClientOperations:
             was_found = was_found or bool(failover.found)
             yield Wait(failover.changed, until)
         if self._connection.phase is Phase.READY and self._connection.connected == connected:
+            # The connection is unchanged. Retry only if a larger side was found and then forgotten, as happens when the
+            # partition heals.
             if failover.found or not was_found:
                 return False
             yield from self._back_off(min(_REJOIN_S, (deadline_at - self._clock()) / 2))
@@ -377,6 +382,7 @@ class ClientOperations:
             yield from self._wait_sendable("events", self._deadline_at(None), subject)
         if (
             not self.core.stream_changes
+            # No id and no redelivery. None means that no stream stores the subject.
             or (yield from self._store(subject, body, headers, send_options, None, False)) is None
         ):
             self.core.publish(subject, body, headers, send_options)
@@ -409,6 +415,7 @@ class ClientOperations:
         """Finish publishing an event from `begin_storing` that has not succeeded at once."""
         assert pending.outgoing is not None
         body, meta = pending.outgoing.body, pending.outgoing.meta or {}
+        # No redelivery, and no stream is demanded: if the stream was deleted, publish a plain event.
         if (yield from self._send_to_stream(pending, body, None, meta, False, False)) is None:
             self.core.publish(pending.target, body, None, send_options)
 
@@ -428,6 +435,7 @@ class ClientOperations:
         """
         valid_subject(subject)
         delivery = _DELIVERIES[0] if delivery is None else delivery
+        # From here on, None demands no stream, and "" demands a stream without giving an id.
         id = valid_event_id(id) if id is not None else "" if durable else None
         if delivery not in _DELIVERIES:
             raise BadRequest(f"delivery={delivery!r}", hint=f"expected {', '.join(_DELIVERIES)}")
@@ -437,10 +445,13 @@ class ClientOperations:
         body, headers = encode(payload), headers_of(headers)
         # every node gets the same origin and sequence number, so that a duplicate is recognised
         if delivery == _DELIVERIES[2]:
+            # A number from 1 to 2**63 - 1.
             sequence = self.core.new_number() & _SEQUENCE_MASK or 1
             send_options = {**(send_options or {}), Meta.ORIGIN: self.core.node, Meta.SEQUENCE: sequence}
         deadline_at = self._deadline_at(None)
         yield from self._wait_sendable("events", deadline_at, subject)
+        # The last argument, `redelivers`, requests at-least-once delivery. The result is None if no stream stores the
+        # subject.
         published = yield from self._store(subject, body, headers, send_options, id, delivery != _DELIVERIES[0])
         if published is None:
             pending = Pending(subject, "events", self.core.new_number(), deadline_at)
@@ -510,6 +521,7 @@ class ClientOperations:
         Return None if the stream has just been deleted, unless `demands_stream` is set.
         """
         try:
+            # An empty acknowledgement becomes a receipt with 0 receivers, in which "duplicate" is unknown.
             return (yield from self._send_until_acknowledged(pending, body, headers, send_options, redelivers)) or (
                 0,
                 None,
@@ -561,6 +573,7 @@ class ClientOperations:
         redelivers: bool,
     ) -> Steps[Any]:
         """Send an event, unless it is queued already, and retry at other nodes until one has acknowledged it."""
+        # `sent` says whether an earlier attempt has left the client.
         sent, deadline_at = False, pending.deadline_at
         while True:
             try:
@@ -571,6 +584,7 @@ class ClientOperations:
                 # After a retry, "duplicate" is unknown: the stream may have the id from this call's first attempt.
                 return (receipt[0], None, *receipt[2:]) if sent and receipt and receipt[1] else receipt
             except Error as error:
+                # Mark `error` in place: an earlier attempt may have published the event.
                 if sent:
                     may_have_run(error)
                 if not isinstance(error, Unreachable):
@@ -607,6 +621,7 @@ class ClientOperations:
             yield from self.wait_for_reply(flush)
         finally:
             self.core.forget(flush)
+        # The reply confirms only the events that were sent before the flush.
         self.core.events_unconfirmed -= flush.events
         if self.core.denied is not None:
             denied, self.core.denied = self.core.denied, None
@@ -743,6 +758,7 @@ class ClientOperations:
     def _can_send_now(self, channel: str, target: str) -> bool:
         """Return whether a message to `target` can be queued at once, without `_wait_sendable`."""
         link = self._connection.links[channel]
+        # `allowances.left` is empty while the node reports no full receiver.
         if link.allowances.left and (type(target) is not str or link.allowances.full_receivers(target)):
             return False
         return link.ready and self._connection.phase is _READY and link.send_queue.admits(self._sender)
@@ -783,6 +799,7 @@ class ClientOperations:
                 link = self._connection.ensure_channel(channel, self._clock())
                 usable = link.ready and self._connection.phase is _READY
                 if usable and waiter is not None and not send_queue.full:
+                    # This sender has waited for its turn, so `admits` lets it pass the other waiters.
                     send_queue.last_served = self._sender()
                 if usable and send_queue.admits(self._sender):
                     return link
@@ -884,6 +901,7 @@ class _CallRetries:
     """The retry budget and backoff of one call. `retry` is a number of retries or an `fdn.Retry`."""
 
     def __init__(self, retry: Any, rand: Callable[[], float]) -> None:
+        # The whole budget of retries. It never decreases: `_made` counts the retries that are used.
         self._left = getattr(retry, "attempts", retry) or 0
         self._retry = retry
         self._rand = rand
@@ -903,6 +921,7 @@ class _CallRetries:
         awaits_move = error.retryable and error.facts.get("stopping")
         if self._may_have_run:
             may_have_run(error)
+        # A retryable error proves that the attempt has not run.
         self._may_have_run = not error.retryable
         if awaits_move:
             return _MOVE_BACKOFF_S

@@ -30,12 +30,14 @@ from fdn.messages.conflation import Series, series_of
 __all__ = ("ClientSendQueue", "ConnectionCredit", "QueuedEnvelope")
 
 _NEEDS_CREDIT: Final = frozenset({Kind.CALL, Kind.ITEM, Kind.END, Kind.CAST, Kind.EVENT})
+# The kinds that begin new work. Only they are held back by `pause`, and survive a lost connection.
 _OPENING_KINDS: Final = frozenset({Kind.CALL, Kind.CAST, Kind.EVENT})
 _ENVELOPES_MAX: Final = 512  # the most messages in one batch
 _BATCH_BYTES_MAX: Final = 64 * 1024
 _RUN_BYTES_MAX: Final = 16 * 1024  # a node forwards a RUN of this size to a client without splitting it
 _WAITING_MAX: Final = 1024  # the queue is full at this many messages, or at `_WAITING_BYTES_MAX`
 _WAITING_BYTES_MAX: Final = 8 * 1024 * 1024
+# A key that `_latest` never holds, for a message without `latest=`.
 _NO_SERIES: Final = ("", "", "")
 # finished transfers are remembered, because a refusal may arrive after the last chunk was sent
 _TRANSFERS_KEPT: Final = 256
@@ -52,6 +54,7 @@ class ConnectionCredit:
     def __init__(self, granted: tuple[int, int], epoch: int) -> None:
         self._granted = granted
         self._epoch = epoch
+        # Messages and bytes, like `_granted`.
         self._sent = (0, 0)
 
     @property
@@ -92,6 +95,7 @@ class QueuedEnvelope:
         kind: int,
         to: str,
         number: int,
+        # MessagePack's nil.
         body: bytes = b"\xc0",
         deadline_at: float = 0.0,
         meta: Mapping[int, Any] | None = None,
@@ -182,8 +186,10 @@ class ClientSendQueue:
         """
         if is_chunked := len(outgoing.body) > self.limits.frame_bytes_max:
             self.check_size(outgoing.body)
+        # `_replaces` also registers a message that is the first of its series.
         elif outgoing.meta is not None and not outgoing.number and self._replaces(outgoing):
             return
+        # A later value must not replace a message that is queued before this one, because it would overtake this one.
         if is_chunked and self._latest:
             self._latest.pop(series_of("", outgoing.to, outgoing.meta) or _NO_SERIES, None)
         if outgoing.kind in _NEEDS_CREDIT or is_chunked:
@@ -235,6 +241,7 @@ class ClientSendQueue:
             self._chunks.grant(grant_or_reason)
         if not isinstance(grant_or_reason, str) or (refused := self._transfers.pop(number, None)) is None:
             return []
+        # The refused transfer is still under way, so its message is the first in the queue.
         if self._chunks.offset and self._chunks.number == number:
             self._data[0].dropped = True
         hint = "send fewer at once, or try again later"
@@ -299,6 +306,7 @@ class ClientSendQueue:
         frame: bytes | Frames | None
         if self._control:
             frame = self._batch(self._control, now)
+            # A signal is true while it has waiters. `not self` means that both queues are empty.
             if self.space_freed and not self:
                 self.space_freed.fire()
             return frame or self.next_batch(credit, now)
@@ -353,6 +361,7 @@ class ClientSendQueue:
         self._data.popleft()
         self._data_count -= 1
         self._data_bytes -= len(first.body)
+        # No chunk was sent, so there is no transfer to end or abort.
         if not chunks.offset:
             return None
         if is_given_up:
@@ -379,6 +388,7 @@ class ClientSendQueue:
         pack = msgpack.Packer().pack
         self._open = None
         while queue and size < _BATCH_BYTES_MAX and count + len(run := queue[0].run) <= _ENVELOPES_MAX:
+            # `credit` is given only for the data queue. A chunked message ends the batch, and `_next_chunk` sends it.
             if credit is not None and len(queue[0].body) > self.limits.frame_bytes_max:
                 break
             each = queue.popleft()

@@ -32,7 +32,9 @@ _POLLIN: Final = int(zmq.POLLIN)
 _POLLOUT: Final = int(zmq.POLLOUT)
 # events before calls: a task waits for its call, so its events were queued first
 _SEND_ORDER: Final = ("coordination", "events", "data", PROBE)
+# The time limit of the handshake in `_lacks_keys`.
 _PROBE_MS: Final = 500
+# How long a closed socket may still send its queued messages.
 _LINGER_MS: Final = 250
 # The reconnect interval that means "never". libzmq's own value, -1, closes the whole endpoint with its connection. That
 # would discard the unread messages, such as the last reply of a stopping node.
@@ -80,6 +82,7 @@ class _ChannelSocket:
         self.first_frame: bytes | None = None  # the first sent frame, the HELLO, which is sent again for each key
         if keys is not None:
             self.socket.curve_publickey, self.socket.curve_secretkey = keys.public, keys.secret
+        # Whether the socket has refused a frame, and has not become writable since.
         self.is_full = False
         self._connection = -1  # libzmq's descriptor of the TCP connection
         self.descriptors = (int(self.socket.getsockopt(zmq.FD)), int(self.monitor.getsockopt(zmq.FD)))
@@ -132,8 +135,10 @@ class _ChannelSocket:
             try:
                 # libzmq may just have closed the descriptor, and another socket may have it
                 if self.endpoint.endswith(f":{connection.getpeername()[1]}"):
+                    # Linger on, with 0 seconds: closing then sends a reset.
                     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             finally:
+                # libzmq still owns the descriptor, so Python must not close it.
                 connection.detach()
 
     def close(self, linger_ms: int = 0) -> None:
@@ -181,8 +186,10 @@ class ClientSockets:
         # By socket name: a channel's name, or `PROBE` for the second connection of the partition failover.
         self._connections: dict[str, ClientConnection] = dict.fromkeys(connection.links, connection) | {PROBE: probe}
         self._links = connection.links | {PROBE: probe.links["coordination"]}
+        # The open sockets, by socket name.
         self._open: dict[str, _ChannelSocket] = {}
         self._unread: set[str] = set()  # the sockets that must be read again, although their edge is consumed
+        # The running host name lookups, by the name of the socket that waits for each.
         self._lookups: dict[str, NameLookup] = {}
         self._pid = os.getpid()
 
@@ -298,6 +305,7 @@ class ClientSockets:
                 break
             if channel_socket.first_frame is None and isinstance(frame, bytes):
                 channel_socket.first_frame = frame
+        # Sending may have consumed the descriptor's edge, so note now whether the socket needs another visit.
         if channel_socket.events() & (_POLLIN | _POLLOUT if channel_socket.is_full else _POLLIN):
             self._unread.add(name)
 
@@ -378,6 +386,7 @@ class ClientSockets:
         else:
             channel_socket = _ChannelSocket(self._context, self._links[channel].name, endpoint, self._keys)
             if self._keys is not None:
+                # The keys that the open sockets use are tried first.
                 channel_socket.other_keys = self._keys.nodes(
                     [each.key for each in self._open.values() if each.key is not None]
                 )

@@ -58,6 +58,7 @@ class ClientTicket(ClaimTicket):
         self._client = service.port.client
         self._limit_s = limit_s
         self._has_delay = has_delay
+        # Takes the last word of an `fdn.line.*` request, its retry safety, and optionally a timeout.
         self._send_request = functools.partial(service.send_request, kind=wanted.kind, name=wanted.name)
         lease.keep_alive(self._should_renew, self._wait_between_renewals)
 
@@ -69,10 +70,12 @@ class ClientTicket(ClaimTicket):
             # This `party` promises that the client confirms its item, so an unseen item loses no try.
             if not wanted.party and not wanted.value:
                 wanted = wanted._replace(party=CONFIRMS_ITEMS)
+        # Set before the request, because the cluster may have the claim even if the request raises.
         self._may_exist = True
         exists = self._may_exist = self._update(
             await self._send_deduplicated("enter", _ENTER, limit_s, **wanted._asdict())
         )
+        # A token of 0 means that the claim still waits.
         self.is_unseen = exists and not self.token and wanted.party == CONFIRMS_ITEMS
         return exists
 
@@ -83,12 +86,14 @@ class ClientTicket(ClaimTicket):
         )
 
     async def set_value(self, value: bytes) -> bool:
+        # `fdn.line.tell` publishes the claim's value.
         if not (exists := await self._send_request("tell", "idempotent", claim=self.number, value=value)):
             self.lease.change(Lease.ended)
         return bool(exists)
 
     def hand_over(self, hold: object) -> bool:
         self._client._operations.close_hooks.pop(self, None)
+        # Without a function, this only wakes the lease's waiters, such as `_wait_between_renewals`.
         self.lease.change()
         return not self._is_abandoned
 
@@ -165,6 +170,7 @@ class ClientTicket(ClaimTicket):
     async def _leave_queue(self, done: bool, timeout: float | None) -> bool:
         """Leave the wait queue, and return whether the claim was still held."""
         was_held = await self._send_deduplicated("leave", _LEAVE, timeout, claim=self.number, done=done)
+        # The session has ended, but its lock delay may still block the lock.
         if was_held is None:
             await self._client._await_steps(self._end_lock_delay(timeout or self._client.timeout))
         return bool(was_held)
@@ -229,5 +235,6 @@ class ClientTicket(ClaimTicket):
         """
         if self.token:
             return await self.poll("gone", seconds)
+        # Skip the sleep if the claim has been granted meanwhile.
         await self.lease.sleep(seconds, lambda: self.token)
         return True

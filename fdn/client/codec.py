@@ -42,6 +42,7 @@ _DEPTH_MAX: Final = 768
 # Nested arrays of one element, which make msgpack reach its own limit at `_DEPTH_MAX` levels of a value.
 _DEPTH_PADDING: Final = b"\x91" * (1024 - _DEPTH_MAX)
 _SHORT_BYTES_MAX: Final = 256  # the size limit of MessagePack's bin 8
+# The bin 8 header for each size.
 _SHORT_HEADS: Final = [b"\xc4%c" % size for size in range(_SHORT_BYTES_MAX)]
 _new_tuple: Final = tuple.__new__  # a third of the cost of a named tuple's own constructor
 # The MessagePack header of an array with six elements.
@@ -126,10 +127,12 @@ def encode(value: Any) -> bytes:
     try:
         try:
             packed = _packed(value)
+        # The value holds a buffer that is not contiguous.
         except BufferError:
             from fdn.messages.attachments import contiguous
 
             packed = _packed(contiguous(value))
+        # Each level of nesting takes at least one byte, so a shorter value cannot be too deep.
         if len(packed) > _DEPTH_MAX and not isinstance(value, (bytes, str)) and not is_array(value):
             _check_depth(packed)
     except UnicodeEncodeError as error:
@@ -182,6 +185,7 @@ def decode(frame: bytes, attachments: Sequence[bytes] = ()) -> list[ReceivedEnve
         if not isinstance(found, list):
             return []
         has_items = Kind.ITEM in [each[0] for each in found if type(each) is list and each]
+        # Only an ITEM needs its size, and measuring takes a second pass over the frame.
         sizes = _body_sizes(frame) if has_items else (0,) * len(found)
     except UNDECODABLE:
         received = _decode_singly(memoryview(frame)[1:])
@@ -222,6 +226,7 @@ def encode_send_options(key: str | bytes | None, priority: int) -> dict[int, Any
     """
     if key is None and priority == 0 and type(priority) is int:
         return {}
+    # A key of another type, or text that is not UTF-8, gets the size 0, and is refused below.
     size = len(key.encode()) if isinstance(key, str) and _is_utf8(key) else len(key) if isinstance(key, bytes) else 0
     if key is not None and not 0 < size <= _KEY_BYTES_MAX:
         raise BadRequest(f"key={key!r}", hint=f"expected UTF-8 text or bytes of 1 to {_KEY_BYTES_MAX} bytes")
@@ -308,6 +313,7 @@ def _decode_envelope(packed: memoryview) -> ReceivedEnvelope | None:
         for field in encoded:
             fields.append(unpack(field, on_ext))  # noqa: PERF401  # the fields before a failure are needed
     except UNDECODABLE as error:
+        # `kind`, `to` and `id` suffice to report the failure to the envelope's receiver.
         head = _received(fields, 0) if len(fields) >= 3 else None
         return head and _undecodable(head, error)
     return _received(fields, len(encoded[5]) if len(encoded) == 6 and fields[0] == Kind.ITEM else 0)
@@ -338,6 +344,7 @@ def _with_attachments(received: ReceivedEnvelope, attachments: Sequence[bytes]) 
         body, size = insert_attachments(received.body, received.meta[Meta.ATTACHMENTS], attachments)
     except (*UNDECODABLE, ImportError) as error:
         return _undecodable(received, error)
+    # A size of 0 means that the envelope is not measured, and stays 0.
     return received._replace(body=body, size=received.size + size if received.size else 0)
 
 
@@ -351,6 +358,7 @@ def _body_sizes(frame: bytes) -> list[int]:
     sizes = []
     for _ in range(unpacker.read_array_header()):
         fields = unpacker.read_array_header()
+        # The body is the sixth field. An envelope may have fewer fields, or more.
         for _ in range(min(fields, 5)):
             unpacker.skip()
         start = unpacker.tell()
@@ -377,6 +385,7 @@ def _packed(value: Any) -> bytes:
 
 
 def _plain(value: Any) -> list[Any] | dict[Any, Any]:
+    """Convert a value that msgpack's `strict_types` refuses, or raise `_NotPlain` for the node's encoder."""
     if type(value) is tuple:
         return list(value)
     if isinstance(value, dict):

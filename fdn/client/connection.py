@@ -53,16 +53,21 @@ __all__ = (
 
 CHANNELS: Final = ("coordination", "data", "events")
 PROBE: Final = "scout"  # the socket name of the connection that `ClientConnection.make_probe` returns
+# The feature that allows a RUN of events with headers.
 _HEADER_RUNS: Final = "header_runs"
 # by channel, the feature that allows RUN envelopes, which pack several messages
 _RUNS: Final = {"data": "runs", "events": "event_runs"}
+# The lowest and the highest protocol version that this client speaks.
 _VERSIONS: Final = (1, 1)
+# The least time that one endpoint gets in a round, unless the whole timeout is shorter.
 _ATTEMPT_S_MIN: Final = 0.5
 ATTEMPT_S_MAX: Final = 30.0  # per address, so that a silent address yields to the next one even without a timeout
+# The least time that one IP address of a host name gets.
 _ADDRESS_S_MIN: Final = 0.25
 _BYE: Final = batch([envelope(Kind.BYE, "", 0, 0, None, encode({"reason": "closed"}))])
 _BYE_MOVED: Final = batch([envelope(Kind.BYE, "", 0, 0, None, encode({"reason": "closed", "code": "moved"}))])
 _FLOWS: Final = "flows"  # the feature of flow control for each receiver; see `Allowances`
+# The `to` of the CORE envelope in which the node reports full receivers.
 _ALLOWANCES: Final = "fdn.flows"
 _BYE_GRACE_S: Final = 0.25  # after a BYE, the time in which outstanding replies may still arrive
 _STALL_HINT: Final = (
@@ -139,6 +144,7 @@ class ClientLink:
         self.name = name
         self.send_queue = ClientSendQueue()
         self.allowances = Allowances(are_patterns=name == "events")
+        # A placeholder until `on_welcome`.
         self.credit = ConnectionCredit((0, 0), 0)
         self.epoch = 0
         self.former: tuple[str, int] | None = None
@@ -146,6 +152,8 @@ class ClientLink:
         self.ready = False
         self.supports_match = self.has_streams = self.ends_subscriptions = self.has_flows = False
         self.endpoint = ""
+        # The handshake's deadline at the current IP address. `_dial_ends_at` is the deadline for all addresses of the
+        # endpoint.
         self.deadline_at = 0.0
         self.resolving = self.accepted = False
         self.host = ""
@@ -153,6 +161,7 @@ class ClientLink:
         self.refusal: Error | None = None
         self._hello = b""
         self._dial_ends_at = 0.0
+        # The frame to send before any other: the HELLO, or a frame from `put_back`.
         self._unsent: bytes | Frames | None = None
 
     def next_frame(self, now: float) -> bytes | Frames | None:
@@ -267,12 +276,14 @@ class ClientConnection:
         self._epoch = epoch
         self._listener = listener
         self._emit = emit
+        # The endpoints that this round has not dialled yet. Each gets `_attempt_s` seconds.
         self._untried: list[str] = []
         self._attempt_s = timeout_s
         self._failures: list[Error] = []
         self._denial: Error | None = None  # the previous round's `Denied`; it explains a round that has no outcome yet
         # why `data` or `events` has failed; it outlives a reconnect to the same node
         self._channel_failure: Error | None = None
+        # In `WAITING`: the end of the backoff.
         self._resumes_at = 0.0
         self._ready_at = 0.0
         self._last_endpoint = ""  # endpoint of the last node that accepted this client
@@ -349,6 +360,7 @@ class ClientConnection:
     def probe(self, endpoint: str, main: "ClientConnection", timeout_s: float, now: float) -> None:
         """Close this connection, and dial `endpoint` with the cluster name of the main connection `main`."""
         self.disconnect()
+        # `float` stands in for the source of random numbers: it always returns 0.0.
         self.addresses, self._cluster, self.timeout_s = SeedAddresses([endpoint], float), main._cluster, timeout_s
         self._begin_round(now)
 
@@ -473,6 +485,7 @@ class ClientConnection:
             self._begin_round(now)
         else:
             if self._cluster != self._configured_cluster:
+                # The fallback name has failed too, so report the failures under the configured name.
                 self._cluster, self._failures = self._configured_cluster, self._refusals
             self._round_failed(now)
 
@@ -559,10 +572,13 @@ class ClientConnection:
                 ),
                 now,
             )
+        # `data` and `events` must reach the same node as `coordination`. A WELCOME without an identity passes.
         elif link.name != "coordination" and (_identity(body) or self.node).get("node") != self.node.get("node"):
             self._attempt_failed(link, Unreachable(f"another node answers at {where}"), now)
         elif link.name != "coordination":
             self._channel_failure = None
+            # `_RUNS` and the other names are features that the node lists in its WELCOME. Missing credit becomes (0,
+            # 0), which is no limit.
             link.supports_match = isinstance(features := body.get("features"), list) and "match" in features
             link.has_streams = isinstance(features, list) and "streams" in features
             link.send_queue.takes_runs = isinstance(features, list) and _RUNS[link.name] in features
@@ -601,6 +617,7 @@ class ClientConnection:
 
     def _on_bulk_credit(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
         match received.body:
+            # The dotted name is compared, not assigned: credit for an earlier connection is ignored.
             case [link.epoch, grant_or_reason]:
                 self._fail_unsent(link, link.send_queue.on_bulk_credit(received.id, grant_or_reason), now)
 
@@ -611,6 +628,7 @@ class ClientConnection:
         CANCEL too.
         """
         for message, error in refused:
+            # An ITEM with an empty `to` belongs to a reply stream.
             is_reply = message.kind == Kind.REPLY or (message.kind == Kind.ITEM and not message.to)
             body = to_wire(may_have_run(error) if is_reply or message.kind == Kind.ITEM else error)
             if is_reply:

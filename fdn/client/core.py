@@ -58,6 +58,7 @@ _ALONE_GROWTH: Final = 1.1  # the factor by which that interval grows
 _MEMBERS_TIMEOUT_S: Final = 5.0
 _DRAINING: Final = "fdn.draining"
 _CUT_OFF: Final = "fdn.cut_off"
+# The prefixes of the system requests whose replies the client awaits before it leaves a draining node.
 _SHORT_REQUESTS: Final = ("fdn.kv.", "fdn.line.", "fdn.session.", "fdn.quorum.", "fdn.eventual.", "fdn.config.")
 _QUIESCE_S: Final = 1.0  # how long new work is held back from a draining node, so that the work in flight can finish
 _TO_CALLEE: Final = "request"  # the `to` field of the envelopes of a request stream
@@ -125,15 +126,18 @@ class Core(ConnectionListener):
             identity={"node": node, "name": name},
             timeout_s=timeout_s,
             reconnect=reconnect,
+            # The connections' epochs also start at a random value, of 32 bits.
             epoch=number & 0xFFFFFFFF,
             listener=self,
             emit=self._effects.append,
         )
         self._send_queues = {name: link.send_queue for name, link in self.connection.links.items()}
+        # By id, the calls and acknowledged events that await a reply, whether sent or still queued.
         self._calls: dict[int, Pending] = {}
         self.failover = PartitionFailover(self, self._calls, rand)
         self._inboxes: dict[int, Inbox] = {}
         self._services: dict[str, ServedName] = {}
+        # By the node's request id, the incoming calls that run or wait. Casts have the id 0, and are not listed.
         self._jobs: dict[int, ClientJob] = {}
         self._members_at = 0.0  # the time of the next poll for the members
         self._alone_every_s = _ALONE_EVERY_S
@@ -152,6 +156,7 @@ class Core(ConnectionListener):
         self.stream_changes = 0
         self.denied: Error | None = None
         self._warnings: set[str] = set()  # the texts that `warn_once` has logged
+        # The time of the last `tick`. `_log_drops_after` needs it, because the core has no clock.
         self._ticked_at = 0.0
         self._logs_drops_at = 0.0
         self._drops = DropLog(self.warn, self._log_drops_after)
@@ -197,6 +202,7 @@ class Core(ConnectionListener):
         if self._throttle.ends_at:
             send_queue = self._send_queues["data"]
             send_queue.is_throttled = self._throttle.should_stall(
+                # The first argument estimates the calls in flight: all calls, less the messages that are still queued.
                 len(self._calls) - len(send_queue), len(send_queue.waiters), now
             )
         if self._logs_drops_at and now >= self._logs_drops_at:
@@ -535,6 +541,7 @@ class Core(ConnectionListener):
     def on_envelope(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
         """Route a received envelope to its call, job, subscription or service."""
         match received.kind:
+            # The fast path for a plain call. A subclass, such as `ReplyStream`, goes through `_on_reply`.
             case Kind.REPLY if type(call := self._calls.get(received.id)) is Pending and call.channel == channel:
                 self._calls.pop(call.number).finish(received.body)
             case Kind.CALL | Kind.CAST if channel == "data":
@@ -574,6 +581,7 @@ class Core(ConnectionListener):
 
     def _on_events(self, inbox: Inbox, received: ReceivedEnvelope, now: float) -> None:
         if received.kind == Kind.EVENT:
+            # `put` returns False if it had to drop the oldest event.
             count, dropped = 1, 0 if inbox.put(event_of(received)) else 1
         elif isinstance(received.body, list):
             count, dropped = len(received.body), inbox.put_run(received)
@@ -661,6 +669,7 @@ class Core(ConnectionListener):
                 if isinstance(error, Overloaded):
                     self._throttle.on_refused(now)
         if pending is not None and pending.channel == channel:
+            # True if the callee has to be sent a CANCEL.
             cancels = pending.on_reply(received)
             if pending.over:
                 del self._calls[pending.number]
@@ -711,6 +720,7 @@ class Core(ConnectionListener):
             return
         job = ClientJob(service, received, self.connection.links["data"].epoch, now)
         rejection = service.validate(job)
+        # `begin` takes a free slot, and `admit` otherwise queues the job. Both return False if they have no capacity.
         if rejection is None and ((begins := service.begin()) or service.admit(job)):
             if job.number:
                 self._jobs[job.number] = job
@@ -728,6 +738,7 @@ class Core(ConnectionListener):
             self._drops.report("cast", service.name, rejection or "too many requests wait for the handler")
 
     def _on_cancel(self, job: ClientJob) -> None:
+        # A task worker's job stays in `_jobs`, because the node still awaits its reply.
         if job.service.replies_if_cancelled:
             job.is_cancelled = True
             job.abort_items()
@@ -761,6 +772,7 @@ class Core(ConnectionListener):
         if known is job and not job.over and job.epoch == self.connection.links["data"].epoch:
             self._send_queues["data"].put(QueuedEnvelope(kind, "", job.number, body))
         job.end()
+        # Frees the job's slot, and returns whether another job waits.
         if job.service.on_done():
             self._run_next(job.service, now)
 
@@ -805,6 +817,7 @@ class Core(ConnectionListener):
         if (earlier := self._flow_pings.pop(channel, None)) is not None:
             self.forget(earlier)
         self._flow_pings[channel] = ping = Pending(_PING, channel, self.new_number(), now + _QUIESCE_S)
+        # The payload True makes the ping such a barrier.
         self.call(ping, encode(True))
 
     def _switch_node_if_idle(self, now: float) -> None:
@@ -839,6 +852,7 @@ class Core(ConnectionListener):
         request.signal.add(lambda: self._on_members(request, now))
         self.call(request, encode(None))
         self.members_request = request
+        # Jitter: from half to one and a half times the interval.
         self._members_at = now + _MEMBERS_EVERY_S * (0.5 + self._rand())
 
     def _on_members(self, request: Pending, now: float) -> None:

@@ -60,15 +60,19 @@ class _DirectConnection:
         if client._BLOCKS:
             pending = client._run_now(client._operations.begin_call, *arguments)
         else:
+            # As in `fdn.Client.call`: check the process and the loop, unless that was done in this loop iteration.
             if client._checked_on != threading.get_ident():
                 client._bind()
             pending = client._operations.begin_call(*arguments)
         if pending is None:
             return _NOT_RUN
         try:
+            # `_BLOCKS` marks the blocking client. Only the asyncio client has the fast path, which leaves failures to
+            # `_wait_for_reply`.
             if client._BLOCKS or not await client._wait_for_success(pending):
                 await client._await_steps(self._wait_for_reply(pending))
         except (Unreachable, NotFound) as error:
+            # Only these refusals prove that a sent call has not run.
             is_refused = error.retryable and (error.facts.get("stopping") or error.facts.get("not_begun"))
             if pending.sent and not is_refused:
                 raise
@@ -126,6 +130,7 @@ class DirectCalls:
             result = await connection.call(target, payload, timeout_s, headers, "data", send_options)
             if result is not _NOT_RUN:
                 return result
+            # The client's node gets the remaining time, but at least a millisecond.
             timeout_s = max(timeout_s - (client._clock() - now), min(timeout_s, 0.001))
         result = await client._await_steps(
             client._operations.call(
@@ -195,6 +200,7 @@ def _only_servers(services: list[Any], members: list[Any]) -> dict[str, tuple[st
     instances = collections.Counter(it["service"] for it in services)
     servers = {}
     for row in services:
+        # In a service's row, `id` is the node's id and `node` is its name. In a member's row, `node` is the id.
         name, node = row["service"], row["id"]
         if node not in addresses:
             continue

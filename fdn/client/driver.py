@@ -48,7 +48,10 @@ class Driver:
 
     if TYPE_CHECKING:  # each subclass implements these methods
 
+        # Runs an operation: a coroutine on the asyncio client, and a blocking call otherwise. Shared code uses
+        # `_await_steps`.
         def _run_steps(self, steps: Steps[Any]) -> Any: ...
+        # Calls a function of the core that never waits, and then sends what it has queued.
         def _run_now(self, function: Callable[..., _T], *arguments: Any) -> _T: ...
         def _request_items(self, job: ClientJob) -> Any: ...
         def _feed(self, pending: Pending, items: Any) -> Any: ...
@@ -67,6 +70,7 @@ class Driver:
         warnings_off: Iterable[str] | None = None,
         direct: bool = False,
     ) -> None:
+        # `is` tells an omitted `cluster` from the same name passed explicitly.
         may_be_default = bool(seeds) and cluster is DEFAULT_CLUSTER
         has_seeds, seeds = bool(seeds), seeds_of(seeds, os.environ)
         timeout = to_seconds("timeout", timeout, required=True)
@@ -93,6 +97,7 @@ class Driver:
             timeout_s=timeout,
             reconnect=reconnect,
             rand=rand,
+            # The first request id.
             number=random_bits(56),
         )
         # a program's own `fdn.Node()` ignores `FDN_CLUSTER`, and so has the default name

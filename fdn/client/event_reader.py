@@ -34,7 +34,9 @@ _Event = TypeVar("_Event")
 class EventReader(Generic[_Event]):
     """The base of a subscription. One subclass supplies the events, and another the tasks or threads."""
 
+    # The subscriptions of the blocking classes override it with True.
     _BLOCKS = False
+    # Set only if `concurrency` is above 1.
     _runs: "ConcurrentRuns | None" = None
     _superseded = 0  # the events that `ordered_by` has held back, and that a newer event has replaced
     _begun = 0  # the number of events that the handler has begun
@@ -165,6 +167,7 @@ class EventReader(Generic[_Event]):
             except BaseException as error:  # `sys.exit()` would end the loop, and the subscription with it
                 if self._ends_task(error):
                     raise
+                # An iterator with one delay for each retry, created at the first failure.
                 backoffs = backoffs or retry_delays(self._retries)
                 if (backoff_s := next(backoffs, None)) is None:
                     run(self._log_failure, error)

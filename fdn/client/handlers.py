@@ -100,6 +100,7 @@ class Handler:
         self._converters: dict[str, Callable[[Any], Any]] = {}
         full_hints = annotations.hints_of(called)  # these hints keep their `Annotated` constraints
         kinds = {each: full_hints.get(each, Any) for each in self._names}
+        # For a stream, the type to convert to is that of its items.
         kinds |= {each: next(iter(typing.get_args(hints[each])), Any) for each in streams}
         if typed := {each: kind for each, kind in kinds.items() if not is_plain(kind)}:
             from fdn.client.typed import converters_for
@@ -107,6 +108,7 @@ class Handler:
             warn = warnings.warn_or_refuse if warnings else None
             self._converters = converters_for(name, typed, [*self._required, *streams], warn)
         for each, kind in kinds.items():
+            # A plain type is only checked. `object` among its classes means that every value fits.
             if warnings is not None and each not in typed and object not in classes_of(kind):
                 self._converters[each] = _checking(name, parameters[each], kind, warnings)
 
@@ -140,6 +142,7 @@ class Handler:
             case [], _:
                 raise BadRequest(f"{self._name} takes no payload", hint="call it without one")
             case [name], _:
+                # Without a payload, a parameter that has a default keeps it.
                 return {} if payload is None and not self._required else {name: payload}
             case names, list() if len(payload) <= len(names):
                 found = dict(zip(names, payload, strict=False))
@@ -173,6 +176,7 @@ def _checking(name: str, parameter: inspect.Parameter, kind: Any, warnings: Warn
     classes, fit = classes_of(kind), checker_for(kind)
 
     def check(value: Any) -> Any:
+        # `fit` takes a sequence of values, and returns whether they fit `kind`.
         if not isinstance(value, classes) and value is not parameter.default and not fit((value,)):
             detail = f"the received {type(value).__name__} does not fit {inspect.formatannotation(kind)}"
             warnings.warn_or_refuse(WRONG_PLAIN_TYPE, f"parameter {parameter.name} of handler {name}", detail)

@@ -22,6 +22,7 @@ from fdn.messages.conflation import LATEST, Series, series_of
 __all__ = ("ClientEvent", "Inbox", "event_of")
 
 _WAITING_MAX: Final = 8192
+# The value of `missed` after a reconnect, when the number of lost events is unknown.
 _UNKNOWN: Final = -1
 _NO_HEADERS: Final[Mapping[str, str]] = types.MappingProxyType({})
 
@@ -63,6 +64,7 @@ class ClientEvent(_EventFields[Decoded]):
     @property
     def node_name(self) -> str:
         """The name of the publisher's node."""
+        # A node's id is its name, a dash and a suffix.
         return self.origin.rpartition("-")[0]
 
     def _copy_with(self, **fields: Any) -> "ClientEvent":
@@ -96,6 +98,7 @@ def event_of(received: ReceivedEnvelope) -> ClientEvent:
         event._number = number
     if headers or Meta.TRACE in meta:
         event._trace_meta = meta
+    # An at-least-once event is never replaced.
     if LATEST in meta and not event._number:
         event._series = series_of(event.origin, event.subject, meta)
     return event
@@ -138,12 +141,13 @@ class Inbox:
         self.unreported = 0
         self.is_draining = self.is_drained = False
         self.signal = Signal()
+        # Answers the node's queries about this queue. It is true while marks wait for events to be taken.
         self.backlog = BacklogReports()
         self.title = f"the subscription to {pattern}"
         self._running: dict[object, int] = {}  # the numbers of the events in concurrent runs, in ascending order
         self._finished = 0  # the highest number of a handled event
         self._waiting: collections.deque[ClientEvent] = collections.deque()
-        # the newest event of each series; `_waiting` holds a placeholder for it
+        # The newest event of each series; `_waiting` holds a placeholder for it.
         self._newest: dict[Series, ClientEvent] = {}
         self._missed = 0
 
@@ -234,6 +238,8 @@ class Inbox:
 
     def put(self, event: ClientEvent) -> bool:
         """Queue an event. Return False if the queue was full, and has dropped its oldest event."""
+        # `_missed` counts the events that were lost since the last queued one, or is `_UNKNOWN`. This event reports
+        # them.
         if self._missed:
             event = event._copy_with(missed=_sum(self._missed, event.missed))
             self._missed = 0
@@ -259,6 +265,7 @@ class Inbox:
         shared = event_of(received)
         # For speed, `tuple.__new__` bypasses the named tuple's constructor.
         subject, origin, headers, new = received.to, shared.origin, shared.headers, tuple.__new__
+        # In the order of `_EventFields`: `missed` is 0, and `redelivered` is False.
         events = [new(ClientEvent, (subject, payload, origin, 0, {**headers}, False)) for payload in received.body]
         if headers:
             for event in events:
@@ -278,6 +285,7 @@ class Inbox:
         """Take the oldest event. Return None if there is none, or if the previous event is still unreported."""
         if not self._waiting or self.unreported:
             return None
+        # Without placeholders and marks, `_pop` has nothing to add to `popleft`.
         event = self._pop() if self._newest or self.backlog else self._waiting.popleft()
         self.unreported = event._number
         return event

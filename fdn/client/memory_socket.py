@@ -57,12 +57,15 @@ class MemoryClientSocket:
         self._blocks = blocks
         self._client = client
         self._reader, self._writer = os.pipe()
+        # One descriptor stands for both the socket's and the monitor's.
         self.descriptors = (self._reader,)
         self._lock = threading.Lock()  # the node's loop writes, and a blocking client's threads read
         self._messages: collections.deque[list[bytes]] = collections.deque()
+        # Whether the pipe holds its one byte.
         self._is_readable = False
         self._ended_by = 0  # the event that a ZeroMQ monitor would report
         self._listener: MemoryListener | None = None
+        # The id by which the listener knows this connection; set by `connect`.
         self._source = b""
 
     # -- called by the client
@@ -73,6 +76,7 @@ class MemoryClientSocket:
         keys = None if listener is None else listener.transport.keys
         if listener is None:
             self._end(zmq.EVENT_CLOSED)
+        # Only one of the two ends uses keys.
         elif (keys is None) != (self.key is None):
             self._end(zmq.EVENT_DISCONNECTED)
         elif keys is not None and self.key is not None and keys.refusal(self.key):
@@ -185,6 +189,7 @@ def seeded_rand() -> Callable[[], float]:
 
 def refuse_loop_thread(endpoint: str) -> None:
     """Raise `Error` on a thread with a running event loop, where a blocking client would stop its own nodes."""
+    # The clock is 0 on a thread without a running loop.
     if loop_clock():
         raise Error(
             f"a blocking client cannot wait for {endpoint} on the event loop that runs this node",

@@ -63,6 +63,7 @@ class PartitionFailover(ConnectionListener):
 
     def __init__(self, core: "Core", calls: dict[int, Pending], rand: Callable[[], float]) -> None:
         self._core = core
+        # The core's own table of pending requests, by id. This class only reads it.
         self._calls = calls
         self._rand = rand
         self.probe_connection = core.connection.make_probe(self)
@@ -73,6 +74,7 @@ class PartitionFailover(ConnectionListener):
         self._side_request: Pending | None = None  # the pending request for the side of the client's own node
         # None until the client's node has reported its side.
         self._own_side: _Side | None = None
+        # The endpoints that the current search has not probed yet.
         self._untried: list[str] = []
         # The end of the running request or probe (0 between searches), and the earliest start of the next search.
         self._reply_deadline_at = self._search_at = 0.0
@@ -102,6 +104,7 @@ class PartitionFailover(ConnectionListener):
 
     def on_failed(self, error: Error, target: str, now: float) -> bool:
         """Start a search if a partition explains the error. Return whether the request may be retried after a move."""
+        # No member of the node's side offers the target, but a member of another side may.
         is_unoffered = isinstance(error, NotFound) and error.facts.get("unoffered") == target
         if not is_unoffered and not isinstance(error, UNANSWERED):
             return False
@@ -144,6 +147,7 @@ class PartitionFailover(ConnectionListener):
         """Request the side of the member to which the probe has connected."""
         send_queue = self.probe_connection.links[channel].send_queue
         send_queue.clear()
+        # The probe sends only this request, so its id is always 1.
         send_queue.put(QueuedEnvelope(Kind.CALL, _MEMBERS, 1, encode(_SIDE_REQUEST)))
 
     def on_envelope(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
@@ -202,6 +206,7 @@ class PartitionFailover(ConnectionListener):
         elif self._core.serves:  # the node's side may depend on this client
             self._decide("", now)
         elif self._is_needed:
+            # Sorting by a random key shuffles the endpoints.
             self._untried = sorted(filter(None, self._own_side.lost.values()), key=lambda _: self._rand())
             self._untried = self._core.connection.addresses.candidates(self._untried, self._core.connection.endpoint)
             del self._untried[_CANDIDATES_MAX:]

@@ -59,6 +59,7 @@ class ClientJob:
         self.meta = meta
         self.deadline_at = now + received.deadline_ms / 1000 if received.deadline_ms else 0.0
         streams = meta.get(Meta.REQUEST_STREAM) is True
+        # The caller gets no credit until the handler begins to read.
         self.request = StreamReceiveWindow(WINDOW_ITEMS, WINDOW_BYTES, granted=False) if streams else None
         self._reply: StreamSendWindow | None = None
         self.streamed = False
@@ -152,6 +153,8 @@ class ServedName:
         self.takes_items = takes_items
         self.handler = handler
         self.context = contextvars.copy_context()
+        # Handlers inherit neither the offering code's trace and deadline, nor the subscription in whose handler it may
+        # run.
         self.context.run(enter, {})
         self.context.run(own_subscription_var.set, None)
         self.confirmed = False
@@ -159,7 +162,9 @@ class ServedName:
         self.withdrawn = False
         self.running = 0
         self.dropped = self.superseded = self.expired = self.refusals = 0
+        # Whether any node has ever accepted the offer.
         self._was_confirmed = False
+        # Answers the node's queries about this queue. It is true while marks wait for jobs to be taken.
         self.backlog = BacklogReports()
         self.title = f"service {name}"
         self.signal = Signal()
@@ -186,6 +191,7 @@ class ServedName:
         self.refusals += 1
         if self._was_confirmed:
             return not self.confirmed and not isinstance(refusal, Denied | NotFound)
+        # Only a task worker has `replies_if_cancelled`.
         return self.replies_if_cancelled and isinstance(refusal, Conflict | Overloaded) and self.refusals < seed_count
 
     def on_lost(self) -> None:

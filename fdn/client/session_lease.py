@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 __all__ = ("TTL_S", "ClientLease", "send_consensus_request")
 
+# The default length of a lease.
 TTL_S: Final = 15.0
 _RENEWALS: Final = 3  # renewals within one TTL
 _FRESH_FRACTION: Final = 0.1  # a lease younger than this fraction of the renewal interval is not renewed
@@ -76,6 +77,7 @@ class ClientLease(HeldLease, RetryClock):
         clock = port.steady if port.client._in_memory else _since_boot
         fields = {"owner": f"{os.uname().nodename} pid {os.getpid()}", "ttl_s": ttl_s, "delay_s": delay_s}
         async with _opening_slot(port, timeout) as left_s:
+            # The lease counts from before the request, so that it never outlasts the session in the cluster.
             lease = Lease(ttl_s, clock())
             opened = cls(
                 await send_consensus_request(port, "fdn.session.open", "idempotent", left_s, **fields), lease, clock
@@ -105,6 +107,7 @@ class ClientLease(HeldLease, RetryClock):
 
         async def run() -> None:
             with contextlib.suppress(Error):
+                # `renew` includes the wait for the next renewal, and returns False to end the loop.
                 while await with_retries(renew, _BACKOFF_S, when=lambda _: is_wanted(), clock=self):
                     pass
             self.change(Lease.ended)

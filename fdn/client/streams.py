@@ -46,6 +46,8 @@ class BaseService:
         self.name = service.name
         self._client = client
         self._service = service
+        # The core calls it when the node asks why messages wait. Its argument is the number of messages that wait at
+        # the node.
         service.backlog.find_holdup = self._holdup
 
     def __repr__(self) -> str:
@@ -131,6 +133,7 @@ class ClientStream(Generic[Decoded]):
         self.target = target
         self._client = client
         self._convert = convert
+        # The operation that sends the call; None once `_begin` has started it.
         self._opening: Steps[Pending] | None = opening
         self._items = items
         self._timeout = timeout
@@ -170,6 +173,7 @@ class ClientStream(Generic[Decoded]):
                 return self._convert(item)
         except BaseException as error:
             await self.aclose()
+            # Set after `aclose`, which resets the flag. The handler's own error is the stream's regular end.
             self._is_cut_short = error is not stream.reply.error
             raise
         if item is END:
@@ -254,6 +258,7 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
     @property
     def superseded(self) -> int:
         """The number of events that a newer event with the same `latest` name has replaced in the client."""
+        # The base class counts the events that were replaced while `ordered_by` held them back.
         return self._inbox.superseded + self._superseded
 
     def _defer_report(self) -> Callable[[], None]:
@@ -395,6 +400,7 @@ class ClientSubscription(BaseSubscription[Decoded]):
         self._reader = load_asyncio().current_task()
         if self._inbox.unreported:
             self.mark_handled()
+        # The fast path takes a queued event. Without one, `_read_steps` waits.
         return self._convert_payload(self._inbox.take_if_any()) or await self._client._await_steps(
             self._read_steps(timeout_s)
         )

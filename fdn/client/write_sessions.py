@@ -25,6 +25,7 @@ _RETRIES: Final = 16  # retries, also through other nodes, within the timeout
 # a write with less than this fraction of its timeout left opens a session itself, and waits for no other write's
 _OWN_SESSION_FRACTION: Final = 0.6
 _WRITES_MAX: Final = 1024  # concurrent writes; half of the requests that a node accepts from one caller
+# A new session lasts at least this many timeouts of the write that opens it, up to `_TTL_S_MAX`.
 _TIMEOUTS_PER_TTL: Final = 3
 _TTL_S_MAX: Final = 600.0
 _RENEWALS: Final = 3  # renewals within one TTL
@@ -82,6 +83,7 @@ class WriteSessions:
             yield from self._operations.sleep(left_s - timeout_s / 2, self._changed)
             self._operations._check_open()
         sequence = session.begin()
+        # `acknowledged` tells consensus which earlier replies it may forget.
         numbers = {"session": session.handle, "sequence": sequence, "acknowledged": session.acknowledged}
         try:
             return (yield from call_with_retries(self._port, request, payload | numbers, timeout_s))
@@ -132,13 +134,16 @@ class EphemeralSessions(WriteSessions):
 
     def _on_opened(self, session: SessionRequests, ttl_s: float) -> None:
         self._expires_at = math.inf
+        # Keyed by session, so that `close` ends every session. `_renew` stops when the hook is gone.
         self._operations.close_hooks[session] = functools.partial(self._close, session)
+        # In an empty context, because the renewals outlive their caller's deadline and trace.
         contextvars.Context().run(self._port.spawn, lambda: self._keep_alive(session))
 
     async def _keep_alive(self, session: SessionRequests) -> None:
         """Renew a session until it ends, and warn if it was lost while the client was open."""
         finish = self._port.client._await_steps
         with contextlib.suppress(Error):  # the client is closed, or has lost its only node
+            # Repeats `_renew` until it returns True.
             await self._port.poll(
                 lambda interval_s: finish(self._renew(session, interval_s)), wait_s=self._ttl_s / _RENEWALS
             )
@@ -158,4 +163,5 @@ class EphemeralSessions(WriteSessions):
 
     def _report_loss(self) -> Steps[None]:
         self._operations.core.warn("this client has lost its ephemeral keys, because its session was not renewed")
+        # This makes the method a generator, which never waits.
         yield from ()

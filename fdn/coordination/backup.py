@@ -36,6 +36,7 @@ _PERMISSIONS: Final = "permissions"
 _KERNEL_KEYS: Final = "fdn/"
 _TIMER_KEYS: Final = "fdn.every/"  # a new cluster's timers write these keys by themselves
 _OPERATIONS_MAX: Final = 128  # per transaction
+# The operations that a restore executes concurrently.
 _IN_FLIGHT_MAX: Final = 16
 _SCAN_ENTRIES: Final = 2000  # entries that an export scans in one turn of the event loop
 _TIMEOUT_S: Final = 20.0
@@ -71,13 +72,17 @@ class _MachineCut:
         self._queues = [
             msgspec.structs.replace(queue, items=[*queue.items], holders=[*queue.holders], waiting=[])
             for queue in machine.wait_queues
+            # Only job queues, and semaphores with a stored size, outlive their claims.
             if queue.kind is ClaimKind.QUEUE or queue.is_fixed
         ]
 
     def records(self, part: str, owners: dict[str, str]) -> Iterator[BackupRecord]:
         """Yield the backup records. `owners` maps the key prefix of a part to the name of that part."""
+        # An entry with a session is ephemeral.
         entries = [entry for entry in self._entries if not entry.session]
         expiries = {entry.key: entry for entry in entries if entry.key.startswith(EXPIRY_PREFIX)}
+        # The fields of a record are part, name, kind, rows and count. This empty one lists the item even if there are
+        # no keys.
         yield BackupRecord(part, KEYS)
         for start in range(0, len(entries), _SCAN_ENTRIES):
             persistent: list[BackupRow] = []
@@ -116,6 +121,7 @@ def _queue_records(part: str, queue: ClaimQueue) -> Iterator[BackupRecord]:
     if queue.kind is not ClaimKind.QUEUE:
         yield BackupRecord(part, f"semaphores/{queue.name}", str(queue.size), [], 1)
         return
+    # An item that a worker holds is unfinished, so it is saved with the waiting items.
     items = sorted([*queue.items, *(it.item for it in queue.holders if it.item)], key=lambda it: it.number)
     for page in paged(("", _encode(item)) for item in items):
         yield BackupRecord(part, f"queues/{queue.name}", "", page, len(page))
@@ -165,11 +171,13 @@ class ConsensusBackup(_StoreWriter):
     def __init__(self, run: BackupRun, part: str) -> None:
         super().__init__(run, part)
         self.revision = 0
+        # The id of the leader that has taken the cut; empty before `mark`.
         self._cut_node = ""
         self._records: Iterator[BackupRecord] = iter(())
         # On the leader: the record that did not fit into the last page, or b"". None means that no cut was taken.
         self._next: bytes | None = None
         self._refilled: dict[str, int] = {}  # the number of each queue's last restored item
+        # The text of the saved authorised keys, which `commit` applies.
         self._authorized = ""
         # restored keys that are not verified yet, with their expiry; every voter holds these keys too
         self._unverified: dict[str, float] = {}
@@ -215,6 +223,7 @@ class ConsensusBackup(_StoreWriter):
         # Begin with the record that the previous page has left over, if there is one.
         rest = itertools.chain([self._next] * bool(self._next), map(_encode, self._records))
         page = next(paged(("", self._keep(it)) for it in rest), [])
+        # The last record that was read has fitted, so none is left over.
         if page and page[-1][1] is self._next:
             self._next = b""
         return [record for _, record in page]
@@ -265,6 +274,7 @@ class ConsensusBackup(_StoreWriter):
             entries = [
                 entry for entry in record.rows if _is_user_key(entry[0]) and self.run.wants(f"{KEYS}/{entry[0]}")
             ]
+            # `kind` is the keys' expiry time, or empty for permanent keys.
             self._unverified.update((key, float(record.kind or math.inf)) for key, _ in entries)
             if not record.kind:
                 await self._put(entries)
@@ -288,6 +298,7 @@ class ConsensusBackup(_StoreWriter):
             if not self._unverified:
                 return
             yield
+        # A key that was not read back is no loss if it has expired, or if a program has deleted it since the restore.
         expired_at = self.kernel.wall() + _CLOCK_SKEW_S
         if not (missing := sorted(key for key, at in self._unverified.items() if at > expired_at)):
             return

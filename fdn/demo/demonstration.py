@@ -87,7 +87,9 @@ class Demonstration:
         self._queue: collections.deque[str] = collections.deque()
         self._victim: LocalNode = cluster.nodes[1]
         self._killed: _Killed | None = None
+        # The time of each indexing result.
         self._done_at: list[float] = []
+        # The names of the members that were declared dead without having been killed.
         self._falsely_dead: set[str] = set()
         self.index = MergedIndex()
         self.report = DemoReport()
@@ -275,6 +277,7 @@ class Demonstration:
             return any(
                 member["node"] == victim.id
                 and member["status"] == "alive"
+                # An incarnation begins with the node's boot generation.
                 and member["incarnation"][0] == generation
                 and member["reachable"]
                 for member in members
@@ -354,6 +357,7 @@ class Demonstration:
         assert self._killed is not None
         finished_by = await orders.finish()
         again = [task for task in orders.interrupted if finished_by[task] != self._killed.pid]
+        # Some task was interrupted, and another process than the killed one has finished each such task.
         self.report.promises["tasks_survived"] = 0 < len(again) == len(orders.interrupted)
         self._print(f"tasks succeeded: {len(finished_by)}, of which {len(again)} ran again after the kill")
 
@@ -411,6 +415,7 @@ class Demonstration:
 
 async def _run_reference() -> ReferenceResult:
     process = await asyncio.create_subprocess_exec(
+        # `leash` makes the child die with this process. It watches the pipe on standard input for that.
         *leash.command("fdn.demo.reference"),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,

@@ -46,6 +46,7 @@ class BootstrapDriver:
         loop: asyncio.AbstractEventLoop,
         on_changed: Callable[[], None],
         report: Callable[[str], None],
+        # By default there are no addresses. None means that discovery has no result yet.
         seeds: Callable[[], Mapping[str, str] | None] = dict,
     ) -> None:
         self._settings = settings
@@ -55,10 +56,12 @@ class BootstrapDriver:
         self._on_changed = on_changed
         self._report = report
         self._seeds = seeds
+        # This node's coordination endpoint; empty before `start`.
         self._endpoint = ""
         self._join = [coordination_endpoint(seed) for seed in settings.join]
         self._rule = BootstrapRule(identity.node, settings, loop.time())
         self._exit_stack = contextlib.ExitStack()
+        # For each rival, the timer that forgets it.
         self._rivals: dict[_Rival, asyncio.TimerHandle] = {}
 
     def start(self, members: Mapping[str, Member]) -> None:
@@ -111,6 +114,7 @@ class BootstrapDriver:
         """Record a node that belongs to another group, and report it once."""
         rival, ours = (name[:_TEXT_MAX], cluster_id[:_TEXT_MAX], restored_at), self._identity.cluster_id
         known = self._rivals.get(rival)
+        # Ignore the node if this node has no group yet, if both are in one group, or if the table is full.
         if ours in ("", cluster_id) or (known is None and len(self._rivals) >= _RIVALS_MAX):
             return
         self._rivals[rival] = self._loop.call_later(_RIVAL_TTL_S, self._forget, rival)

@@ -43,12 +43,14 @@ class BootstrapElectorate:
         self._members = members
         self._live = {node: it for node, it in members.items() if it.status in _LIVE_STATUSES}
         statuses = {node: it.standing for node, it in self._live.items() if it.standing is not None}
+        # The Raft status of each live member that has the same `expect` as this node, by node id.
         self._electors = {
             node: raft_status for node, raft_status in statuses.items() if raft_status.expect == self._count
         }
         self._without_status = [it.name for node, it in self._live.items() if node not in statuses]
         self._has_seeds = seeds is not None
         listeners = {it.endpoints.get(Channel.COORDINATION.value): node for node, it in self._live.items()}
+        # By address: the live member that listens there, or else the node that replied there.
         self._seeds = {address: listeners.get(address, node) for address, node in (seeds or {}).items()}
 
     def voters(self) -> tuple[str, ...]:
@@ -71,10 +73,12 @@ class BootstrapElectorate:
             new: An unused candidacy, in case this node becomes a candidate.
         """
         candidate = _candidate_of(backs)
+        # A vote for another node stands until that node has withdrawn.
         if candidate not in ("", self._me.node) and not self._has_ended(backs):
             return backs
         if self.voters()[:1] == (self._me.node,) and not self._shortfall(self._electors):
             return backs if candidate == self._me.node else new
+        # The candidacies of the other nodes: a candidate is a node that backs itself.
         candidacies = (
             it.backs for node, it in self._electors.items() if _candidate_of(it.backs) == node != self._me.node
         )
@@ -106,6 +110,7 @@ class BootstrapElectorate:
             return "it begins when discovery has answered"
         seeds = self._seeds
         absent = sorted(it for it, node in seeds.items() if node not in nodes and not self._abstains(node))
+        # More than half of the addresses are absent, or exactly half including the lowest one.
         if absent and (2 * len(absent) > len(seeds) or (2 * len(absent) == len(seeds) and absent[0] == min(seeds))):
             return (
                 f"it begins when most of the {len(seeds)} addresses from `join` and discovery have answered; "

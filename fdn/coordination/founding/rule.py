@@ -77,9 +77,12 @@ class BootstrapRule:
     def __init__(self, me: str, settings: Settings, now: float) -> None:
         self._me = me
         self._expect = settings.expect
+        # It is read only when this node may bootstrap alone, and then a `join` names only the node itself.
         self._is_seed = bool(settings.join)
+        # How long a seed waits for the survivors of an earlier group to redial it.
         self._wait_s = 2 * settings.links.redial_max_s
         self._started_at = now
+        # The ids of the members whose Raft status this process has seen while they were reachable.
         self._met = {me}
         self.obstacle = obstacle_to_bootstrap(settings, joins_only_itself=False)
         # How long the election waits for addresses at which nothing listens (`VACANT`), and for silent addresses.
@@ -152,9 +155,11 @@ class BootstrapRule:
         """Decide the next step for a node with `expect=N`."""
         if self._me not in members or (me := members[self._me]).standing is None:
             return BootstrapDecision("it has not begun: this node is starting", backs=backs)
+        # The inner electorate has all addresses, and decides which of them still count. The outer one has only those.
         electorate = BootstrapElectorate(
             me, members, self._counted_seeds(BootstrapElectorate(me, members, seeds), seeds, now)
         )
+        # The node's generation and the time make each new candidacy differ from its earlier ones.
         backs = electorate.choose_candidacy(backs, f"{self._me}/{me.incarnation[0]}/{now:.6f}")
         reason = electorate.obstacle(backs)
         voters = () if reason else electorate.voters()

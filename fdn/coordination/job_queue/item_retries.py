@@ -60,6 +60,7 @@ class ItemRetries:
         self._request = functools.partial(send_request, requester)
         self._loop = loop
         self._wall = wall
+        # By queue: the loop time at which its last check began.
         self._checked_at: dict[str, float] = {}
         self._running: dict[str, asyncio.Task[None]] = {}
 
@@ -115,6 +116,7 @@ class ItemRetries:
             if is_due and (revision := await self._replace(name, revision, following)):
                 await self._retry(name)
                 # If an item has failed meanwhile, the schedule has changed, and all marker keys stay.
+                # `True` deletes by prefix: all marker keys of the queue.
                 await self._replace(name, revision, _Schedule(now, backoff_s), Delete(_schedule_key(name) + "/", True))
         except Error as error:  # the next check tries again
             _log.debug("the failed items of queue %r are not retried now: %s", name, error)
@@ -134,6 +136,7 @@ class ItemRetries:
                 claim := await self._execute(AddClaim(ClaimKind.QUEUE, failed, waits=False), _HELD_ITEM_TIMEOUT_S)
             ) is None:
                 break
+            # An earlier move has not finished with this item, and may have copied it already.
             if claim.item.attempt > 1:
                 _log.warning("%s", describe_possible_duplicate(name, claim.item.value), extra={"queue": name})
             is_copied = False
@@ -146,6 +149,7 @@ class ItemRetries:
                 is_copied, moved = True, moved + is_marked
             finally:
                 self._requester.execute(
+                    # `is_copied` is `done`: a copied item is deleted, and any other stays in the dead-letter queue.
                     RemoveClaim(ClaimKind.QUEUE, failed, claim.number, is_copied), _HELD_ITEM_TIMEOUT_S, lambda _: None
                 )
         if moved:

@@ -25,6 +25,7 @@ __all__ = ("Queue",)
 
 _log = logging.getLogger("fdn.coordination.queue")
 _IDLE_S: Final = 3600.0  # after this time, an idle worker leaves the wait queue and joins it again
+# The backoff of a worker after an error, and the poll interval of `acquire` on a draining node.
 _RETRY_S: Final = 0.2
 
 
@@ -52,6 +53,8 @@ class Queue(Claimable):
         # This function returns why an item must be dead-lettered without a try or a retry; "" accepts the item.
         self._rejection: Callable[[bytes], str] = options.pop("objection", lambda value: "")
         super().__init__(claim_service, name, **options)
+        # 0 is no limit. `is DEFAULT_TRIES` tells the default from an explicit 5: only the default retries dead letters
+        # automatically.
         self._tries = valid_tries(tries)
 
     async def __aiter__(self) -> AsyncIterator[Hold]:
@@ -179,6 +182,8 @@ class Queue(Claimable):
                 if unmoved := [
                     it for it in exhausted if self._tries is DEFAULT_TRIES and not self._rejection(it.value)
                 ]:
+                    # The base class takes an item without checking its tries. If no other item waits, the unmoved one
+                    # gets a further try.
                     if (hold := await super().try_acquire()) is None:
                         return exhausted.pop(exhausted.index(unmoved[-1]))
                 else:

@@ -35,6 +35,7 @@ __all__ = ("ExpirySweeper", "with_expiry", "without_expiry")
 
 _BATCH_KEYS: Final = 64  # each takes two of a transaction's 128 operations
 _FOLLOWER_DELAY_S: Final = 1.0  # a follower acts only if the leader does not, such as a leader of version 0.1.0
+# The delay before a failed deletion is tried again.
 _RETRY_S: Final = 0.5
 _TIMEOUT_S: Final = 5.0
 
@@ -138,6 +139,7 @@ class ExpirySweeper:
     def _scan(self) -> None:
         self._due.clear()
         start = ""
+        # Read by prefix, page by page. A key plus NUL is the first key after it.
         while entries := self._machine.get(Get(EXPIRY_PREFIX, True, start)):
             for entry in entries:
                 self._track(entry, is_fresh=False)
@@ -170,6 +172,7 @@ class ExpirySweeper:
     def _sweep(self) -> None:
         assert self._timer is not None
         delay_s = 0.0 if self._is_leader() else _FOLLOWER_DELAY_S
+        # A timer may fire slightly early, and its keys must count as due then.
         now, self._timer = max(self._loop.time(), self._timer.when()), None
         keys: dict[str, float] = {}
         while self._heap and self._heap[0][0] + delay_s <= now and len(keys) < _BATCH_KEYS:
@@ -187,6 +190,7 @@ class ExpirySweeper:
         when, then = [], []
         for expiry in (entry for key in expiries for entry in self._machine.get(Get(key))):
             key = expiry.key.removeprefix(EXPIRY_PREFIX)
+            # Equal revisions mean that the key was not written since its expiry record.
             is_current = any(entry.modified == expiry.modified for entry in self._machine.get(Get(key)))
             when.append(Compare(key if is_current else expiry.key, Property.MODIFIED, Operator.EQUAL, expiry.modified))
             then += [Delete(expiry.key), Delete(key)] if is_current else [Delete(expiry.key)]
@@ -195,6 +199,8 @@ class ExpirySweeper:
     def _on_reply(self, keys: dict[str, float], reply: ConsensusReply | Error) -> None:
         """Reschedule the remaining keys: a key of the batch was written meanwhile, or no majority replied."""
         self._is_busy = False
+        # The transaction has run, so a remaining key means that a condition has failed. The leader retries that at
+        # once.
         was_raced = isinstance(reply, ConsensusReply) and isinstance(reply.result, TxnResult) and self._is_leader()
         for key, at in keys.items():
             if self._due.get(key) == at:

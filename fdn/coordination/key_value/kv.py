@@ -50,6 +50,7 @@ class Kv(KvMethods[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
     def __init__(self, port: Port, bridge: ConsensusBridge, check: Callable[[], None]) -> None:
         super().__init__(port)
         self._bridge = bridge
+        # Raises if the node cannot be used now.
         self._check = check
         self._timeout_s = port.timeout_s
         self._idle_watches = IdleWatchPoller(self._request_changes, self._WAIT_S)
@@ -82,6 +83,8 @@ class Kv(KvMethods[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
             )
         if covers_reserved_keys(operation):
             commit = functools.partial(self._execute, timeout=timeout)
+            # The last two arguments commit the final transaction and the earlier shares. They differ only for a
+            # client's numbered request.
             return await spare_reserved_keys(
                 operation,
                 lambda get: self._bridge.send_request(ConsensusRequestKind.READ, _encode(get), timeout_s),
@@ -91,6 +94,7 @@ class Kv(KvMethods[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
         return (await self._bridge.execute(operation, timeout_s)).txn_result()
 
     async def _next_revision(self, key: str, prefix: bool) -> int:
+        # A poll with `since` 0 returns at once, and its `next` is the next revision.
         found: KeyWatchReply = await super()._next_changes(key, prefix, 0)
         return found.next
 
@@ -111,6 +115,8 @@ class Kv(KvMethods[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
                         self._idle_watches = IdleWatchPoller(self._request_changes, self._WAIT_S)
                     idle = self._idle_watches.add(key, prefix, since)
                 elif idle.is_covered or idle.woken.done():
+                    # `woken` gives a revision before which this watch has missed nothing, or 0 if its history was
+                    # discarded.
                     if not (unchanged_before := await idle.woken):
                         return OTHER_HISTORY
                     since, idle = max(since, unchanged_before), None

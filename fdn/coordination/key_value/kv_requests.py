@@ -172,6 +172,7 @@ class KvRequests:
         request = Get(fields.key, fields.prefix, fields.start, fields.limit)
         reply = await self._request(read_kind(fields.consistency), request, fields.timeout_s, fields.max_age_s)
         result = reply.txn_result()
+        # An unknown age is infinite, and None on the wire.
         age_s = reply.age_s if reply.age_s < TIMEOUT_MAX_S else None
         return {
             "rows": _entry_maps(result.rows[0]),
@@ -218,6 +219,7 @@ class KvRequests:
         assert isinstance(changes, KeyWatchReply)
         shown = [_change(each) for each in changes.changes if is_shown(each.key, fields.key)]
         found = {"changes": shown, "next": changes.next, "compacted": changes.compacted, "nonces": changes.nonces}
+        # Only a request for a page of one revision has `skip`.
         return found if fields.skip is None else found | {"skip": changes.skip}
 
     async def _session(self, name: str, fields: _Session) -> Any:
@@ -234,6 +236,7 @@ class KvRequests:
         return reply.result
 
     async def _open(self, fields: _Session) -> Any:
+        # The identity of the requesting client, for its limit. `fields.owner` is only a name for display.
         owner = requester_var.get()
         self._check_session_limits(owner)
         handle = new_handle()

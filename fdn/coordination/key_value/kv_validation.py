@@ -31,6 +31,7 @@ _TYPED: Final = ("__struct_fields__", "__dataclass_fields__", "model_dump_json")
 _PROPERTIES: Final = ("value", "created", "modified", "version")  # indexed by the values of `fdn.Property`
 _OPERATORS: Final = ("equal", "unequal", "less", "greater")  # indexed by the values of `fdn.Operator`
 _COMPARED: Final = ("value", "modified", "version", "created")  # a condition compares the first of these that it has
+# By operation, the fields that the store accepts and ignores.
 _IGNORED: Final = {
     "put": ("prefix", "start", "limit"),
     "add": ("value", "ephemeral", "prefix", "start", "limit"),
@@ -75,6 +76,7 @@ def ttl_seconds(ttl: Duration | None) -> float | None:
     seconds = to_seconds("ttl", ttl, longest=None)
     if seconds is not None and (seconds <= 0 or isinstance(ttl, bool)):
         raise BadRequest(f"ttl={ttl!r}", hint="expected a duration above 0, or None for a permanent key")
+    # A huge TTL, such as `math.inf`, means a permanent key.
     return None if seconds is None or seconds > 100 * NO_LIMIT_S else seconds
 
 
@@ -149,6 +151,7 @@ def _checked(step: Mapping[str, Any], warnings: "Callable[[], WarningLog] | None
     fields = dict(step)
     if "key" in fields:
         valid_text("the key", fields["key"])
+    # In a condition, a value of None means that another property is compared.
     if "value" in fields and ("op" in fields or fields["value"] is not None):
         fields["value"] = encode_value(fields["value"], warnings)
     return fields
@@ -181,4 +184,5 @@ def _operation(operation: Any) -> dict[str, Any]:
             f"{operation!r:.80} is not an operation", hint="expected fdn.Put, fdn.Delete, fdn.Get, fdn.Add, or a map"
         )
     fields = {field: getattr(operation, field) for field in operation.__struct_fields__}
+    # `start` and `limit` are left out unless they are set.
     return {"op": name} | {field: it for field, it in fields.items() if it or field not in ("start", "limit")}

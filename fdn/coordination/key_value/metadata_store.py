@@ -19,6 +19,7 @@ __all__ = ("MetadataRecord", "MetadataStore", "SendToStore", "StoredEntry")
 
 _log = logging.getLogger("fdn.services.config.desired")
 _T = TypeVar("_T")
+# The longest wait of one long poll.
 _WATCH_S: Final = 20.0
 _TIMEOUT_S: Final = 5.0
 _RETRY_S: Final = 1.0
@@ -56,6 +57,7 @@ class MetadataStore:
     async def read(self, key: str, timeout_s: float | None = None, consistency: str = "linearizable") -> StoredEntry:
         """Return one entry."""
         reply = await self._request("fdn.kv.get", timeout_s, key=key, consistency=consistency)
+        # `rows` holds the entry, or nothing for a missing key.
         return _entry(key, *reply["rows"])
 
     async def read_each(self, keys: Sequence[str], timeout_s: float | None = None) -> list[StoredEntry]:
@@ -108,7 +110,7 @@ class MetadataStore:
                 return
             since = reply["next"]
             for change in reply["changes"]:
-                # `now` is the entry after the change, or None for a deletion.
+                # `now` is the entry after the change, or None for a deletion. `on_change` returns an awaitable or None.
                 if pending := on_change(_entry(change["key"], change["now"])):
                     await pending
 

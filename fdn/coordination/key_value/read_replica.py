@@ -69,6 +69,7 @@ class KvReadReplica:
         self._store: KeyValueStore | None = None  # None until the first load
         self._revision = 0
         self._as_of = -math.inf  # the replica contains every write acknowledged before this loop time
+        # The loop time of the last read, for `_IDLE_S`.
         self._read_at = -math.inf
         # The earliest next start, after a denial or a store that was too large.
         self._not_before = -math.inf
@@ -134,6 +135,7 @@ class KvReadReplica:
         while True:
             sent_at = self._loop.time()
             age_s, page = await self._fetch(CatchUpRequest(self._revision))
+            # The reply has entries instead of changes: the replica needs a full load.
             if page.rows is not None:
                 needed = await self._load(page)
                 continue
@@ -141,6 +143,7 @@ class KvReadReplica:
             self._store.apply_changes(change for change in page.changes if change.revision > self._revision)
             self._revision = max(self._revision, page.revision)
             if not page.has_more and self._revision >= needed:
+                # The replying node's own state was up to `age_s` old.
                 self._as_of = max(self._as_of, sent_at - age_s)
                 return
 
@@ -156,6 +159,7 @@ class KvReadReplica:
             if size > self._bytes_max:
                 self._not_before = self._loop.time() + _IDLE_S
                 raise Error(f"the keys take more than consensus.copy_bytes_max={self._bytes_max}")
+            # Revision 0 requests entries, from the key `page.next` on.
             _, page = await self._fetch(CatchUpRequest(0, page.next))
         store = KeyValueStore(MachineLimits())
         store.load(entries)
@@ -166,6 +170,7 @@ class KvReadReplica:
         """Send one catch-up request. Return the maximum staleness of the reply, and its content."""
         future: asyncio.Future[ConsensusReply] = self._loop.create_future()
         self._send_request(
+            # `COPY` is a catch-up request. The last argument is the staleness that the replying node may have.
             ConsensusRequestKind.COPY, _encode(request), _TIMEOUT_S, lambda reply: settle(future, reply), _POLL_S
         )
         reply = await future

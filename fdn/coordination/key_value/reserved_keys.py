@@ -23,6 +23,7 @@ from fdn.system_requests.reason_codes import reason_of
 
 __all__ = ("covers_reserved_keys", "spare_reserved_keys")
 
+# The common start of the reserved prefixes. A deletion by prefix is wide if its prefix is "", "f", "fd" or "fdn".
 _STEM: Final = "fdn"
 _RESERVED_PREFIXES: Final = ("fdn.", "fdn/")
 _LIMITS: Final = MachineLimits()
@@ -67,6 +68,7 @@ async def spare_reserved_keys(txn: Txn, read: _Read, commit: _Commit, commit_ahe
         except BadRequest as error:
             if reason_of(error) != "too_large" or "count" not in error.facts:
                 raise
+            # The share was committed, but its reply exceeded one message. Only the count and the revision are known.
             result = TxnResult(True, (TruncatedEntries.of((), error.facts["count"]),), error.facts["revision"])
         deleted = _joined([deleted, *result.rows])
         if not keys:
@@ -79,6 +81,7 @@ def _is_wide(operation: _Operation) -> bool:
 
 def _narrow_deletion(key: str) -> Delete:
     """Return the deletion of the shortest prefix of `key` that is not wide, or of `key` alone if there is none."""
+    # `accumulate` yields the key's prefixes, shortest first.
     prefixes = (it for it in itertools.accumulate(key) if not _STEM.startswith(it))
     return next((Delete(it, prefix=True) for it in prefixes), Delete(key))
 
@@ -126,6 +129,7 @@ def _narrowed(branch: Sequence[_Operation], keys: list[str]) -> tuple[_Operation
             )
         stems = [_STEM[:length] for length in range(len(_STEM) + 1)]
         likely = [stem + character for stem in stems for character in string.printable]
+        # Exactly `width` deletions: the needed ones first, then the likely ones, repeated if they are too few.
         narrowed += itertools.islice(itertools.cycle(_deletions(prefix, keys + likely)), width)
     return tuple(narrowed)
 

@@ -34,6 +34,7 @@ __all__ = ("KvUpdater",)
 _GAP_TRIPS_MIN: Final = 6
 _GAP_TRIPS_MAX: Final = 48
 _TURNS_MAX: Final = 16  # writes of one process between two gaps, while its callers wait or it has no rival
+# The longest random backoff after a lost race.
 _BACKOFF_TRIPS: Final = 6
 _TRIP_S_MIN: Final = 0.0005
 _TRIP_S_MAX: Final = 0.1
@@ -75,6 +76,7 @@ class KvUpdater:
         self._lock = threading.Lock()
         self._queues: dict[str, collections.deque[Any]] = {}  # an event for each caller; the first caller has its turn
         self._written: dict[str, _LastWrite] = {}  # for the keys in `_queues`
+        # The latest write of any key. It outlives the key's queue of callers.
         self._last = _NOTHING
 
     async def run(self, key: str, kind: Any, function: Callable[[Any], Any], default: Any, **options: Any) -> Any:
@@ -95,6 +97,7 @@ class KvUpdater:
             await self._wait(turn, timeout_s)
             last = await self._after_gap(key)
             entry: Any = last if last.sent_at > began_at else None  # as fresh as a read
+            # `turn` is unset if the wait for it has timed out.
             while turn.is_set() and (left_s := began_at + timeout_s - self._clock()) > 0:
                 entry = entry or await self._kv.get(key, timeout=left_s if conflicts else timeout_s)
                 current = initial if entry is None else entry.value
@@ -113,6 +116,7 @@ class KvUpdater:
                     # every second attempt starts at once, from the entry that the failed one read
                     if conflicts % 2 == 0:
                         trips = self._random() * _BACKOFF_TRIPS
+                        # A new event is never set, so this is a sleep that works for threads and tasks.
                         await self._wait(self._event(), trips * self._trip_s(sent_at))
                         entry = None
                 else:
@@ -180,6 +184,7 @@ class KvUpdater:
             return last
         trips = max(self._random() * last.gap_trips, _GAP_TRIPS_MIN)
         await self._wait(self._event(), trips * last.trip_s - idle_s)
+        # Another process may have written during the gap. `-math.inf` makes `run` read the key again.
         return last._replace(sent_at=-math.inf, turns=0)
 
     async def _compute(self, function: Callable[[Any], Any], current: Any) -> Any:

@@ -71,11 +71,13 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
     """The base of `fdn.Kv` and `fdn.ClientKv`."""
 
     _WAIT_S: float  # the longest wait of one poll of a watch
+    # The class of the result of `list`. Each subclass sets these three attributes.
     _LISTING: Callable[[Iterable[Any]], Any]
     _DELETION_NUMBER: str  # the field of a transaction's result that `delete` returns
 
     def __init__(self, port: "Port") -> None:
         self._port = port
+        # The keys that this handle has written as ephemeral, so that it notices a write that would make one permanent.
         self._ephemeral_keys = OwnEphemeralKeys()
 
     def __repr__(self) -> str:
@@ -130,6 +132,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
 
     async def age(self, *, timeout: Duration | None = None) -> float:
         """Return the maximum staleness of `local` reads at the node, in seconds; infinity if unknown."""
+        # Any key will do: only the reply's age is used.
         age_s: float | None = (await self._read({"key": ""}, timeout, "local"))["age_s"]
         return math.inf if age_s is None else age_s
 
@@ -355,6 +358,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
             found = result.rows[0][0] if result.rows[0] else None
             now = "it does not exist" if found is None else f"it was changed at revision {found.modified}"
             raise Conflict(f"{key!r} is not what was expected: {now}", hint="read the key again, then retry", row=found)
+        # After a success, the put's result holds the former entry. An entry with a session was ephemeral.
         if not is_lifetime_stated and any(former.session for former in result.rows[0]):
             report_permanence(self._port.warnings, "kv.cas", is_done=True)
         return int(result.revision)
@@ -447,6 +451,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
         while (left_s := ends_at - self._port.steady()) > _TICK_S:
             try:
                 if since:
+                    # `False`: watch the key itself, and not a prefix.
                     found = await self._next_changes(key, False, since, left_s)
                     entries: list[Row | None] = [change.now for change in found.changes]
                     since = 0 if found.compacted else found.next
@@ -510,6 +515,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
             if page.compacted:
                 return page
             changes += page.changes
+            # `skip` is 0 after the revision's last page.
             if not (skip := page.skip):
                 return AttributeDict(changes=changes, next=page.next, compacted=0)
 

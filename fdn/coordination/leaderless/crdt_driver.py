@@ -46,6 +46,7 @@ from fdn.topologies.identity import NodeId
 __all__ = ("SPACE", "EventualDriver", "PersistWrite")
 
 _log = logging.getLogger("fdn.coordination.leaderless.eventual")
+# The protocol name of the replicas' messages.
 EVENTUAL: Final = "fdn.eventual"
 SPACE: Final = "eventual"  # the namespace of CRDT entries on the disk
 _PURGE_EVERY_S: Final = 60.0
@@ -93,8 +94,10 @@ class EventualDriver:
         self._pump = CorePump(loop, lambda: None)
         self._driven = self._pump.drive(self._replica, self._carry_out)
         self._peers: frozenset[NodeId] = frozenset()
+        # The local changes of this pass of the loop, for `_broadcast`.
         self._outgoing: list[VersionedEntry] = []
         self._future_entries = 0  # the number of entries dropped for a timestamp in the future
+        # The disk writes of the current local change. `_carry_out` adds them while `change` feeds the core.
         self._pending_writes: list[asyncio.Future[None]] = []
         self._last_write: asyncio.Future[None] | None = None  # the disk writes in order
         self._purge_timer = loop.call_later(_PURGE_EVERY_S, self._purge_tombstones)
@@ -142,6 +145,7 @@ class EventualDriver:
         Raises:
             Overloaded: This replica has refused an entry.
         """
+        # A merge reports no refusal, so compare the counts of refused entries before and after it.
         refused = self._replica.stats().ignored + self._future_entries
         self.on_message(sender, bytearray(body))
         if self._replica.stats().ignored + self._future_entries > refused:
@@ -184,6 +188,7 @@ class EventualDriver:
         """Drop entries with timestamps in the future, which no writer could overwrite until then."""
         latest_ms = (self._wall() + _CLOCK_SKEW_MAX_S) * 1000
         for entry in entries:
+            # A version begins with the hybrid clock's time of the write.
             if wall_ms_of(entry.version[0]) <= latest_ms:
                 yield entry
                 continue
@@ -202,6 +207,7 @@ class EventualDriver:
                 self._control.send_core(peer, EVENTUAL, encode(message))
             case EntryChanged(entry, source):
                 write = self._last_write = self._persist(Copy(SPACE, entry.key, entry.version, entry.value))
+                # A local change. Entries from other members are only stored.
                 if source == self._me:
                     self._broadcast_soon(entry)
                     if write is not None:

@@ -43,6 +43,7 @@ __all__ = (
 )
 
 _encode: Final = msgspec.msgpack.Encoder().encode
+# Decodes the key of an anti-entropy entry: the object's kind and name, the key or element, and the writer.
 _decoder: Final = msgspec.msgpack.Decoder(tuple[CrdtKind, str, str, str])
 
 
@@ -92,8 +93,10 @@ class CrdtReplica:
         self._me = me
         self._core = AntiEntropy(settings, rng)
         self._clock = HybridClock()
+        # The entries by the object's kind and name, then by key or element, then by writer.
         self._objects: dict[tuple[CrdtKind, str], dict[str, dict[str, CrdtEntry]]] = {}
         self._tombstones: list[tuple[int, bytes]] = []  # a heap of tombstones: removal time and entry key
+        # The number of entries that `_index` could not interpret.
         self._ignored = 0
 
     def handle(self, input: ReplicaInput, now: float) -> list[ReplicaEffect]:
@@ -145,6 +148,7 @@ class CrdtReplica:
         effects: list[ReplicaEffect] = []
         for key, writer, stored in [*delta_of(change, entries, self._me, time)]:
             entry = VersionedEntry(_encode((change.kind, change.name, key, writer)), stored.version, stored.value)
+            # `gone` marks a removal, which a full replica must still accept.
             if not change.gone and not self._core.fits(entry):
                 raise ValueError("the CRDTs of this node fill replicas.bytes_max; remove some entries, or raise it")
             self._core.handle(LearnEntry(entry), now)
@@ -159,6 +163,7 @@ class CrdtReplica:
             stored = CrdtEntry(entry.version, entry.value)
             since_ms = removed_at_ms(stored)
             if kind is CrdtKind.COUNTER:
+                # Only a check: it raises `ValueError` unless the value is a number.
                 int(stored.value)
         except (msgspec.MsgspecError, ValueError):
             self._ignored += 1  # an entry of a later release: it is replicated, but not interpreted

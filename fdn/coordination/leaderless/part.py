@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 __all__ = ("LeaderlessPart",)
 
 _log = logging.getLogger(__name__)
+# How long damage that the start has found is listed as a problem.
 _LOSS_SHOWN_S: Final = 600.0
 _LIVE_STATUSES: Final = ("alive", "suspect")
 _HAND_OVER_SUBJECT: Final = "the eventual data and quorum registers"
@@ -95,6 +96,7 @@ class LeaderlessPart(Part):
         self._members: Mapping[str, Member] = {}
         self._thread: StorageThread[Copy | Forget, list[Copy]] | None = None
         self._pending_writes: set[asyncio.Future[None]] = set()
+        # Once the storage has failed, every further write fails with this error.
         self._failure: StorageError | None = None
         self._hand_over_task: asyncio.Task[str] | None = None
         # Why the last hand-over has failed, or empty.
@@ -129,6 +131,7 @@ class LeaderlessPart(Part):
         # `Trust.CURRENT` is 0, so a true value means that the file may have lost writes.
         if storage.trust:
             self._rollback.begin(storage.trust, int(self.kernel.wall() * 1000))
+        # After a rollback, this node's earlier entries may be lost, so it writes under another id.
         self.eventual.write_as(self._rollback.writer)
         if storage.trust is Trust.ROLLED_BACK:
             what = f"had {storage.damaged} damaged value(s)" if storage.damaged else "is older than it was"
@@ -161,10 +164,12 @@ class LeaderlessPart(Part):
                     )
                 ]
             peers = self.registers.peer_replicas()
+            # False sorts first: prefer the members that replicate this node's registers already.
             eligible.sort(key=lambda it: it.name not in peers)
             self._hand_over_task = start_task(self._hand_over_to(eligible[:_SUCCESSORS_MAX]))
         if not self._hand_over_task.done():
             return [PendingMove(_HAND_OVER_SUBJECT, self._obstacle)]
+        # The result is empty after a success. After a failure, the next call starts a new hand-over.
         self._obstacle, self._hand_over_task = self._hand_over_task.result(), None
         return [PendingMove(_HAND_OVER_SUBJECT, self._obstacle)] if self._obstacle else ()
 
@@ -266,6 +271,7 @@ class LeaderlessPart(Part):
             case "fdn.quorum.write":
                 request = read(payload, RegisterRequest)
                 new = None if request.value is None else bytes_of(request.value)
+                # The tuple marks a write, so that a write of None differs from a read.
                 return (await self.registers.operate(request, (new,))).result.stamp
             case "fdn.eventual.change":
                 it = read(payload, _CrdtChangePayload)
@@ -278,6 +284,7 @@ class LeaderlessPart(Part):
                 return await self.eventual.store(batch.sender, batch.entries) if batch.entries else None
             case "fdn.eventual.root":
                 return self.eventual.root()
+        # The remaining request is `fdn.eventual.read`.
         query = read(payload, _CrdtReadPayload)
         return self.eventual.read(query.kind, query.name, query.key)
 

@@ -39,6 +39,7 @@ _OWN_SPACE: Final = "own"  # the namespace on the disk; hints use `_HINT_SPACE_P
 _HINT_SPACE_PREFIX: Final = "for "
 _BACKOFF_S: Final = 0.05  # before a request to a replica is retried
 _ATTEMPT_S: Final = 1.0  # the timeout of one attempt
+# The interval between two rounds of hinted handoff.
 _HAND_OVER_S: Final = 1.0
 _REPLICAS_MAX: Final = 1024  # each replica costs a task, and receives the names of all replicas
 _PAGE_BYTES: Final = 256 * 1024
@@ -74,12 +75,14 @@ class _Load(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     page: bool = False  # requests the registers of `name` whose keys follow `key`
 
 
+# A stamp orders the writes of a register. It is a counter, and a random number that breaks ties.
 _StampHalf = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
 class _Store(_Load, forbid_unknown_fields=True, kw_only=True):
     stamp: tuple[_StampHalf, _StampHalf]
     value: bytes | None
+    # For a hint, the name of the replica that the value is meant for; empty for the receiver's own value.
     owner: str = ""
 
 
@@ -237,7 +240,9 @@ class Registers:
         operation = QuorumOperation(
             quorum,
             new,
+            # The second half of a write's stamp.
             self._rng.getrandbits(62),
+            # In a sloppy quorum, writers may miss each other's writes. The time then lets the last write win.
             counter_min=int(self._wall() * 1000) if request.sloppy else 0,
             stand_ins=self._stand_ins(request) if request.sloppy else None,
         )
@@ -283,6 +288,7 @@ class Registers:
                 if run.done.done():
                     return
                 run.errors[step.replica] = error.message
+                # The request for a stand-in, or None to retry the same node.
                 instead = operation.failed(step)
                 if instead is None:
                     await asyncio.sleep(_BACKOFF_S)
@@ -339,6 +345,7 @@ class _PendingQuorumOperation:
 
 
 def _store_fields(step: StoreRegister) -> dict[str, Any]:
+    # `node` gets the request. It differs from `replica` if it is a stand-in.
     owner = "" if step.node == step.replica else step.replica
     return {"stamp": step.register.stamp, "value": step.register.value, "owner": owner}
 

@@ -132,6 +132,7 @@ class ClaimRequests:
             case "fdn.line.leave":
                 leave = read(payload, _RemoveClaimPayload)
                 left = await self._execute(RemoveClaim(leave.kind, leave.name, leave.claim, leave.done), leave)
+                # The reply says whether the claim was still held.
                 return left is not None and left.token > 0
             case "fdn.line.withdraw":
                 return await self._withdraw(read(payload, _RemoveClaimPayload))
@@ -176,6 +177,7 @@ class ClaimRequests:
             value = UNSEEN if self._is_confirmed() and not operation.value else operation.value
             operation = msgspec.structs.replace(operation, party="", value=value)
         if len(self._newest_claims) >= _NEWEST_CLAIMS_MAX:
+            # Forget the session that was added first.
             del self._newest_claims[next(iter(self._newest_claims))]
         number = self._newest_claims[request.session] = self._loop.create_future()
         taking = start_task(self._take(operation, request), self._loop)
@@ -183,13 +185,17 @@ class ClaimRequests:
         return _claim_map(await asyncio.shield(taking))
 
     async def _take(self, operation: AddClaim, request: _AddClaimPayload) -> Any:
+        # A claim that does not wait first gives a due retry up to a quarter of its time, so that it finds the returned
+        # items.
         await self._retries.check(request.name, 0.0 if request.waits else bounded(request.timeout_s) / 4)
         return await self._execute(operation, request)
 
     async def _withdraw(self, request: _RemoveClaimPayload) -> None:
         """End a claim whose item no worker has seen. A client that has stopped waiting may not know its number."""
         newest = self._newest_claims.pop(request.session, None)
+        # Without a number in the request, wait for that of the session's newest claim. 0 means that no claim was made.
         if number := request.claim or (newest is not None and await asyncio.shield(newest)):
+            # The last two fields are `done` and `unseen`: the item returns to its queue, and if possible loses no try.
             await self._execute(RemoveClaim(request.kind, request.name, number, False, self._is_confirmed()), request)
 
     async def _wait(self, request: _WaitClaimPayload) -> dict[str, Any] | None:

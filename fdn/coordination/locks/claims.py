@@ -96,6 +96,8 @@ class Hold(Handle):
                     reported = self.state
                     yield reported
                 else:
+                    # Sleep until the lease's state changes by the passing of time. The claim's end interrupts the
+                    # sleep.
                     await sleep(self._ticket.lease.next_change_s() or 0.0)
 
     async def wait_lost(self) -> None:
@@ -164,12 +166,15 @@ class ClaimService(abc.ABC):
         ends_at = self.ends_at(timeout)
         while (ticket := await self._new_ticket(spec, ttl, delay, ends_at)) is not None:
             try:
+                # `enqueue` returns whether the claim exists. Its token is 0 while it waits.
                 if await ticket.enqueue(ends_at) and not ticket.token:
                     await self._wait_for_admission(ticket, ends_at)
                 # Confirm the queue item, so that its delivery counts as a try.
                 if ticket.is_unseen and ticket.state is not LeaseState.EXPIRED:
                     await ticket.set_value(b"")
                 is_valid = ticket.state is not LeaseState.EXPIRED
+                # `hand_over` returns False if the owner may no longer take the hold, as during a drain or after a
+                # client's `close`.
                 if is_valid and ticket.token and ticket.hand_over(hold := Hold(ticket)):
                     if (on_hold := on_hold_var.get()) is not None:
                         on_hold(ticket)
@@ -178,6 +183,7 @@ class ClaimService(abc.ABC):
                 await ticket.withdraw()
                 raise
             await ticket.withdraw()
+            # A claim that must not wait gives up here. After an expired lease, the loop tries again with a new ticket.
             if is_valid and not spec.waits:
                 break
             if self.port.steady() >= ends_at:
@@ -240,6 +246,7 @@ class ClaimService(abc.ABC):
             case "barrier" if not holders:
                 why = f"{queue.waits} of {queue.size} were there"
             case "queue":
+                # `waits` counts the waiters, including this caller.
                 why = f"the queue is empty, {queue.waits - 1} others wait"
             case _:
                 why = f"{holders or 'nobody'} has it, {queue.waits - 1} others wait"

@@ -71,6 +71,7 @@ class LeaseKeeper:
                 known = self._leases[key] = self._open(ttl_s, delay_s)
             await asyncio.wait([known], timeout=max(0.0, ends_at - self._loop.time()))
             if not known.done():
+                # `False`: the caller's claim was certainly not made.
                 raise self._requester.timeout_error(False)
             if isinstance(known.exception(), NoQuorum | DeadlineExceeded):
                 continue  # the shared attempt timed out before this caller's deadline
@@ -123,6 +124,7 @@ class LeaseKeeper:
                 _log.warning("a session has ended with %d locks on it", held.users)
             return
         if held.users:
+            # `users` counts the claims on this lease. `used_at` is the last renewal at which there were any.
             used_at = now
         elif now - used_at > ttl_s:
             del self._timers[held]
@@ -136,6 +138,7 @@ class LeaseKeeper:
         def renewed(reply: ConsensusReply | Error) -> None:
             if isinstance(reply, ConsensusReply):
                 lease = held.lease
+                # The renewal counts from its send time, `now`. A result of 0 means that the session has ended.
                 held.lease = lease.renewed(now, self._clock()) if reply.result else lease.ended()
 
         self._requester.send_request(ConsensusRequestKind.RENEW, _encode(held.session), ttl_s / _RENEWALS, renewed)

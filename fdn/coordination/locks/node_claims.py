@@ -74,6 +74,7 @@ class NodeClaimService(ClaimService):
         self.leftovers: dict[tuple[ClaimKind, str], set[asyncio.Future[None]]] = {}
         self._check = check
         self._ttl_s = ttl_s
+        # By TTL and lock delay. This cache saves a request to the control plane's `LeaseKeeper`.
         self._leases: dict[tuple[float, float], HeldLease] = {}
         self._checked_at: dict[str, float] = {}  # by job queue
 
@@ -110,6 +111,7 @@ class NodeClaimService(ClaimService):
         if until == "changed":  # an observer ends with its node, but a holder may wait while its node stops
             self._check()
         request = WaitQueueRequest(_KINDS[spec.kind], spec.name, WaitCondition[until.upper()], number, wait_s)
+        # A long poll gets the usual timeout on top of its wait.
         return await self._request(request, wait_s and wait_s + self.timeout_s)
 
     async def check_retries(self, name: str, wait_s: float = 0.0) -> None:
@@ -123,6 +125,8 @@ class NodeClaimService(ClaimService):
 
     async def _request(self, request: WaitQueueRequest, limit_s: float) -> WaitQueueReply:
         reply = await self.bridge.send_request(
+            # `LINE` is a request about a wait queue. 0.5 keeps only half of the reserve before the deadline, as the
+            # wait is shortened already.
             ConsensusRequestKind.LINE, _encode(request), before_deadline(limit_s, 0.5)
         )
         assert isinstance(reply.result, WaitQueueReply)
@@ -161,6 +165,7 @@ class _NodeTicket(ClaimTicket):
             try:
                 return self._update_from(await self._result_by(added, ends_at))
             except Conflict as error:
+                # The state machine has refused the claim's session, so end the lease. The caller then takes a new one.
                 if error.facts.get("reason") == "fenced":
                     self.lease.lease = self.lease.lease.ended()
                     return False
@@ -248,6 +253,7 @@ class _NodeTicket(ClaimTicket):
         if self.number and not self.is_over:
             self.is_over = True
             self._note_leftover()
+            # The last two fields are `done` and `unseen`: an item returns to its queue, and if possible loses no try.
             self._execute(RemoveClaim(*self._queue_key, self.number, False, self._service.bridge.is_confirmed))
 
     def _note_leftover(self) -> None:
@@ -313,6 +319,8 @@ class _ItemTicket(_NodeTicket):
 
     async def enqueue(self, ends_at: float) -> bool:
         service = self._service
+        # A claim that does not wait first gives a due retry up to a quarter of its time, so that it finds the returned
+        # items.
         limit_s = 0.0 if self.spec.waits else max(0.0, ends_at - service.port.steady()) / 4
         await service.check_retries(self.spec.name, limit_s)
         if self.spec.waits and service.bridge.is_confirmed:
@@ -321,6 +329,7 @@ class _ItemTicket(_NodeTicket):
         if not await super().enqueue(ends_at) or service.is_ending():
             return False
         if service.consumers.is_worker():
+            # A drain calls this function to withdraw the waiting claim.
             service.consumers.waiting[self.number] = self._abandon
         return True
 

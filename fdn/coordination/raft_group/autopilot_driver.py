@@ -108,6 +108,7 @@ def first_voters(consensus: LazyConsensus, backers: Collection[str]) -> tuple[No
     target = consensus.settings.consensus.voters_target
     eligible = known.keys() | visiting  # with `expect`, even a backer that is a visitor votes
     others = sorted(NodeId(node) for node in eligible if node in backers and node != me)[: target - 1]
+    # Without other backers, the autopilot chooses the further voters.
     added = others or choose_extra_voters(frozenset([me]), known, min(_VOTERS_MIN, target))
     return tuple(sorted([me, *added]))
 
@@ -139,10 +140,12 @@ def _tie_breaker(
     """Return the visitor that may be the third voter beside two other members. Their majority never needs it."""
     live = sorted(node for node in visiting if known[node].alive)
     voting = [node for node in live if node in configuration.voters]
+    # A visitor that is the third voter already keeps that place.
     if voting and len(set(configuration.voters) - visiting) == 2:
         return voting[0]
     others = [node for node, it in known.items() if node not in visiting and (it.alive or node in configuration.voters)]
     if len(others) == 2:
+        # False sorts first: prefer a visitor that holds the log already.
         return min(live, key=lambda it: it not in configuration.members, default=None)
     return None
 
@@ -169,6 +172,7 @@ def candidates(
         if raft_status is None and node not in replicas:  # a dead member's Raft status is dropped
             continue
         is_handing_over = is_retiring(member) and node in replicas  # it requests its own removal
+        # Keep the member, unless it has asked to hold no log or belongs to another cluster.
         if raft_status is None or is_handing_over or not (raft_status.aside or member.node in foreign):
             is_witness = raft_status is not None and raft_status.witness
             is_alive = member.status == "alive" and not problem_of(member, STORAGE)

@@ -121,6 +121,7 @@ class Detours:
         peer, is_direct = message.origin, sender == message.origin
         if not self._is_enabled or not self._is_peer(peer):
             return
+        # This node is the relay.
         if message.target != self._me:
             if is_direct and self._is_peer(message.target):
                 with contextlib.suppress(OversizedEnvelope):  # the origin's limits are larger; its request times out
@@ -134,6 +135,8 @@ class Detours:
             case _DetourStep.ECHO if is_direct:
                 self.on_received(peer)
                 self._use_direct_link(peer)
+            # Only the first relay to answer is chosen: `_use_relay` resets the peer's silence, so later echoes do not
+            # match.
             case _DetourStep.ECHO if self._silent_ticks.get(peer, 0) >= _PROBE_RELAYS:
                 self._post(sender, _DetourStep.CHOSEN, peer)
                 self._use_relay(sender, peer)
@@ -164,6 +167,7 @@ class Detours:
     def _tick(self) -> None:
         self._timer = None
         self._silent_ticks = {peer: ticks + 1 for peer, ticks in self._silent_ticks.items()}
+        # A peer with a relay is visited even if it is not silent, so that its direct link is probed.
         for peer, ticks in (dict.fromkeys(self._relays, 0) | self._silent_ticks).items():
             if ticks >= _GIVE_UP or not self._is_peer(peer):
                 self._silent_ticks.pop(peer, None)

@@ -96,6 +96,7 @@ class LazyConsensus:
         A node that does neither, and has no role in storage, may be a visitor: a short-lived member that avoids a vote.
         """
         settings = self.settings
+        # The gossiped `has_app` is set only for a node without a data directory.
         self._has_app = has_app and not settings.data_dir
         self._may_be_visitor = not (
             has_app or is_command or settings.data_dir or settings.stateless or settings.consensus.witness
@@ -107,6 +108,7 @@ class LazyConsensus:
         self.control.links.watch_rivals(self.bootstrap.on_rival)
         self.bootstrap.start(self.control.view().members)
         self.set_raft_status()
+        # From here on, the control plane calls `on_message`, `on_lost` and `on_view`.
         self.control.layers.append(self)
         self.control.decider = self.decide
         self.on_view(self.control.view())
@@ -243,6 +245,7 @@ class LazyConsensus:
         if (
             self._is_visitor
             and self._may_be_visitor
+            # None means that too little is known of the members yet. The first definite result is final.
             and (visits := is_visitor(self.members, self.settings.expect)) is not None
         ):
             self._may_be_visitor = False
@@ -260,7 +263,9 @@ class LazyConsensus:
                 self._on_cluster_id(member, cluster_id)
             if member.standing is not None and member.standing.restored_at and cluster_id == self.identity.cluster_id:
                 self.note_restore(member.standing.restored_at)
+        # The first voters are gossiped so that they can elect a leader without the bootstrapper.
         if self.first_voters and any(it.standing and it.standing.role == "leader" for it in view.members.values()):
+            # A leader exists, so they are not needed any more.
             self.first_voters = ()
             self.set_raft_status(*self._last_status)
         if not self.identity.is_confirmed:
@@ -273,6 +278,7 @@ class LazyConsensus:
         if not member.standing.confirmed:
             return member.is_outdated
         check_permission = self.restrict(member.node) if self.restrict else None
+        # A check returns an error, or None if the action is allowed.
         return check_permission is None or check_permission("admin", "upgrade.confirm") is None
 
     def decide(self, key: str, value: str, timeout_s: float, done: Callable[[int, str], None]) -> None:
@@ -280,6 +286,7 @@ class LazyConsensus:
         if self.identity.cluster_id:
             self.keep(start_task(self._decide(key, value, timeout_s, done), self._loop))
         else:
+            # Revision 0 without a reason means that the cluster has no consensus.
             done(0, "")
 
     async def _decide(self, key: str, value: str, timeout_s: float, done: Callable[[int, str], None]) -> None:

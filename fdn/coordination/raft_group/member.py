@@ -92,6 +92,8 @@ _BOOTSTRAP_POLL_S: Final = 0.5
 _AFTER_FAILURE_S: Final = 5.0  # before a log that could not be set aside is opened and checked again
 _NOTIFY_LOSS_S: Final = 0.5  # the delay before a peer is notified of a lost link; it prevents a busy loop
 _DIRECT: Final = "\0"  # a prefix of a requester's id: the replies go over its direct link
+# Two texts of `no_quorum_reason`: for a group that no request has needed yet, and the advice for a node without a data
+# directory.
 _UNUSED: Final = "it has not begun: consensus starts at its first use, such as `fdn kv put KEY VALUE`"
 _VOLATILE: Final = "; if they have ended without a data_dir, stop all nodes and start them again"
 
@@ -137,15 +139,19 @@ class ConsensusMember:
         self._me = NodeId(consensus.identity.node)
         self._leader = ""  # according to gossip
         self._term = 0
-        self._voters: tuple[str, ...] = ()  # according to the leader's latest gossip
+        # The voters according to the leader's latest gossip. They are kept while no leader is known.
+        self._voters: tuple[str, ...] = ()
         # Whether a request has needed consensus, so that a bootstrap may begin.
         self._is_wanted = False
+        # The values that `_update_status` has gossiped last.
         self._gossiped_status: tuple[Any, ...] = ()
         self._reported_leader: NodeId | None = None
         # Set while the log is being opened or replaced.
         self._opening: asyncio.Task[None] | None = None
         self._free_space_task: asyncio.Task[None] | None = None
         self._bootstrap_timer: asyncio.TimerHandle | None = None
+        # `_open` creates this component and the next three, together with `group`. They are None on a node that has
+        # never held the log.
         self._thread: StorageThread[Write, OpenedStorage] | None = None
         self._responder: Responder | None = None
         self._autopilot: AutopilotDriver | None = None
@@ -227,9 +233,11 @@ class ConsensusMember:
         """Return the voters, or nothing if a graceful stop takes no vote away."""
         if self._has_given_up_vote or (not self._is_leaving and self._change_before_stop()):
             return ()
+        # While another node leads, its gossip names the voters.
         return self._known_voters() if self.leader() in ("", self._me) else self._voters
 
     def _change_before_stop(self) -> dict[str, str]:
+        """Return the payload of the `fdn.raft.change` that a graceful stop needs; empty if it needs none."""
         if self.group is None or (self._consensus.is_retiring and self._me not in self._voters):
             return {}
         known = Configuration(tuple(map(NodeId, self._voters))) if self._is_witness() else self.group.configuration
@@ -471,6 +479,7 @@ class ConsensusMember:
         return problem_of(self._consensus.members.get(self._me), STORAGE) or reason
 
     def _known_voters(self) -> Sequence[str]:
+        """Return the voters from this node's log, or from the leader's gossip if that log cannot name them."""
         if self._is_stopped() and self._voters:
             return self._voters
         if self.group is not None and self.group.configuration.voters and not self._is_witness():
@@ -545,6 +554,7 @@ class ConsensusMember:
         thread, opened, state = await open_log(
             self._identity, initial_configuration, cluster_id, self._on_storage_failed, self._applied
         )
+        # The node may have adopted another node's cluster id while the log opened.
         if is_bootstrapper := is_bootstrapper and self._identity.cluster_id == cluster_id:
             self._consensus.first_voters = tuple(voters)
         self._thread, self._loss = thread, opened.loss
@@ -564,6 +574,7 @@ class ConsensusMember:
                 trailing_entries=self._settings.consensus.log_entries // 10,
                 logs_first_voters=True,
             ),
+            # Only the control plane's own loop may block for the disk.
             disk_wait_s=self._settings.consensus.disk_wait_s if isinstance(self._loop, PlaneLoop) else 0.0,
             changes_max=self._settings.consensus.log_entries // 10,
             boottime=self._boottime,
@@ -571,6 +582,7 @@ class ConsensusMember:
             on_changed=self._on_changed,
             on_applied=self._on_applied,
             on_members=self._update_status_soon,
+            # A nonce of 0 would mean that the leader has none.
             new_stamp=lambda: make_stamp(random_bits(NONCE_BITS) or 1, int(self._wall() * 1000)),
         )
         self._responder = Responder(self._me, group, self._loop, self._send_replies)
@@ -601,6 +613,7 @@ class ConsensusMember:
         self._update_status()
 
     def _applied(self) -> tuple[int, int]:
+        """Return the term and index of the last applied entry, or (0, 0) without a log."""
         return (0, 0) if (group := self.group) is None else group.applied
 
     def _discard_forked_log(self, first: int, winner: LogSummary, facts: LogReplicaFacts) -> None:
@@ -612,6 +625,8 @@ class ConsensusMember:
         self._opening = start_task(self._replace_log(first, winner, facts), self._loop)
         self._opening.add_done_callback(self._on_opened)
         group.close()
+        # `first` is the index of the fork, so watches may have seen discarded revisions. "" ends all watches, and `_me`
+        # only those served here.
         if group.status().applied_index >= first:
             self.requester.end_watches("" if group.has_followed else self._me)
         self.requester.on_lost(self._me)
@@ -670,6 +685,7 @@ class ConsensusMember:
         if self.sweeper is not None:
             self.sweeper.on_applied()
         if self._broadcaster is not None and self.group is not None:
+            # The argument says whether to broadcast: only the leader does, and only if a node keeps a read replica.
             self._broadcaster.on_applied(bool(self._read_replica_nodes) and self.group.known_leader == self._me)
 
     def _broadcast_changes(self, batch: KeyChangeBatch) -> None:
@@ -680,6 +696,7 @@ class ConsensusMember:
         # not along the broadcast trees: a forwarding node may lack permission to read the keys
         for node in self._read_replica_nodes:
             check_permission = restrict(node)
+            # A check returns an error, or None if the action is allowed. The empty prefix covers all keys.
             if check_permission is None or check_permission("read", prefix_pattern("")) is None:
                 self._control.send(node, PROTOCOL, body)
 
@@ -772,6 +789,7 @@ class ConsensusMember:
         if self.group is None or self.group.is_stopped:
             return False
         known = self.group.configuration
+        # `may_lead` is true for a voter that is no witness.
         return known.may_lead(self._me) or self._me in known.learners
 
     def _serves_reads(self) -> bool:
@@ -803,6 +821,7 @@ class ConsensusMember:
             requests = self._allowed(sender, requests, self._consensus.restrict(sender))
         if self._responder is not None and self._serves_reads():
             self._responder.serve(reply_to or sender, requests)
+        # `replica_for` has routed these reads to this node's read replica.
         elif sender == self._me and all(it.about is ConsensusRequestKind.LOCAL_READ for it in requests):
             self._loop.call_soon(self._send_replies, sender, list(map(self._read_replica.serve, requests)))
         else:

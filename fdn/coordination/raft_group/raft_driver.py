@@ -164,9 +164,13 @@ class RaftDriver:
         self._disk = StorageDriver(storage, self._machine, limits, self._feed)
         self._disk_wait_s = disk_wait_s
         self._send = send
+        # The expiry times of the sessions, kept only while this member leads. They are unrelated to the leader's lease
+        # for reads.
         self._leases = Leases()
         self._is_leader = False
+        # The number of the latest request.
         self._requests = 0
+        # The commands that `submit` has queued for the next `flush`.
         self._proposed: list[Proposal] = []
         self._waiting: dict[int, Callable[[Any], None]] = {}  # by request: the callback for its result or `Error`
         self._elections: set[asyncio.Future[NodeId]] = set()  # the callers that wait for a leader
@@ -185,6 +189,7 @@ class RaftDriver:
         self.accepts: Callable[[str, Message], bool] = lambda sender, message: True
         self.before_send: Callable[[str], None] = lambda peer: None
         self.log: Log = self._raft.log  # for reading only
+        # (0, 0) means that no entry is known to be applied.
         self.applied = opened.applied if self.log.holds(*opened.applied) else (0, 0)
         self.has_followed = False
         self.malformed = 0
@@ -235,6 +240,7 @@ class RaftDriver:
 
     def stop_as_forked(self) -> None:
         """Stop for good, because this log has forked from the group's."""
+        # The core stops as after a failed write, but reports this cause.
         self._feed(PersistFailed("", Cause.LOG_FORKED))
 
     def on_peer_lost(self, peer: NodeId, detail: str = "") -> None:
@@ -258,6 +264,7 @@ class RaftDriver:
         """
         future = self._loop.create_future()
         request = self.submit(encode_command(command), lambda outcome: settle(future, outcome))
+        # The first proposal of a pass schedules the flush for all of them.
         if len(self._proposed) == 1:
             self._loop.call_soon(self.flush)
         result: Result = await self._wait(request, future, timeout_s)
@@ -523,6 +530,7 @@ class RaftDriver:
         return self.electable is not None and self.is_only_voter and not self.may_lead_alone()
 
     def _transmit(self, send: Send) -> None:
+        """Send a message with this log's identity, unless this member is an only voter that must not lead yet."""
         if self.electable is None or self._raft.role is not RaftRole.LEADER or not self._is_held_back():
             self.before_send(send.peer)
             self._send(send.peer, encode(msgspec.structs.replace(send.message, history=self.log.identity)))
@@ -561,6 +569,7 @@ class RaftDriver:
         self._send_leading(later)
         if not self._disk_wait_s or self._raft.uncommitted != 1:  # concurrent writes gain more from sharing a sync
             self._disk.execute(write)
+        # True if the write is durable already. Otherwise it goes on, and `Persisted` arrives later.
         elif self._disk.persist_within(self._disk_wait_s, write):
             released = self._raft.handle(Persisted(write.token), self._loop.time())
             self._send_leading(released)  # a follower acknowledges before it applies earlier entries
@@ -605,6 +614,7 @@ class RaftDriver:
         self.on_queue_changed(queue, settled)
 
     def _on_session(self, session: LogIndex, ttl_s: float | None) -> None:
+        # The state machine reports a session's end without a TTL.
         if ttl_s is None:
             self._leases.close(session)
         elif self._is_leader:
@@ -613,6 +623,7 @@ class RaftDriver:
     # -- time
 
     def _has_jumped(self) -> bool:
+        """Return whether the offset between the two clocks has changed, and if so store the new offset."""
         for _ in range(_CLOCK_READS):
             jump = self._boottime() - self._loop.time()
             if abs(jump - self._jump) <= _JUMP_S:

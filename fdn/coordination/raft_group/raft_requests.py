@@ -75,6 +75,7 @@ class RaftRequests:
             "role": "none",
         }
         if member.group is None:
+            # `missing` says why consensus is unavailable; it is empty if nothing is missing.
             return identity | {"leader": member.leader() or None, "missing": member.no_quorum_reason()}
         status = member.group.status()
         now = self._loop.time()
@@ -111,6 +112,7 @@ class RaftRequests:
         member, configuration = self._member, status.configuration
         rows = []
         for node in sorted(configuration.members):
+            # None for the leader itself.
             peer = status.peers.get(node)
             me = node == member.me
             rows.append(
@@ -138,6 +140,7 @@ class RaftRequests:
                 f"node {remove!r} does not hold the log", hint="`fdn raft peers` lists the voters and learners"
             )
         learners -= {NodeId(add), NodeId(remove)}
+        # Only a node that is new to the group can become a witness.
         witnesses = {NodeId(add)} - configuration.members if add and self._member.reports_witness(add) else ()
         await group.change_members(voters, learners, _TIMEOUT_S, witnesses)
         after = group.status().configuration

@@ -51,6 +51,7 @@ class SurvivingLogs:
     def __init__(self, folders: Iterable[Path]) -> None:
         self._folders = tuple(folders)
         self._logs: list[SurvivingLog] = []
+        # All locked directories, including those without a log.
         self._visited: list[NodeIdentity] = []
         self.best: SurvivingLog | None = None
         self.why_none = ""
@@ -89,8 +90,10 @@ class SurvivingLogs:
         is_old = stored.facts.has_forked or any(
             evidence_against(stored.log, stored.facts.starts, it.stored.facts.reached.get(mine.node, LogProgress()))
             for it in self._logs
+            # Only the logs of the same history count. `fork_index` is 0 for logs that have not forked.
             if not fork_index(mine, it.stored.summary) and not refuses_candidate(mine, it.stored.summary, logs)
         )
+        # A witness holds no data, so it is not checked for a rollback.
         is_old = is_old and mine.node not in stored.log.configuration.witnesses
         return survey(NodeId(mine.node), stored.durable, msgspec.structs.replace(mine, is_rolled_back=is_old))
 

@@ -52,9 +52,11 @@ from fdn.transports.offload import offload
 
 __all__ = ("ACKNOWLEDGED", "RollbackGuard")
 
+# The protocol name of `_LogFactsMessage`.
 ACKNOWLEDGED: Final = "fdn.acknowledged"
 _TICK_S: Final = 1.0  # changed facts are shared and stored at this interval
 _GRACE_ELECTIONS: Final = 4  # election timeouts for which a starting member waits for silent replicas
+# The timeout of one linearizable read in `_catch_up`.
 _CONFIRM_S: Final = 5.0
 
 
@@ -118,11 +120,13 @@ class RollbackGuard:
         self._summaries: dict[str, LogSummary] = {}  # the latest summary of each running peer
         self._replies: dict[str, LogSummary] = {}  # the summaries that arrived while this log was in doubt
         self._sent_identity: dict[str, int] = {}  # by peer: this log's identity in the latest summary sent to it
+        # By peer: the time of the last request for its facts. A peer gets at most one per heartbeat interval.
         self._requested_at: dict[str, float] = {}
         self._lead: tuple[str, int, float] = ("", 0, 0.0)  # a peer, its term, and when it first claimed to lead
         # The end of the wait for silent replicas, while this log is in doubt.
         self._waits_until = math.inf
         self._lost_entry: tuple[int, int] = NO_ENTRY  # acknowledged by this member, but missing in the whole group
+        # Whether this member has stopped for good because of a fork. The flag is stored, and survives a restart.
         self._has_forked = False
         # After the discarding of a forked log: the index of the fork, and a leadership of the winning history.
         self._gave_way: tuple[int, Tenure] | None = None
@@ -185,6 +189,7 @@ class RollbackGuard:
             gave_way = None if self._is_witness() else (index, theirs.tenure_at(max(index, theirs.committed)))
             self._discard_log(index, theirs, LogReplicaFacts(self._starts, {}, gave_way=gave_way))
             return
+        # `fork_index` is 0 for logs that have not forked.
         if fork_index(mine, theirs) or refuses_candidate(mine, theirs, self._summaries.values()):
             self.rivals.add(sender)
         else:
@@ -239,6 +244,7 @@ class RollbackGuard:
         if now >= self._waits_until or (self._replies and not silent and not ahead):
             self._allow_voting()
             return
+        # `()` helps to elect no candidate. Only None, set by `_allow_voting`, lifts the restriction.
         self._group.electable = () if silent else ahead
         for node in silent:
             self._request(node)
@@ -297,6 +303,7 @@ class RollbackGuard:
             return ()
         index, tenure = self._gave_way
         acknowledged = self._progress[self._me].entry
+        # An entry is a pair of term and index.
         if acknowledged[1] >= index and not self._group.log.holds(*acknowledged):
             return ()  # it had joined that history before, and was restored once more
         return tuple(
@@ -322,6 +329,8 @@ class RollbackGuard:
         """Mark this log as rolled back if it is behind the progress that is known of this member."""
         if self.evidence or self._has_forked or self._is_witness() or self._timer.cancelled():
             return
+        # An entry that the whole group has lost is no evidence against this log, so only the count of starts is
+        # checked.
         known = LogProgress(mine.starts) if mine.entry <= self._lost_entry else mine
         if evidence := evidence_against(self._group.log, self._starts, known):
             self._mark_rolled_back(evidence, known.entry)
@@ -378,6 +387,7 @@ class RollbackGuard:
         self._gave_way = None
         self._replies.clear()
         self._starts = max(self._starts or 0, self._progress.get(self._me, LogProgress()).starts) + 1
+        # Even without new facts, this gives `_progress` an entry for each replica and for this member.
         self._merge({})
         self._save_soon()
 
@@ -414,6 +424,7 @@ class RollbackGuard:
         group = self._group
         if self.evidence or not group.working_leader or group.log.holds(*entry):
             return True
+        # A follower may not have received an entry of the current term yet. The leader holds them all.
         return entry[0] == group.term and group.working_leader != self._me
 
     def _request(self, node: str) -> None:

@@ -70,6 +70,7 @@ class DirectCommands:
         done_for: Callable[["asyncio.Future[ConsensusReply]"], OnReply],
     ) -> None:
         self._requester = requester
+        # Shared with the control plane's thread. The thread that pops a command must deliver its reply.
         self._sent = requester.sent_directly
         self._host = host
         self._now = host.loop.time
@@ -98,6 +99,7 @@ class DirectCommands:
         if link.connection is None or session is None:
             return False
         first, acknowledged = session.reserve(len(commands))
+        # 0 means that the session's window has no space for these commands.
         if not first:
             return False
         sent: list[SentCommand] = []
@@ -115,16 +117,19 @@ class DirectCommands:
         else:
             # `question` is the command's `ConsensusRequest`.
             self._sent.update([(each.question.id, each) for each in sent])
+            # `True` is `is_direct`: the replies return on this link.
             message = encode(ConsensusRequestBatch(tuple([each.question for each in sent]), True))
             # This send needs no flow-control credit.
             link.connection.send_exempt(Envelope(_CORE, PROTOCOL, 0, 0, None, msgspec.Raw(message)))
             return True
+        # One command cannot take this route, so none is sent. Release the reserved sequence numbers.
         for sequence in range(first, first + len(commands)):
             session.end(sequence)
         return False
 
     def close(self) -> None:
         """Close the connection, and fail the commands that wait. The node calls this when it stops."""
+        # An endless backoff: no link is opened again.
         self._close_link(math.inf)
         self._settle([(it.future, stopped_in_flight_error()) for it in self._requester.take_direct()])
 

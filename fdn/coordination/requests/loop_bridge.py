@@ -47,7 +47,9 @@ class ConsensusBridge:
         self._loop = loop
         # this pass's batch: future, kind, operation or body, timeout and staleness limit
         self._requests: list[tuple[asyncio.Future[ConsensusReply], ConsensusRequestKind | None, Any, float, float]] = []
+        # The next batch of replies. Only the control plane's loop uses this list.
         self._replies: list[tuple[asyncio.Future[ConsensusReply], ConsensusReply | Error]] = []
+        # By the future of a reply: the futures on which the callers of `wait` sleep.
         self._waiters: dict[asyncio.Future[ConsensusReply], list[asyncio.Future[None]]] = {}
 
     def execute(self, operation: Operation, timeout_s: float) -> "asyncio.Future[ConsensusReply]":
@@ -136,6 +138,7 @@ class ConsensusBridge:
             # free: no unanswered command has gone through the control plane
             is_free = len(self._unanswered) == len(direct) + len(commands)
             if is_free and direct.try_send(commands):
+                # The commands, whose kind is None, are sent. The other requests remain.
                 requests = [each for each in requests if each[1] is not None]
         if requests:
             self._host.post(self._submit, requests)
@@ -187,6 +190,7 @@ class ConsensusBridge:
             return
         requester = member.requester
         requester.on_dispatched = self._flush_replies
+        # The requester holds these requests back until `flush`, and then sends them as one batch.
         requester.cork()
         try:
             for future, kind, payload, timeout_s, max_age_s in requests:

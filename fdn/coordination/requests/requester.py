@@ -131,6 +131,7 @@ class _PendingConsensusRequest:
         return min(self.ends_at - _RETRY_S, self.sent_at + self.retry_after_s) if self._is_long_polling() else 0.0
 
     def _is_long_polling(self) -> bool:
+        # Only watches and wait queue requests have a longer retry interval.
         return bool(self.sent_to) and self.retry_after_s > _RETRY_S
 
     def is_overdue(self, now: float) -> bool:
@@ -191,6 +192,7 @@ class Requester:
         self.sent_directly: dict[int, SentCommand] = {}
         self.done_for: Callable[[asyncio.Future[ConsensusReply]], OnReply]
         self._in_flight: dict[int, _PendingConsensusRequest] = {}
+        # The new requests of this pass of the loop. They are in `_in_flight` too.
         self._unsent: list[_PendingConsensusRequest] = []
         self._is_corked = False
         self.is_dispatching = False
@@ -347,6 +349,7 @@ class Requester:
             if isinstance(error, Conflict) and reason_of(error) == "transferring":  # from an older leader
                 error = NotLeader(error.message, leader="")
             if isinstance(error, NotLeader):
+                # A hint that names the refusing node itself is useless.
                 self._hint = error.leader if error.leader != pending.sent_to else ""
             if error.transient or error.facts.get("maybe_carried_out"):  # earlier attempts may have been applied
                 pending.sent_to = ""  # retry soon; the sequence number makes that safe for a write
@@ -367,6 +370,7 @@ class Requester:
         if leader:
             self._logged = ""
             moved = [it for it in self._in_flight.values() if it.sent_to != leader]
+            # A request that any replica can serve stays where it waits.
             self._send([it for it in moved if not it.sent_to or it.request.about not in _ANY_REPLICA_KINDS])
 
     def on_lost(self, node: str) -> None:
@@ -433,6 +437,7 @@ class Requester:
             return
         now = self._loop.time()
         for one in pending:  # before the send, because a request to this node may get its reply at once
+            # A retry after silence restores the full interval, which `mark_unsent` may have capped.
             if one.sent_to:
                 one.retry_after_s = _RETRY_S_BY_KIND.get(one.request.about, _RETRY_S)
             one.sent_to, one.sent_at, one.is_direct = node, now, False
@@ -464,6 +469,7 @@ class Requester:
                 pending.done(
                     self.timeout_error(pending.attempts > 0 and pending.request.about is ConsensusRequestKind.COMMAND)
                 )
+        # An element is the operation, its deadline and its callback. It was never sent, so it cannot be applied.
         for held in [held for held in self._backlog if held[1] <= now]:
             self._backlog.remove(held)
             held[2](self.timeout_error(False))
@@ -508,6 +514,7 @@ class Requester:
 
         def opened(reply: ConsensusReply | Error) -> None:
             self._is_opening = False
+            # The result is the session's handle. A refusal fails the waiting operations, and an error is retried.
             if isinstance(reply, Error) or not isinstance(reply.result, int):
                 if self._backlog and not isinstance(reply, Error):
                     error = error_of(reply.result) if isinstance(reply.result, Failure) else Error("no session")

@@ -54,6 +54,7 @@ _CHANGES_MAX: Final = 1000  # in one reply
 _CHANGES_BYTES_MAX: Final = 12 << 20
 # conditions for which a stale state suffices
 _STALE_OK_CONDITIONS: Final = frozenset({WaitCondition.HELD, WaitCondition.GONE, WaitCondition.LEFT})
+# The tag of the command that only the leader's own timer may propose.
 _EXPIRES: Final = b"ExpireSessions"
 _HEAD_BYTES: Final = 32  # the prefix of a command that contains its tag, however it is encoded
 _gets = msgspec.msgpack.Decoder(Get)
@@ -145,6 +146,8 @@ class Responder:
                     catch_up = _catch_up_requests.decode(request.body)
                     age_s = await self._group.refresh(request.max_age_s, _CONFIRM_S)
                     outcome = catch_up_page(
+                        # A replica that is ahead of the cluster has outlived a restore. Revision 0 gives it a full
+                        # load.
                         self._group.machine, CatchUpRequest(0) if await self._is_ahead(catch_up.revision) else catch_up
                     )
                 case ConsensusRequestKind.LINE:
@@ -184,6 +187,7 @@ class Responder:
         return msgspec.structs.replace(found, nonces=(before, self._nonce_at(found.next - 1)))
 
     def _nonce_at(self, revision: int) -> int:
+        # 0 means that the nonce is unknown.
         return self._group.log.nonce_at(revision) if revision <= self._group.machine.index else 0
 
     async def _changes(self, wanted: KeyWatchRequest, since: int) -> KeyWatchReply:
@@ -207,6 +211,7 @@ class Responder:
             left = gives_up_at - self._loop.time()
             if left <= 0:
                 return KeyWatchReply((), since)
+            # The wait returns the first revision that has to be checked. Its second argument is `exact`.
             since = max(since, await self._watchers.wait(wanted.key, not wanted.prefix, left))
 
     async def _is_ahead(self, revision: int, timeout_s: float = _CONFIRM_S) -> bool:
@@ -290,6 +295,7 @@ def _page(found: Sequence[KeyChange], since: int, skip: int) -> KeyWatchReply:
     count = _count_fitting(rest[:_CHANGES_MAX])
     if count == len(rest):
         return KeyWatchReply(tuple(rest), revision + 1)
+    # More pages follow, so `next` stays at `since`.
     return KeyWatchReply(tuple(rest[:count]), since, skip=skip + count)
 
 
