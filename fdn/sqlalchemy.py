@@ -33,6 +33,7 @@ class TaskOutbox:
         self.table = sql.Table(
             TABLE,
             metadata,
+            # SQLite generates the values of a primary key only if its type is `INTEGER`.
             sql.Column("seq", sql.BigInteger().with_variant(sql.Integer, "sqlite"), primary_key=True),
             sql.Column("token", sql.String(32), nullable=False, unique=True),
             sql.Column("name", sql.String(200), nullable=False),
@@ -76,6 +77,7 @@ class TaskOutbox:
         if isinstance(session, sql.Connection):
             session.execute(insert, execution_options=self._schema_options(session))
         else:
+            # A `scoped_session` is callable, and returns the current session.
             own = session() if callable(session) else session
             bind = self._bind_arguments(own, insert)
             own.execute(insert, execution_options=self._schema_options(own.connection(dict(bind))), bind_arguments=bind)
@@ -132,6 +134,7 @@ class TaskOutbox:
 
 def _mapped_schema(bind: sql.Engine | sql.Connection) -> str | None:
     schemas: Mapping[str | None, str | None] = bind.get_execution_options().get("schema_translate_map") or {}
+    # The key None maps the tables that name no schema, such as the outbox.
     return schemas.get(None)
 
 
@@ -149,6 +152,7 @@ def _execute(engine: sql.Engine, statement: str, values: Sequence[Any]) -> Seque
     with engine.connect() as connection:
         # With autocommit, a frozen relay holds no lock, and each statement is one round trip.
         connection.execution_options(isolation_level="AUTOCOMMIT")
+        # The statement has a `%s` for each value, which becomes a named parameter.
         result = connection.execute(sql.text(statement % tuple(f":{key}" for key in named)), named)
         rows = result.all() if result.returns_rows else []
         connection.commit()  # an engine with real transactions on SQLite ignores `AUTOCOMMIT`

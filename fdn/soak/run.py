@@ -25,7 +25,9 @@ __all__ = ("KEEP", "PREFIX_PATTERN", "RunPlan", "SoakRun", "SoakTarget", "remove
 KEEP: Final = "1h"  # retention of events, their ids, and finished tasks; the checks assume shorter outages
 PREFIX_PATTERN: Final = r"soak-[0-9a-f]{8}"
 _WINDOW_S: Final = 30.0  # this many seconds' worth of traffic may be unanswered
+# The lowest limit on unanswered requests, for low rates.
 _WINDOW_MIN: Final = 64
+# The time limit of the first use of each kind of traffic, and below that of removing the run's names.
 _PROBE_S: Final = 2 * TIMEOUT_S
 _REMOVAL_S: Final = 2 * TIMEOUT_S
 _TICK_S: Final = 0.25
@@ -96,6 +98,7 @@ class SoakRun:
         self._report = report
         self._progress = progress
         self._ledger = PromiseLedger(plan.folder)
+        # The timeout of the current phase, which `interrupt` makes expire.
         self._phase: asyncio.Timeout | None = None
 
     def interrupt(self) -> None:
@@ -115,6 +118,8 @@ class SoakRun:
                 report = await self._soak(client)
             finally:
                 is_clean = self._target.is_scratch or await self._remove(client)
+        # The ledger's verdict: promises without an effect, names with two values, and operations with an unknown
+        # outcome.
         is_sound = not any(report[it] for it in ("lost", "doubled", "unfinished"))
         has_recovered = not any(it["error"] for it in report["faults"])
         has_passed = report["operations"] > 0 and is_sound and has_recovered and is_clean
@@ -130,6 +135,7 @@ class SoakRun:
                 self._report(f"note: the run has no {kind}s: {reason}")
             rates = {kind: RATES[kind] for kind in plan.kinds if kind not in skipped}
             traffic = SoakTraffic(client, plan.prefix, self._ledger, rates, max(_WINDOW_MIN, _WINDOW_S * plan.rate))
+            # `RATES` gives only the proportions of the kinds. Scale their sum to the planned rate.
             traffic.scale = plan.rate / (sum(rates.values()) or 1)
             for kind in rates:
                 if not self.is_interrupted:
@@ -221,6 +227,7 @@ async def remove_names(client: Client, prefix: str, kinds: Collection[str]) -> b
     for outcome in outcomes:
         if isinstance(outcome, BaseException) and not isinstance(outcome, NotFound):
             raise outcome
+    # Not `any`, because an outcome may be a `NotFound`, which is truthy.
     return True in outcomes
 
 

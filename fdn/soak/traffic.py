@@ -25,10 +25,12 @@ from fdn.soak.promise_ledger import ANY, UNFINISHED, PromiseLedger
 
 __all__ = ("RATES", "TIMEOUT_S", "SoakTraffic")
 
+# The operations a second of each kind, before `SoakTraffic.scale`.
 RATES: Final = {"call": 12.0, "event": 4.0, "key": 2.0, "lock": 0.5, "barrier": 0.5, "task": 2.0, "workflow": 1.0}
 TIMEOUT_S: Final = 15.0
 _REREAD_S: Final = 15.0  # the delay between a write and its check, so that a failover can fall between them
 _LEASE_S: Final = 10.0  # below the time limit, so that a wait outlasts an abandoned claim
+# The time for which a lock is held, and by which a barrier's second party is late.
 _HOLD_S: Final = 0.05
 _BACKOFF_S: Final = 0.5
 _T = TypeVar("_T")
@@ -62,6 +64,7 @@ class SoakTraffic:
         self._rates = rates
         self._window = window
         self._unanswered = 0
+        # The names that `_exclusive_name` may lend again, by kind.
         self._free_names = collections.defaultdict[str, list[str]](list)
         self._serials = itertools.count()
         self._tokens = collections.Counter[str]()  # the newest fencing token of each lock
@@ -114,10 +117,12 @@ class SoakTraffic:
 
     async def _call(self, number: int) -> None:
         if await self._measured("call", lambda: self._client.call(f"{self._prefix}-call", number, retry=3)) != number:
+            # The reply was wrong. No effect fulfils this promise, so the call counts as lost.
             self._ledger.promise(f"call/{number}", "its-own-reply")
 
     async def _event(self, number: int) -> None:
         await self._measured("event", lambda: self._client.publish(f"{self._prefix}.event", number, id=str(number)))
+        # The event's handler writes the effect. Any single value fulfils `ANY`.
         self._ledger.promise(f"event/{number}", ANY)
 
     async def _key(self, number: int) -> None:
@@ -138,6 +143,7 @@ class SoakTraffic:
         leases_end_at: list[float] = []
 
         async def hold(name: str) -> None:
+            # Taken before the request, so that the real lease cannot end earlier.
             ends_at = _now() + _LEASE_S
             newest_token = self._tokens[name]
             async with self._client.lock(name, ttl=_LEASE_S) as held:
@@ -219,6 +225,7 @@ class SoakTraffic:
         free.append(name)
 
     async def _await_reread(self) -> None:
+        # The end of the run cuts the delay short.
         await done_within(self._reread_s, self._stop.wait())
 
     # -- attempts

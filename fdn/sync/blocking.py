@@ -99,6 +99,7 @@ class Blocking:
     """The blocking form of a `Handle`, for any thread. `with`, `for` and `close` replace their async forms."""
 
     def __init__(self, run: Run, handle: Any) -> None:
+        # A handle sets `_NEEDS_LOCK` if only one thread may use it at a time.
         self._run = functools.partial(_run_locked, threading.Lock(), run) if handle._NEEDS_LOCK else run
         self._handle = handle
         self._entered: OpenBlocks[Any] = OpenBlocks()
@@ -107,6 +108,7 @@ class Blocking:
         if name == "close" and not hasattr(self._handle, name):
             name = "aclose"
         found = getattr(self._handle, name)
+        # The handle lists the methods that may be called directly, on the caller's thread.
         if name in self._handle._THREAD_SAFE:
             return found
         return (
@@ -125,11 +127,14 @@ class Blocking:
     def __enter__(self) -> Any:
         # An asyncio lock cannot see this thread's `with` statement, so this wrapper pairs each exit with its hold.
         is_claim = hasattr(self._handle, "acquire")
+        # `__getattr__` supplies `acquire`, `__aenter__` and `__aexit__` in their blocking forms, so nothing is awaited.
         entered = self.acquire() if is_claim else self.__aenter__()
         self._entered.add(block_place(threading.get_ident()), entered if is_claim else self)
         return entered
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: object) -> None:
+        # `block_place` identifies the `with` block by the caller's frame, so call it only directly from these two
+        # methods.
         (self._entered.pop(block_place(threading.get_ident())) or self).__aexit__(kind, error, traceback)
 
     def __iter__(self) -> Iterator[Any]:
@@ -176,6 +181,7 @@ def add_blocking_forms(
 
     for name in dir(source):
         if not name.startswith("_") and name not in without:
+            # `make` runs only at the first use of the name.
             add_lazily(blocking_class, name, functools.partial(make, name))
 
 

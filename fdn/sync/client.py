@@ -57,6 +57,7 @@ _BURST_GAP_S: Final = 0.0002  # messages with a shorter gap between them belong 
 _BURST_MESSAGES: Final = 8  # this many messages of a burst are sent singly before batching begins
 _BURST_BATCH: Final = 160  # messages in one frame of a burst
 _BATCH_LINGER_S: Final = 0.001  # the I/O thread sends an incomplete batch after this time
+# The clients that have an I/O thread, which `_close_at_exit` closes.
 _open: weakref.WeakSet[Client] = weakref.WeakSet()
 
 
@@ -94,12 +95,14 @@ class Client(CoordinationDriver["ClientClaim"], BlockingClientVerbs):
         key_file: The path of the secret key, or empty.
     """
 
+    # The base classes, which the asyncio client shares, read these four to select the blocking forms.
     _BLOCKS = True
     _STREAM = ClientStream
     _SUBSCRIPTION = ClientSubscription
     _sender_id = staticmethod(threading.get_ident)
 
     def _set_up(self) -> None:
+        """Create the blocking client's own state. `fdn.client.driver.Driver.__init__` calls this method last."""
         self._direct = self._direct_calls(Client)
         self._lock = threading.Lock()  # guards the core, and all attributes below
         # The file descriptors that the I/O thread must poll. `_watch_changes` counts their changes.
@@ -110,6 +113,7 @@ class Client(CoordinationDriver["ClientClaim"], BlockingClientVerbs):
         self._io_thread: ClientIoThread | None = None
         self._workers: WorkerThreads | None = None
         self._threads: dict[ClientJob, int] = {}  # the thread id of each running job
+        # The streams that finalizers have handed over without the lock. `_push` forgets them.
         self._abandoned: collections.deque[ReplyStream] = collections.deque()
         self._sockets = ClientSockets(
             self._core,
@@ -214,6 +218,7 @@ class Client(CoordinationDriver["ClientClaim"], BlockingClientVerbs):
     ) -> None:
         """Blocking form of `fdn.Client.cast`: send a one-way message, at most once and in order."""
         send_options = meta_of(self, target, headers, key, priority, match, latest)
+        # The fast path never waits. The slow path is a full operation, which may wait.
         if not self._post(self._operations.try_cast, target, payload, headers, send_options):
             self._run_steps(self._operations.cast(target, payload, headers, send_options))
 
@@ -299,6 +304,7 @@ class Client(CoordinationDriver["ClientClaim"], BlockingClientVerbs):
     def _run_steps(self, steps: Steps[T]) -> T:
         """Run an operation to its end. The lock is held, except during its waits."""
         self._check_process()
+        # A `memory://` node runs on an event loop in this process, and blocking that loop's thread would hang.
         if self._in_memory:
             from fdn.client.memory_socket import refuse_loop_thread
 
@@ -306,6 +312,7 @@ class Client(CoordinationDriver["ClientClaim"], BlockingClientVerbs):
         with self._lock:
             try:
                 while True:
+                    # An operation is a generator that yields each `Wait`, and returns its result.
                     self._wait(next(steps))
             except StopIteration as done:
                 result: T = done.value
@@ -345,6 +352,7 @@ class Client(CoordinationDriver["ClientClaim"], BlockingClientVerbs):
 
     def _wait(self, wait: Wait) -> None:
         """Send the queued messages, and block without the lock until the signal fires or the time is up."""
+        # A taken lock serves as a one-time event: the signal releases it, and the second `acquire` waits for that.
         gate = threading.Lock()
         gate.acquire()
         wait.signal.add(gate.release)  # before sending, because a send may fire the signal
@@ -391,6 +399,7 @@ class Client(CoordinationDriver["ClientClaim"], BlockingClientVerbs):
             self._io_thread = ClientIoThread(self)
             _open.add(self)
             _close_at_child_exit(self._pid)
+        # True means that work is left for the I/O thread. That thread's `until` is the end of its current poll.
         more = self._sockets.push()
         deadline = self._core.next_deadline()
         is_sooner = deadline is not None and deadline < self._io_thread.until
@@ -457,6 +466,7 @@ class Client(CoordinationDriver["ClientClaim"], BlockingClientVerbs):
             finally:
                 del self._threads[effect.job]
 
+        # An empty context, so that a reused thread carries no context variables from one job to the next.
         self._workers.submit(functools.partial(contextvars.Context().run, serve))
 
     def _runners(self) -> dict[ClientJob, Any]:
@@ -472,6 +482,7 @@ class Client(CoordinationDriver["ClientClaim"], BlockingClientVerbs):
         self._in_background(lambda: feed(self, pending, items))
 
 
+# Give `Client` a blocking form of each public member of `ClientMethods` that it does not define itself.
 add_blocking_forms(Client, ClientMethods, Client._forward, functools.cached_property, of="fdn.Client")
 
 
@@ -486,6 +497,7 @@ def _close_at_child_exit(pid: int) -> None:
     A forked child skips `atexit`. It runs that module's finalisers, joins its threads, and exits.
     """
     if (finalisers := sys.modules.get("multiprocessing.util")) and finalisers.process.parent_process() is not None:
+        # A low priority runs after the finalisers with higher ones.
         finalisers.Finalize(None, _close_after_threads, exitpriority=-100)
 
 

@@ -65,6 +65,7 @@ _ANY_THREAD: Final = {
     *("members", "reachable", "neighbours", "shared_buffer", "shared_array"),
 }
 _Section = TypeVar("_Section", bound="Config")
+# The started nodes, which `_stop_at_exit` stops.
 _running: "weakref.WeakSet[Node]" = weakref.WeakSet()
 
 
@@ -119,6 +120,7 @@ class Node(BlockingNodeVerbs):
         self._node = node
         self._pid = os.getpid()
         self._loop: asyncio.AbstractEventLoop | None = None
+        # It stays None for a node from `_wrap`, whose loop this object does not own.
         self._thread: threading.Thread | None = None
         # Orders the submission of work against the loop's end. Earlier work is cancelled with the loop; later work
         # would hang for ever. The lock is reentrant, because the garbage collector may finalise a generator that
@@ -297,6 +299,7 @@ class Node(BlockingNodeVerbs):
         options |= {"mailbox_max": mailbox_max, "threads": threads, "retries": retries, "labels": labels}
         options |= {"processes": processes, "memory": memory, "recycle_after": recycle_after, "timeout": timeout}
         options["handler_timeout"] = handler_timeout
+        # With `processes`, the default number of threads counts as not given.
         if processes and threads == _HANDLER_THREADS:
             options["threads"] = 0
         call_blocking(
@@ -357,6 +360,7 @@ class Node(BlockingNodeVerbs):
     def config(self, section: "type[_Section]", /) -> "BlockingLiveConfig[_Section]":
         """Blocking form of `fdn.Node.config`: `node.config(Shop).set(timeout_s=3, why="slow database")`."""
         handles = SectionHandles(lambda kind: _BlockingConfig(self._do, self._node.config(kind)))
+        # The first call shadows this method with the cache's look-up, so that later calls run no Python code.
         handle: BlockingLiveConfig[_Section] = vars(self).setdefault("config", handles.__getitem__)(section)
         return handle
 
@@ -395,6 +399,7 @@ class Node(BlockingNodeVerbs):
         """Run the asyncio method `method` for the generated blocking form `name`, on the loop if it needs that."""
         if "items" in options:
             options["items"] = self._items(options["items"])
+        # `HANDLES` names the members that return a handle, such as `kv`.
         if name in async_node.HANDLES:
             # a handle runs on the calling thread, over this object's `BlockingPort`
             return at_once(method(self, *arguments, **options))
@@ -484,6 +489,7 @@ def _forward(node: Node, /, *arguments: Any, **options: Any) -> Any:
     return node._forward(*arguments, **options)  # looked up at each call, because a subclass overrides it
 
 
+# Give `Node` a blocking form of each public member of `fdn.Node` that it does not define itself.
 add_blocking_forms(Node, async_node.Node, _forward, of="fdn.Node", without=("aclose",))
 
 

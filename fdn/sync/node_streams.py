@@ -42,6 +42,8 @@ class NodeStream(BlockingStream[T]):
     """A streamed reply to a blocking node. Use `with` or `close()` to stop the remote generator early."""
 
     def __init__(self, node: "Node", stream: Stream[T]) -> None:
+        # `_do` runs a coroutine on the node's loop, and blocks for its result. `_do_unless_stopped` skips it on a
+        # stopped node.
         super().__init__(stream, node._do, node._do_unless_stopped)
 
     def __repr__(self) -> str:
@@ -81,6 +83,7 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
         # the receipts of all fetched, unhandled events; only the loop touches it
         self._receipts: dict[Receipt, None] = {}
         self._was_closed = False
+        # The subscription reports where a slow reader waits. `self._reader` is the id of the thread that has read last.
         subscription._reader = lambda: self._reader
         if handler is not None:
             subscription._find_holdup = lambda: self._holdup(self.pending)
@@ -119,6 +122,7 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
         return self._was_closed
 
     def _defer_report(self) -> Callable[[], None]:
+        """Detach the last event's receipt, and return a function that reports that event as handled."""
         receipt, self._receipt = self._receipt, None
         return functools.partial(self._report, receipt)
 
@@ -176,6 +180,7 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
             except IndexError:  # no event came, or another thread has just closed the subscription
                 return None
             self._receipt = receipt
+            # `begin` returns False for a revoked event, which is skipped.
             if receipt is None or receipt.begin():
                 return event
 

@@ -59,6 +59,7 @@ class Port(RetryClock):
 
     def __init__(self, warnings: "WarningLog | None" = None) -> None:
         if warnings is not None:
+            # This takes the place of the cached property below.
             self.warnings = warnings
         self._handles: dict[object, Any] = {}
 
@@ -97,6 +98,7 @@ class Port(RetryClock):
 
         def shorten_timeout(error: Error) -> None:
             nonlocal timeout_s
+            # The next attempt gets the time that is left after the backoff. The lambda below reads this variable.
             timeout_s = max(_RECONNECT_BACKOFF_S, ends_at - self.steady() - _RECONNECT_BACKOFF_S)
 
         return await with_retries(
@@ -155,6 +157,7 @@ class Port(RetryClock):
 
         def should_retry(error: Error) -> object:
             nonlocal gives_up_at
+            # Only the first failure of an outage lowers this limit. The next reply resets it.
             gives_up_at = min(gives_up_at, self.steady() + outage_s)
             return (when or self.may_recover)(error) and self.steady() < gives_up_at
 
@@ -212,4 +215,5 @@ class Port(RetryClock):
 
 def _is_lost(error: Error) -> bool:
     """Return whether a client's connection was lost while the request was in flight."""
+    # An error that a node has reported names that node. A `retryable` request was not carried out.
     return isinstance(error, Unreachable) and not error.node and not error.retryable

@@ -58,6 +58,7 @@ class Request(msgspec.Struct, Generic[A], omit_defaults=True):
     option is not silently dropped.
     """
 
+    # The decorator `request` sets these from its arguments.
     NAME: ClassVar[str]
     PERMISSION: ClassVar[Permission]
     RETRY_SAFETY: ClassVar[RetrySafety]
@@ -130,6 +131,7 @@ def _refuse_unknown(name: str, given: Any, decoded: Any, exempt_key: str = "") -
                     f"{name} has the unknown field `{field}`", hint=hint, reason="unknown_field", field=field
                 )
             if key != exempt_key and type(value) in (dict, list):
+                # `key` is the field's name on the wire, which may differ from the attribute's name.
                 _refuse_unknown(name, value, getattr(decoded, decoded.__struct_fields__[known.index(key)]))
     elif isinstance(decoded, list | tuple) and decoded and isinstance(decoded[0], msgspec.Struct):
         for each_given, each_decoded in zip(given, decoded, strict=True):

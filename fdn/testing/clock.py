@@ -36,9 +36,12 @@ _BUSY_S_MAX: Final = 20.0
 _THREAD_S_MAX: Final = 120.0  # the longest real wait for a thread
 _JOB_S_MAX: Final = 1.0  # the longest time that the loop blocks on one of fdn's own disk jobs
 _RESOLUTION_S: Final = 1e-9  # the machine's own resolution would change the order of close timers
+# Under `poll_rarely`, a busy loop polls its sockets in one of this many iterations.
 _TURNS_PER_POLL: Final = 16
+# `simulate` takes this many samples, each of at most `_SAMPLE_S` virtual seconds.
 _SAMPLES: Final = 3
 _SAMPLE_S: Final = 60.0
+# The first reading of the virtual clock.
 STARTS_AT: Final = 1000.0
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -129,6 +132,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def __init__(self, busy_s_max: float = _BUSY_S_MAX) -> None:
         self._virtual_selector = _VirtualTimeSelector(busy_s_max)
+        # The disk jobs that have outlasted `_JOB_S_MAX`. While one runs, the loop blocks on no further job.
         self._slow_jobs: set[concurrent.futures.Future[Any]] = set()
         self.machine: SimulatedMachine | None = None
         self.expose_to_faults: Callable[[Awaitable[Any]], Awaitable[Any]] | None = None
@@ -174,6 +178,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return handle
 
     def _write_to_self(self) -> None:
+        # This wakes the selector, which is needed only from another thread.
         if self._thread_id != threading.get_ident():  # type: ignore[attr-defined]
             super()._write_to_self()  # type: ignore[misc]
 
@@ -234,6 +239,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             began, sample_s = time.thread_time(), min(_SAMPLE_S, seconds / (_SAMPLES + 1))
             await asyncio.sleep(sample_s)
             seconds -= sample_s
+            # Seconds of processor time for each virtual second.
             rate = min(rate, (time.thread_time() - began) / sample_s)
         left_s = clock.cpu_deadline - time.thread_time()
         if rate * seconds > left_s:
@@ -251,6 +257,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def hold_clock(self, *, real_speed: bool) -> Iterator[None]:
         """While the block waits for another process, stop the clock, or run it at real speed."""
 
+        # The block counts as a pending thread, which keeps the clock from jumping.
         def needs() -> bool:
             return real_speed
 
@@ -271,6 +278,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """
         if executor is not None and (executor is EXECUTOR or isinstance(executor, DiskExecutor)):
             self._check_closed()  # type: ignore[attr-defined]
+            # A simulated disk runs the job itself.
             if (disk := disk_of(executor, self.machine)) is not None:
                 return disk.run(executor, functools.partial(func, *args))
             job = executor.submit(func, *args)

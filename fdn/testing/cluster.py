@@ -41,11 +41,14 @@ _log = logging.getLogger(__name__)
 _SEED_STRIDE: Final = 1_000_003  # large, so that neighbouring seeds share no node's random sequence
 _SETTLE_S: Final = 60.0
 _MIDNIGHT: Final = 1_767_225_600.0  # 1 January 2026, 00:00 UTC: the wall clock at the start of virtual time
+# `advance` never skips a span of up to this length.
 _ALWAYS_SIMULATED_S: Final = 2 * 3600.0
 _BEFORE_JUMP_S: Final = 30.0  # simulated in full, so that elections and failovers in progress can finish
+# `use_latencies` picks one value for all links, and below one for the syncs of all disks.
 _BASE_DELAYS_S: Final = (0.0001, 0.0005, 0.002, 0.01)
 _BASE_SYNC_LATENCIES_S: Final = (0.0001, 0.001, 0.005, 0.02)
 _IDENTITY_FILE: Final = "identity.json"
+# A machine without a clock offset, which stands in while the test's own code runs.
 _TRUE_CLOCK: Final = SimulatedMachine("")
 _STEP_S: Final = 0.01  # simulated between two jumps, so that the messages of a timer arrive
 
@@ -94,15 +97,22 @@ class Cluster(Hardware):
         self._clients: list[Client] = []
         self._count = count
         self._apps: tuple[App, ...] = (app,) if isinstance(app, App) else tuple(app)
+        # `strictness` holds the project's default settings for tests. They do not apply if a whole `settings=` object
+        # is passed.
         self._settings = settings if "settings" in settings else strictness | settings
         self._created_count = 0
+        # The number of `Node` objects made so far, restarts included. It gives each its own seed.
         self._starts = 0
+        # The time by which `skip` has moved the wall clock ahead of the loop's clock.
         self._skipped_s = 0.0
+        # The apps and the settings of each node by name, for its restarts.
         self._node_specs: dict[str, tuple[tuple[App, ...], dict[str, Any]]] = {}
         self._transports: dict[Node, list[_KillableTransport]] = {}
+        # The task that tears each killed node down.
         self._killed: dict[Node, asyncio.Task[None]] = {}
         self._disks: dict[str, SimulatedDisk] = {}
         self._wipes: collections.Counter[str] = collections.Counter()
+        # The temporary folder of the nodes' default data directories.
         self._identities: tempfile.TemporaryDirectory[str] | None = None
         if self._trial is not None:
             self.use_latencies()
@@ -233,6 +243,7 @@ class Cluster(Hardware):
             kept_apps, kept = self._node_specs[previous.name]
             self._node_specs[previous.name] = apps or kept_apps, kept | settings
             node = self._make(previous.name, self.nodes.index(previous))
+        # `call` makes the task belong to the node's machine, so that the machine's faults apply to it.
         await self._machine(node).call(asyncio.create_task, node.start())
         return node
 
@@ -316,6 +327,7 @@ class Cluster(Hardware):
         def sees_all(node: Node) -> bool:
             if len(node.reachable()) != len(running):
                 return False
+            # Each node's own list of its services is the reference.
             return node.offers() == {other.id: other.offers().get(other.id, ()) for other in running}
 
         for node in running:
@@ -366,6 +378,7 @@ class Cluster(Hardware):
                     node._clock.skip(jump_s)
                 for part in parts:
                     part.skip(jump_s)
+            # While some part is busy, simulate in growing steps.
             step_s = _STEP_S if jump_s > 0 else min(2 * step_s, 1.0)
             await asyncio.sleep(step_s)
 
@@ -404,6 +417,7 @@ class Cluster(Hardware):
         self.network.wall = lambda: self._wall(loop)
         if isinstance(loop, VirtualLoop):
             if not self._starts:
+                # While a blocking client is connected, the clock runs at real speed during waits for threads.
                 loop.keep_real_time(self.network.blocking_links.__len__)
             if self._base_delay_s:
                 loop.poll_rarely()
@@ -486,6 +500,7 @@ def _span_s(seconds: Duration | None, to: str | datetime.datetime | None, now: d
         raise BadRequest(f"skip({seconds!r}, to={to!r}): expected one of the two", hint='such as skip(to="04:30")')
     if isinstance(to, str):
         try:
+            # A date begins with `YYYY-`. Anything else is a time of day, which means its next occurrence.
             if "-" in to[:5]:
                 to = datetime.datetime.fromisoformat(to.strip())
             else:

@@ -42,6 +42,7 @@ class TaskSchedule(msgspec.Struct, frozen=True, kw_only=True):
     next_run_at: float = 0.0
     last_id: str = ""
 
+    # `_columns` selects the fields that `fdn.values.tables` shows.
     _columns = ("id", "name", "schedule", "args", "kwargs")
 
 

@@ -51,6 +51,7 @@ _ROWS_MAX: Final = 50
 _SEARCHED_PAGES_MAX: Final = 10  # pages searched for one response of the `tasks` feed
 _CHANGED_PAGES_MAX: Final = 20  # pages read for one bulk action, or for one group's progress
 _BYTES_SHOWN_MAX: Final = 64
+# A text with at least this many words is a cron expression, and not a period.
 _CRON_FIELDS: Final = 5
 
 
@@ -83,6 +84,7 @@ async def task(send_request: SystemRequester, parameters: Parameters) -> dict[st
     """The task `id`, with its arguments and result as text, and a workflow's steps."""
     info = await request_typed(send_request, GetTask(parameters["id"], parameters.get("name", "")))
     arguments = [*map(_text, info.args), *(f"{name}={_text(value)}" for name, value in info.kwargs.items())]
+    # A result of None is real only if it takes one byte, as nil does. Otherwise it is in a file, or cannot be decoded.
     is_shown = info.state == "succeeded" and (info.result is not None or info.result_bytes <= 1)
     steps = [*map(_step, await request_typed(send_request, ListSteps(info.name, info.id)))]
     details = {"arguments": arguments, "steps": steps, "result": _text(info.result) if is_shown else None}
@@ -130,6 +132,7 @@ async def task_group(send_request: SystemRequester, parameters: Parameters) -> d
         request.after = page.next
         if not page.next:
             break
+    # If pages remain unread, pass no size, so that their tasks do not count as missing.
     return {**plain(progress_of(states, 0 if request.after else size)), "is_whole": not request.after}
 
 
@@ -161,6 +164,7 @@ async def schedule(send_request: SystemRequester, fields: Mapping[str, Any]) -> 
     if when.startswith("@") or len(when.split()) >= _CRON_FIELDS:
         given.cron, given.timezone = when, fields["timezone"].strip()
     else:
+        # 0.01 is the shortest period, in seconds.
         given.every_s = parse_duration_option("every", when, 0.01)
     await request_typed(send_request, PutSchedule(fields["task"], given))
 
@@ -190,6 +194,7 @@ async def signal(send_request: SystemRequester, fields: Mapping[str, Any]) -> No
     """Send a signal to a workflow. The value is JSON if it parses as JSON, and else text."""
     text = fields["value"].strip()
     try:
+        # `parse_constant=str` keeps `NaN` and `Infinity` as text.
         value = json.loads(text or "null", parse_constant=str)
     except (ValueError, RecursionError) as error:
         if text.startswith(("{", "[")):
@@ -213,6 +218,7 @@ async def change_all(
     count, skipped = await cancel_or_retry_all(
         functools.partial(request_typed, send_request), kind, query, time.time(), _CHANGED_PAGES_MAX
     )
+    # `cancel_or_retry_all` advances this cursor, so it is still set if the page limit has ended the action.
     if query.before:
         raise BadRequest(
             f"only the newest {_CHANGED_PAGES_MAX * query.limit:,} tasks were looked at and changed",
@@ -230,6 +236,7 @@ def _query(parameters: Parameters, limit: int) -> ListTasks:
     since, until = selection(parameters)
     texts = {key: parameters.get(key, "").strip() for key in ("name", "error", "node")}
     states = [parameters["state"]] if parameters.get("state") else list(STATES)
+    # Without a selected range, `since` is 0 and `until` is infinite. The request takes 0 for no bound.
     bounds = {"since": since, "until": until if since else 0.0, "before": parameters.get("before", "")}
     key, sign, value = parameters.get("label", "").strip().partition("=")
     if key and not sign:
@@ -260,6 +267,7 @@ def _text(value: Any) -> str:
         return repr(value)
 
 
+# `fdn.services.dashboard.feed_registry` loads `FEEDS` and `ACTIONS` by name.
 FEEDS: Final = {
     "task_names": task_names,
     "tasks": tasks,

@@ -51,6 +51,7 @@ __all__ = ("TasksPart", "TasksStats")
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 _Runner = TypeVar("_Runner", bound=TaskRunner)
+# The time limit of each runner's `leave`.
 _LEAVE_S: Final = 2.0
 _SCHEDULE_ID_MAX: Final = 220  # characters; a run's id appends the due time to the schedule's id
 _CATCH_UP_S: Final = 1.0  # time for which a query with an outdated value waits for the workflow to read its signals
@@ -86,6 +87,7 @@ class TasksPart(Part):
         super().__init__(kernel, declared)
         self._settings: TaskSettings = kernel.settings.section("tasks")
         me = kernel.identity
+        # The first fields of `RunnerHost`: `node`, `node_name`, `generation` and `started_at`.
         identity = me.node, me.name, kernel.generation, kernel.wall()
         self._host = RunnerHost(
             *identity,
@@ -103,6 +105,7 @@ class TasksPart(Part):
         self._definitions: dict[str, TaskDefinition] = {}
         self._runners: dict[str, TaskRunner] = {}
         self._pacer = MaintenancePacer()
+        # Whether `lead` has logged that the tasks are only in memory.
         self._has_warned = False
         self._is_ready = False
 
@@ -126,6 +129,7 @@ class TasksPart(Part):
             self._runners[definition.name] = runner(definition, self._host)
             if self._is_ready:
                 self._runners[definition.name].start()
+        # Start the service `fdn.map`, through which other nodes' `node.map` runs this node's tasks.
         self.kernel.node._serve_map()
 
     def attach(self, name: str, make: Callable[[RunnerHost], _Runner]) -> _Runner:
@@ -345,6 +349,8 @@ class TasksPart(Part):
         if not await self._exists():
             return TaskPage()
         queries = self._queries_for(request)
+        # A scan is a partition's number and an index into `queries`. `cursors` keeps only the scans that may have more
+        # pages.
         scans = list(itertools.product(numbers, range(len(queries))))
         cursors, found = dict.fromkeys(scans, request.before), dict[str, TaskInfo]()
         time_filter = TaskTimeFilter(request.since, request.until, self.kernel.wall())
@@ -408,6 +414,7 @@ class TasksPart(Part):
             raise Conflict("an update needs version 0.3.0 on all nodes", hint="run `fdn upgrade confirm`")
         name, signal = valid_task_name(request.name), UPDATE + valid_task_name(request.update)
         task_id, update_id = valid_task_id(request.id), UPDATE + valid_task_id(request.update_id)
+        # An update travels as a signal whose value is the pair of its id and its argument.
         packed = _encode((update_id, msgspec.Raw(request.packed)))
         is_id_reused = await self._deliver(messages.DeliverSignal(name, task_id, signal, update_id, packed), request)
         reply = await self._await_workflow_reply(messages.AwaitWorkflowReply(name, task_id, update_id), request.wait_s)
@@ -436,6 +443,7 @@ class TasksPart(Part):
     @responds_to(requests.ForgetTaskName)
     async def _forget(self, request: requests.ForgetTaskName) -> None:
         message = messages.DropQueue(valid_task_name(request.name), self._request_id(request))
+        # Each message deletes one batch. The reply is True once the name is gone.
         while await self._exists() and not msgspec.msgpack.decode(await self._send(message)):
             pass
 
@@ -494,6 +502,7 @@ class TasksPart(Part):
         while True:
             packed = await self._send(message, message.wait_s + self.kernel.settings.calls.timeout_s)
             reply = msgspec.msgpack.decode(packed, type=requests.WorkflowReply | None) or reply
+            # A pending reply with `packed` holds an older value of a query, which shortens the wait.
             message.wait_s = began + min(wait_s, _CATCH_UP_S if reply.packed else wait_s) - self.kernel.loop.time()
             if reply.state != "pending" or message.wait_s < 0.001:
                 return reply
@@ -502,9 +511,15 @@ class TasksPart(Part):
         return [it for it in self._partitions.local_tenants(TENANT).values() if isinstance(it, TaskLeader)]
 
     def _is_upgraded(self) -> bool:
+        """Return whether the upgrade to version 0.3.0 is confirmed, so that its stored formats may be written."""
         return self.kernel.identity.may_write("0.3.0")
 
     def _takes_new_options(self) -> bool:
+        """Return whether requests may use the features of version 0.3.0.
+
+        Unlike `_is_upgraded`, this is also true in a new cluster without a confirmed version, if no known member is
+        older.
+        """
         return self.may_use("0.3.0")
 
     async def _may_have_schedules(self, name: str) -> bool:

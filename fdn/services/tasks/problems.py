@@ -30,11 +30,16 @@ __all__ = ("deadlock_problem", "queue_problems", "refusal_problem")
 
 _WITHOUT_NODE_S: Final = 10.0  # a restart or a failover takes less time, and so raises no problem
 _ERRORS_IN_A_ROW_MIN: Final = 10
+# Expiries are a problem once they outnumber the later successes by this many.
 _EXCESS_EXPIRIES_MIN: Final = 10
+# The most rows that one check reads, so a reported count may be a lower bound.
 _COUNTED_MAX: Final = 1000
+# A schedule is late after this time and `_LATE_PERIODS` of its periods, or else after `tasks.backlog_s`.
 _LATE_S_MIN: Final = 30.0
 _LATE_PERIODS: Final = 2
+# The age from which an unread message with a similar name is reported as misspelt.
 _UNREAD_S: Final = 60.0
+# The time that a workflow gets to wake after a step's retry is due.
 _WAKING_S: Final = 2.0
 _LONG_S_MIN: Final = 60.0
 _LONG_FACTOR: Final = 10.0  # a run is long at this multiple of the name's usual run time
@@ -65,6 +70,7 @@ def queue_problems(queue: TaskQueue, settings: TaskSettings, now: float, leading
                 look=f"fdn task ls {name} --state waiting",
                 numbers=numbers,
             )
+        # `policy_at` is 0 until a node declares the name. With `hold_s=None`, the alert waits for `alerts.worse_s`.
         elif counts.schedules and not queue.store.row.policy_at:
             yield Problem(
                 kind="task_without_node",
@@ -110,6 +116,7 @@ def _removal_advice(counts: TaskCounts) -> str:
 def _late_schedule(queue: TaskQueue, settings: TaskSettings, now: float) -> Iterator[Problem]:
     """Report the first schedule that its last task has held up for several periods, or for `backlog_s`."""
     store, name = queue.store, queue.store.name
+    # The due time, the timing and the last task of the declared schedule, and of the 20 most overdue stored ones.
     held = [(store.row.schedule_at, queue.policy, store.row.scheduled_id)] if store.row.schedule_at else []
     stored = (queue.scheduler.get(it) for _, it in store.overdue_schedules.first(20)) if store.row.schedules else ()
     held += [(it.due_at, timing_of(it.given), it.last_id) for it in stored if it is not None]
@@ -176,6 +183,7 @@ def _declaration_conflicts(queue: TaskQueue) -> Iterator[Problem]:
             hold_s=None,
         )
         return
+    # Leave out the fields that describe the function's signature. The last pull is that of the youngest node.
     options = [
         (msgspec.structs.replace(it.policy, parameters=(), defaults=(), texts=(), takes=None), it.node_name)
         for it in pulls
@@ -209,6 +217,7 @@ def _workflow_problems(queue: TaskQueue, settings: TaskSettings) -> Iterator[Pro
     The one-letter marks are listed in `fdn.services.tasks.decisions.workflow_store`.
     """
     store, name = queue.store, queue.store.name
+    # The marks: "p" is parked, "x" has skipped its undos, "t" waits under an asyncio timer, "l" has a long history.
     parked = store.workflows.marked("p", _COUNTED_MAX)
     first = store.get(parked[0]) if parked else None
     if first is not None and has_unfit_arguments(first.error):
@@ -319,6 +328,7 @@ def _failures(queue: TaskQueue, window_s: float, now: float) -> Problem | None:
     store, name = queue.store, queue.store.name
     since = position_of(stamp_of(now - window_s))
     recent = store.positions("failed", _COUNTED_MAX, since) if store.count("failed") else []
+    # `recent` lists index positions, the newest first. A position is a stamp followed by the task's id.
     if recent and (last := store.get(recent[0][STAMP_DIGITS:])) is not None:
         amount = "at least " * (len(recent) == _COUNTED_MAX) + counted(len(recent), "task")
         return Problem(

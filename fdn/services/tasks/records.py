@@ -99,6 +99,7 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
     parameters: tuple[str, ...] = ()
     concurrency: Annotated[int, msgspec.Meta(ge=0)] = 0
     per: str = ""
+    # The MessagePack of nil.
     per_default: bytes = b"\xc0"
     rate: str = ""
     rate_starts: Annotated[float, msgspec.Meta(ge=0)] = 0.0
@@ -120,6 +121,7 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
     texts: tuple[str, ...] = ()
     takes: tuple[str, ...] | None = None
     unique_headers: tuple[str, ...] = ()
+    # The MessagePack of an empty map.
     shape: bytes = b"\x80"
     queue_of: str = ""
 
@@ -167,10 +169,12 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def clamp_next_start(self, next_start_at: float, now: float) -> float:
         """Return a stored time of the next start, clamped in case it was stored while the clock was ahead."""
+        # The next start is at most two gaps away. `_pace()[1]` is the gap.
         return min(next_start_at, now + 2 * self._pace()[1]) if self.rate_starts else 0.0
 
     def _pace(self) -> tuple[float, float]:
         """Return the slack by which starts may catch up, and the gap between two starts, both in seconds."""
+        # The slack is at most 2% of the period. The gap grows by it, so that catching up does not exceed the rate.
         slack_s = min(_RATE_SLACK_S, self.rate_period_s / 50)
         return slack_s, (self.rate_period_s + slack_s) / self.rate_starts
 
@@ -528,6 +532,7 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
     @property
     def identity(self) -> str:
         """A step's name, digest and function, one per line. Unlike `key`, it does not depend on other calls."""
+        # A key ends with `:DIGEST:OCCURRENCE`.
         return f"{self.name}\n{self.key.rsplit(':', 2)[1]}\n{self.function}"
 
     @property

@@ -69,12 +69,15 @@ __all__ = (
     "WorkflowReply",
 )
 
+# The most items in `NewTask.filled`.
 FILLED_MAX: Final = 32
 INLINE_BYTES_MAX: Final = 16 * 1024  # a larger value is stored as a file
 CHUNK_BYTES: Final = 512 * 1024
 STEP_BYTES_MAX: Final = 256 * 1024  # of a step's result, a signal's value, and a child's arguments and result
+# The most tasks or ids in one request, or in one page of a list.
 PAGE_MAX: Final = 500
 
+# An action and a subject of the access rules. `{name}` stands for the request's field `name`.
 _SUBMIT: Final = Permission("call", "fdn.task.{name}")
 _READ: Final = Permission("read", "fdn.task/{name}")
 _WRITE: Final = Permission("write", "fdn.task/{name}")
@@ -94,6 +97,7 @@ class StoredFile(msgspec.Struct, frozen=True):
     @property
     def chunks(self) -> int:
         """The number of chunks."""
+        # Division that rounds up.
         return -(-self.size // CHUNK_BYTES)
 
 
@@ -147,6 +151,7 @@ class NewSchedule(msgspec.Struct, omit_defaults=True):
     """A schedule with `cron` and `timezone`, or with `every_s`. The other fields are those of `NewTask`."""
 
     id: str
+    # The default is the MessagePack of `[[], {}]`: no arguments.
     packed: Annotated[bytes, msgspec.Meta(max_length=INLINE_BYTES_MAX)] = b"\x92\x90\x80"
     cron: Annotated[str, msgspec.Meta(max_length=1000)] = ""
     timezone: Annotated[str, msgspec.Meta(max_length=100)] = "UTC"
@@ -216,6 +221,7 @@ class IdempotentTaskRequest(Request[A], kw_only=True):
     order: Annotated[str, msgspec.Meta(max_length=64)] = ""
 
 
+# `@request` takes the name on the wire, the required permission, and the reason why a retry is safe.
 @request("fdn.task.submit", _SUBMIT, "deduplicated")
 class SubmitTasks(IdempotentTaskRequest[list[str]]):
     """Stores tasks of one name, all or none, and returns their ids. A known id with equal arguments changes nothing."""

@@ -50,13 +50,16 @@ if TYPE_CHECKING:
 __all__ = ("TaskLeader",)
 
 _log = logging.getLogger("fdn.services.tasks.leader")
+# The size of the write buffer from which `_checkpoint` commits early.
 _WRITE_BYTES_MAX: Final = 1024 * 1024
 _REPLY_BYTES_MAX: Final = 512 * 1024
 _RECHECK_S: Final = 30.0  # the longest timer, because the wall clock may be set while a timer waits
 _FINAL_S: Final = 1.0  # time after a task's success in which no other leader can have given its id to a new task
 _FIRST_PULL_S: Final = 2.0  # time within which a node that has started during a failover sends its first pull
 _GATHERED_IDS_MIN: Final = 8  # a wait for fewer tasks gets its reply at the first outcome
+# The longest time for which `_gather` waits for further outcomes.
 _GATHER_S_MAX: Final = 0.05
+# The timers, and the ended tasks of each state, that one `DropQueue` deletes.
 _DROP_MAX: Final = 1000
 _SCHEDULES_MAX: Final = 50  # in one reply
 _LATER: Final = object()
@@ -121,17 +124,21 @@ class TaskLeader:
         self._has_stopped = has_stopped
         self._table, self._settings, self._wall = table, settings, wall
         self._generation_of, self._allows = generation_of, allows
+        # Callbacks run in this empty context, so that they inherit no request's context variables.
         self._loop, self._context = asyncio.get_running_loop(), contextvars.Context()
         self._rows = PendingRows(table)
+        # Each task name has the row `n/NAME`; `fdn.services.tasks.records` lists all rows. `2**31` means no limit.
         names = [key.removeprefix("n/") for key in self._rows.scan("n/", prefix_end("n/"), 2**31)]
         self.queues = {name: self._open(name) for name in names}
         self._limits = SharedLimits(self._rows, self._may_serve, self._warnings.warn)
         self._alive: frozenset[str] = frozenset()
         self._boots = self._known_boots()
         self._touched = dict.fromkeys(names)  # the names that the next tick steps
+        # When each name next has work, by the wall clock.
         self._step_at: dict[str, float] = {}
         # the names whose last step has left maintenance undone; the timer steps one at a time
         self._backlogged: dict[str, None] = {}
+        # The replies that are sent when the next write has been committed.
         self._replies: list[tuple[_Reply, bytes | Error]] = []
         # Replies that stay true under every later leader. They wait for the latest write, and need no commit of their
         # own.
@@ -185,6 +192,7 @@ class TaskLeader:
         for name, queue in self.queues.items():
             self._touched[name] = None
             gone = [it for it in queue.store.held.values() if not self._is_alive(it.holder, it.generation)]
+            # For each node that is gone, the task that it was granted last.
             latest = {it.holder: it for it in sorted(gone, key=lambda it: it.started_at)}
             left = {node for node, it in latest.items() if self._has_stopped(node, it.generation, it.started_at)}
             queue.on_members(self._is_alive, left.__contains__, self._wall())
@@ -296,6 +304,7 @@ class TaskLeader:
                     raise NotFound(f"no task is named {name!r}")
                 return queue.store.files.read(message.file, message.index)
             case messages.FindTask():
+                # The scan below sees only saved records. It finds up to 8 names that have a task with this id.
                 prefix = record_key(message.id, "")
                 self._save()
                 names = (
@@ -313,6 +322,7 @@ class TaskLeader:
                 self._authorize(sender, "write", f"fdn.task/{name}")
                 is_early = message.action == "cancel" and self._loop.time() < self._pulls_known_at
                 if is_early and queue is not None and any(map(queue.may_skip_undos, message.ids)):
+                    # The requester retries after `NotLeader`, and by then the nodes may have pulled.
                     raise NotLeader(f"the new leader of {name} does not know yet whether a node runs it")
                 if message.action == "retry" and queue and any(queue.is_expired(it, now) for it in message.ids):
                     detail = "a retry runs a task after its expires="
@@ -419,6 +429,7 @@ class TaskLeader:
                 if record is None or record.holder != sender:
                     return None
                 if record.state != "running":
+                    # A step with an undo has succeeded after the cancellation, so the workflow runs again to undo it.
                     if workflows.record_late(record.id, message, now) and record.state == "cancelled":
                         queue.retry(record.id, now, messages.RewindFlow(name, record.id, "", False, undo=True))
                     return None
@@ -493,6 +504,7 @@ class TaskLeader:
         return TaskQueue(name, self._rows, self._settings, self._checkpoint, self._is_upgraded, self._node, may_serve)
 
     def _is_alive(self, node: str, generation: int) -> bool:
+        """Return whether a node is alive, and has not restarted since its boot `generation`."""
         return node in self._alive and generation >= self._generation_of(node)
 
     def _pull(self, node: str, pull: messages.PullTasks, reply: _Reply, now: float) -> Any:
@@ -610,6 +622,7 @@ class TaskLeader:
         Return whether it is gone.
         """
         store = queue.store
+        # A node's id is its name, a hyphen and a suffix.
         if nodes := sorted(node.rpartition("-")[0] for node in store.runners):
             raise Conflict(f"node {nodes[0]} runs task {store.name}", hint="remove the task from its app first")
         if queue.unfinished or store.held:
@@ -617,6 +630,8 @@ class TaskLeader:
         for state in ENDED:
             for record in store.oldest(state, _DROP_MAX):
                 store.delete(record)
+        # A subject's first letter is the timer's kind. Without unfinished tasks, only schedules and cooldowns have
+        # timers.
         for _, subject in (timers := store.timers.first(_DROP_MAX)):
             (queue.scheduler.remove if subject[0] == SCHEDULE_TIMER else queue.granter.keys.end_cooldown)(subject[1:])
         if timers or any(store.count(state) for state in ENDED):
@@ -644,6 +659,7 @@ class TaskLeader:
             self._limits.on_clock_set_back()
             self.began_at = min(self.began_at, now)
         self._ticked_at = now
+        # A tick that completes no pull is only maintenance, so `_pacer` may delay the next one.
         began, is_maintenance = self._loop.time(), True
         names_due = sum(self._step_at.get(name, now) <= now for name in self._touched)
         try:
@@ -717,6 +733,7 @@ class TaskLeader:
                 self._end_wait(reply, None)
 
     def _save(self) -> None:
+        """Write the changes of the touched queues into the write buffer, and collect their outgoing messages."""
         for name in self._touched:
             (store := self.queues[name].store).save()
             if store.workflows.outbox:
@@ -734,6 +751,7 @@ class TaskLeader:
             self._commit()
 
     def _commit(self) -> None:
+        """Start the commit of all changes, and attach the stable replies to the latest write."""
         self._write()
         if self._stable_replies:
             stable, self._stable_replies = self._stable_replies, []
@@ -741,6 +759,7 @@ class TaskLeader:
             self._written.add_done_callback(functools.partial(_deliver, stable), context=self._context)
 
     def _write(self) -> None:
+        """Hand the buffered changes and messages to the table, and send the ordinary replies after that commit."""
         self._save()
         changes, replies, self._replies = self._rows.take(), self._replies, []
         outbox, self._outbox = self._outbox, []

@@ -43,8 +43,10 @@ _log = logging.getLogger("fdn.runtime.timers")
 _RECHECK_S: Final = 60.0
 _STEP_S: Final = 1.0  # if the wall clock goes back by less than this, the timer just waits longer
 _SET_BACK_S: Final = 3600.0  # if the wall clock goes back by less than this, a job at a fixed time is not repeated
+# How often a due run that waits for the lease checks `may_run` again.
 _LEASE_RECHECK_S: Final = 0.5
 _CATCH_UP_TRIES_MAX: Final = 2  # so that a run that crashes its node does not crash node after node
+# Failures are frequent at `_FAILURES_MIN` among this many runs, if one of the last `_FAILURES_MIN` runs has failed.
 _RECENT_RUNS: Final = 10
 _FAILURES_MIN: Final = 3
 _HANGING_S: Final = 300.0  # a run counts as hanging after this time, if the timer has had to skip a run for it
@@ -91,7 +93,9 @@ class Timers:
         jitter_s: float = 0.0,
         at_once: bool = False,
         may_run: Callable[[], bool] = lambda: True,
+        # With `progress`, it returns whether this node holds the lease, and so also guards the write after a run.
         may_wait: Callable[[], bool] = lambda: False,
+        # Without it, a successor does not catch up on a missed run.
         progress: "TimerProgress | None" = None,
     ) -> "_Timer":
         """Add a timer that runs `handler` by `schedule`, once `start` is called.
@@ -178,7 +182,10 @@ class Timers:
 
 
 class _Timer:
-    """One timer. `task` is the run in progress, and None between runs."""
+    """One timer. `task` is the run in progress, and None between runs.
+
+    `Timers.add` sets `may_wait`, `progress` and `wall` after the construction.
+    """
 
     may_wait: Callable[[], bool]
     progress: "TimerProgress | None"
@@ -211,6 +218,7 @@ class _Timer:
         self._stopped = False
         # `_due` is the next run's due time, and `_begins_at` adds the jitter.
         self._due = self._begins_at = 0.0
+        # The time of the run that fell due last, so that a clock that is set back does not repeat that run.
         self._last_due: float | None = None
         # the scheduled catch-up run: its original due time, and its attempt number
         self._catch_up: tuple[float, int] | None = None
@@ -247,6 +255,7 @@ class _Timer:
         elif next_run.tries >= _CATCH_UP_TRIES_MAX:
             self.n_skipped += 1
             _log.warning("timer %s gives up the run due at %s, which was interrupted too often", self._name, when)
+            # `Schedule.after` returns the next due time, and the number of runs that were missed.
             due = self._schedule.after(due, now)[0]
             await self.progress.write(self._to_wall_time(due))
         else:
@@ -340,6 +349,7 @@ class _Timer:
         """Reschedule a cron timer if the wall clock was set back since the last reading. Return whether it did."""
         if not self._schedule.by_wall_clock:
             return False
+        # The expected reading of the wall clock, minus the actual one.
         back_s = self._offset + self._loop.time() - self._clock()
         if back_s < _STEP_S:
             return False
@@ -348,6 +358,8 @@ class _Timer:
         _log.warning("the clock was set back by %.0f s; timer %s %s", back_s, self._name, effect)
         if keeps:
             return False
+        # A waiting timer counts from its last reading, shifted to the new time, so that it loses no run that fell due
+        # since.
         due = self._schedule.first(self._checked_at - back_s if was_waiting else self._clock())
         self._plan(self._schedule.first(due) if due == self._last_due else due)
         return True
@@ -378,6 +390,7 @@ class _Timer:
     async def _run(self) -> None:
         catch_up, self._catch_up = self._catch_up, None
         if self.progress is not None and catch_up is not None:
+            # Store the attempt before the run, so that it counts even if the run crashes this node.
             await self.progress.write(*catch_up)
             if not self._may_run():  # the lease has become unsafe during the write
                 self._catch_up = catch_up

@@ -91,9 +91,11 @@ class TracesPart(Part):
         self._search = RingSearch(self.kernel, settings.trace_spans_max)
         self._store = TraceStore(settings.kept_per_method, settings.kept_bytes_max)
         self._refetches: list[tuple[float, int, Symptom]] = []  # due time, fetches so far, symptom
+        # `_caught_up` is set between two batches, and listings wait for it. `_wakeup` signals a new symptom.
         self._caught_up = asyncio.Event()
         self._wakeup = asyncio.Event()
         self._task = start_task(self._keep_forever(), name="fdn-traces")
+        # None means that no traces are kept. Otherwise `_wake` replaces the callback that loads this part.
         if self._ring.on_symptom is not None:
             self._ring.on_symptom = self._wake
 
@@ -111,6 +113,7 @@ class TracesPart(Part):
 
     def _wake(self) -> None:
         if not self._wakeup.is_set():
+            # The ring calls this from any thread, so the event is set on this part's loop.
             self.kernel.host.post(self._wakeup.set)
 
     async def _keep_forever(self) -> None:
@@ -146,6 +149,7 @@ class TracesPart(Part):
         view = self.kernel.control.last_view
         is_small = len(view.offers) <= _QUERY_ALL_MAX and not view.few_links
         own = [await self._search.records([it.entry] if it.entry else []) for _, it in batch]
+        # `own` has this node's record of each symptom, if any. Without a trace id, search by the call id; 0 means none.
         keys = {it.trace_id or mine[0].call_id for (_, it), mine in zip(batch, own, strict=True)} - {0}
         nodes = {self.kernel.identity.name, *(record.peer for mine in own for record in mine)}
         nodes |= {member.name for member in view.members.values() if is_small and member.reachable}
@@ -158,6 +162,7 @@ class TracesPart(Part):
             unnamed = f"{call_id:016x}"[::-1] * 2 if call_id else new_trace().hex()
             trace_id = symptom.trace_id.hex() or begun.get(call_id) or unnamed
             if trace_id != unnamed or not call_id:
+                # A derived id is not remembered, so that a later fetch can still find the real one.
                 symptom.trace_id = bytes.fromhex(trace_id)
             stored = self._store.of_kind(symptom.kind)
             if fetches and mine and trace_id not in stored and unnamed not in stored:
@@ -189,6 +194,7 @@ class TracesPart(Part):
         is_partial = any(member.reachable and member.name not in nodes for member in view.members.values())
         # Allow `receivers_max` further nodes, unless all reachable members are included or the query names its nodes.
         nodes, nodes_max = set(nodes), len(nodes) + self._settings.receivers_max * (is_partial and not query.nodes)
+        # For each node, `wanted` has the keys to request from it, and `requested` those that it has replied to.
         wanted = {node: set(keys) for node in nodes & members}
         requested: dict[str, set[bytes | int]] = collections.defaultdict(set)
         traces: dict[str, set[SpanRecord]] = collections.defaultdict(set)
@@ -214,6 +220,8 @@ class TracesPart(Part):
                     for node in (nodes | {record.peer for record in found}) & members:
                         wanted.setdefault(node, set()).add(bytes.fromhex(trace_id))
                     for root in _roots(found):
+                        # The first caller's record has no trace id, so request it by its call id. It arrives in
+                        # `traces[""]`.
                         wanted.get(root.peer, set()).add(root.call_id)
         callers = {record.call_id: record for record in traces[""]}
         for found in traces.values():
@@ -249,6 +257,7 @@ class TracesPart(Part):
     async def _spans(self, query: ReadSpans) -> _SpansReply:
         """Return this node's records for some keys, or as a relay those of the member `query.behind`."""
         if query.behind:
+            # The shorter timeout lets the relay reply before its requester gives up.
             onward = msgspec.structs.replace(query, nodes=[query.behind], behind="", timeout_s=query.timeout_s * 0.8)
             replies, coverage = await gather(self, ReadSpans.NAME, onward, _SpansReply)
             if not replies:
@@ -302,6 +311,7 @@ class TracesPart(Part):
         keys: set[bytes | int] = {bytes.fromhex(each) for each in ids if re.fullmatch("[0-9a-f]{32}", each)}
         traces, later = await self._fetch(keys, set(replies), query, kept=True)
         found = found.union(*traces.values())
+        # Records without ids are limited apart from the others: the newest are kept.
         untraced = {record for record in found if not record.span_id and not record.call_id}
         records = self._bounded(found - untraced)
         spans = flatten([*records, *sorted(untraced, key=lambda it: it.at)[-self._settings.trace_spans_max :]])
@@ -340,6 +350,7 @@ class TracesPart(Part):
                     count=group.count,
                     first_at=self._search.wall(group.first),
                     last_at=self._search.wall(group.last),
+                    # Prefer the trace of the group that was stored last.
                     trace_id=next(reversed(self._store.of_kind(kind)), group.trace_id.hex()),
                     nodes=[self.kernel.identity.name],
                     **versions.get(group.failure.file, {}),

@@ -46,11 +46,13 @@ class RingSearch:
         self._kernel = kernel
         self._spans_max = trace_spans_max
         self._offset_s = kernel.wall() - kernel.loop.time()
+        # The keys of the next pass, the dict that it will fill, and its earliest loop time.
         self._wanted: set[_Key] = set()
         self._found: dict[_Key, list[RingEntry]] = {}
         self._next_at = 0.0
         self._blocks: list[frozenset[_Key]] = []  # the keys of each block, the oldest first
         self._last: RingEntry | None = None  # the last entry of the newest block
+        # A cache of redacted source lines, by file and line number.
         self._code: dict[tuple[str, int], str] = {}
 
     def wall(self, loop_time: float) -> float:
@@ -95,6 +97,7 @@ class RingSearch:
             end += _BLOCK
             self._last = entries[end - 1]
         found: list[RingEntry] = []
+        # `start` is negative for a block whose first entries have left the ring.
         for start, keys in zip(itertools.count(end - len(blocks) * _BLOCK, _BLOCK), blocks):
             if not keys.isdisjoint(self._wanted):
                 found += entries[max(0, start) : start + _BLOCK]
@@ -107,6 +110,7 @@ class RingSearch:
             scope, queued_s = given or _NO_SCOPE, 0.0
             if meter.activity.endswith(".in"):
                 call_id = scope.call_id
+                # The time between the arrival and the handler's start. A day or more is ignored.
                 if scope.arrived_at is not None and 0 < (waited_s := began - scope.arrived_at) < 86_400:
                     queued_s = waited_s
             ids = scope.trace_id.hex(), scope.span_id.hex(), scope.parent_id.hex()

@@ -20,6 +20,7 @@ class SpanRecord(msgspec.Struct, frozen=True, array_like=True):
     trace_id: str
     span_id: str
     parent_id: str
+    # The kind of message and the side, such as `call.out` at the caller and `call.in` at the handler.
     activity: str
     target: str
     node: str  # the name of the recording node
@@ -43,11 +44,13 @@ class _Hop:
     """
 
     def __init__(self, sent: SpanRecord | None, handled: SpanRecord | None) -> None:
+        # `outer` is the record that spans the whole hop: the caller's, if it exists.
         outer = sent or handled
         assert outer is not None
         self.sent, self.handled, self.outer = sent, handled, outer
         self.node = handled.node if handled else outer.peer or outer.node
         self.caller = sent.node if sent else outer.peer
+        # Only a handler's record has the hop's span id. Without it, the id is made up.
         self.id = handled.span_id if handled else f"{outer.call_id or hash((outer.at, outer.seconds)) % 2**64:016x}"
         self.parent_id = sent.span_id if sent else outer.parent_id
         self.at, self.seconds = outer.at - outer.queued_s, outer.seconds + outer.queued_s
@@ -101,6 +104,7 @@ def flatten(records: Sequence[SpanRecord]) -> list[dict[str, Any]]:
 
 def _pair_records(records: Sequence[SpanRecord]) -> list[_Hop]:
     """Pair each handler's record with its caller's record, and return the hops in the order of their starts."""
+    # A record without a call id is its own key, and so stays unpaired.
     sent = {(each.node, each.call_id or each): each for each in records if not each.is_handler}
     hops = [_Hop(sent.pop((each.peer, each.call_id), None), each) for each in records if each.is_handler]
     hops += [_Hop(each, None) for each in sent.values()]
@@ -119,6 +123,7 @@ def _link_parents(hops: Sequence[_Hop]) -> list[_Hop]:
                 parent = enclosing  # an OpenTelemetry span lies between the handler and its call
             else:  # the parent's record is lost, but its caller has recorded the call
                 lost = [each for each in unanswered if each.node == hop.caller and each.parent_id != hop.parent_id]
+                # Prefer a call that began before this hop, and then the nearest in time.
                 parent = min(lost, key=lambda each: (each.at > hop.at, abs(each.at - hop.at)), default=None)
         if parent is None:
             roots.append(hop)
@@ -130,6 +135,7 @@ def _link_parents(hops: Sequence[_Hop]) -> list[_Hop]:
 def _order_and_align(roots: Sequence[_Hop], hops: Sequence[_Hop]) -> list[_Hop]:
     """Order the hops depth first, and shift their times to their root's clock. A cycle of parents is cut."""
     ordered, seen = [], set()
+    # A hop that no root reaches hangs on a cycle, and becomes a root itself.
     for root in (*roots, *hops):
         stack = [] if root in seen else [root]
         seen.add(root)
@@ -140,6 +146,7 @@ def _order_and_align(roots: Sequence[_Hop], hops: Sequence[_Hop]) -> list[_Hop]:
             seen.update(hop.children)
             for child in hop.children:
                 if hop.handled and child.outer.node == hop.node:
+                    # The child was timed on the handler's node, so it shifts by as much as the handler's start.
                     child.at += hop.runs_at - hop.handled.at
                 child.at, child.depth = max(child.at, hop.runs_at), hop.depth + 1
                 if hop.handled is None:
@@ -170,6 +177,7 @@ def _critical_path(roots: list[_Hop], end: float) -> dict[_Hop, float]:
 
 def _row(hop: _Hop, begin: float, critical_s: float) -> dict[str, Any]:
     """Return a hop's row of the waterfall, with times relative to `begin`."""
+    # The waiting time is the union of the calls' intervals, so concurrent calls count once.
     waiting_s, cursor = 0.0, hop.runs_at
     for child in sorted(hop.calls, key=lambda child: child.at):
         ends_at = min(child.at + child.seconds, hop.runs_at + hop.running_s)

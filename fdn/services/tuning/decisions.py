@@ -28,14 +28,18 @@ __all__ = (
 )
 
 _COUNT_MIN: Final = 100  # operations that a measurement needs to identify a load or to show a gain
+# A kind of work with fewer operations is not compared at all.
 _LOSS_COUNT_MIN: Final = 20
 _GAIN_PAIRS_MIN: Final = 0.95  # share of all pairs of samples that must show a gain
 _LOSS_PAIRS_MIN: Final = 0.8  # share of all pairs of samples that is enough to show a loss
 # measure again if the medians differ by this many times `tuning.gain_min`, but the samples disagree
 _INCONCLUSIVE_FACTOR: Final = 2.0
+# The share of failures is worse if it exceeds 1.5 times the former share by this much.
 _FAILURES_MORE: Final = 0.01
 _SIMILAR: Final = 0.5
+# The kinds of work that a load's mix lists.
 _MIX_MAX: Final = 16
+# The base of the wait between two switches of load. It doubles with each recent switch.
 _DWELL_S: Final = 30.0
 
 
@@ -106,11 +110,13 @@ def compare_measurements(
         rates = [[it.per_s for it in side] for side in (old, new)]
         was, now = map(statistics.median, rates)
         figures = [(rates, f"{name}: {now:,.0f} a second, against {was:,.0f}")]
+        # The inverse of the mean latency, so that higher is better in both figures.
         speeds = [[it.ended / it.waited_s for it in side if it.waited_s > 0] for side in (old, new)]
         if all(speeds):
             took, takes = (format_duration(1 / statistics.median(side)) for side in speeds)
             figures.append((speeds, f"{name}: {takes} each, against {took}"))
         for (olds, news), text in figures:
+            # With the sides swapped, a gain is a loss.
             if _relative_gain(news, olds, _LOSS_PAIRS_MIN) >= gain_min:
                 return TuningVerdict(0.0, f"worse: {text}")
             if (
@@ -140,6 +146,7 @@ def load_for(samples: Sequence[ClusterActivity], known: Sequence[KnownLoad]) -> 
         # Two mixes are similar if their shares overlap by at least `_SIMILAR`.
         if sum(min(share, load.mix.get(name, 0.0)) for name, share in mix.items()) >= _SIMILAR * sum(mix.values()):
             return load
+    # A new load is named after its most frequent kind of work, and each other kind with a share of 20% or more.
     main = [name for place, (name, share) in enumerate(mix.items()) if not place or share >= 0.2]
     return KnownLoad(", ".join(main), mix)
 
@@ -181,4 +188,5 @@ def _relative_gain(lower: Sequence[float], higher: Sequence[float], share: float
     if sum(one < other for one, other in itertools.product(lower, higher)) < share * len(lower) * len(higher):
         return 0.0
     high = statistics.median(higher)
+    # The floors limit the ratio to 100, and avoid a division by 0.
     return high / max(statistics.median(lower), high / 100, 1e-9) - 1

@@ -33,9 +33,12 @@ __all__ = ("LimitTuner", "tuned_values")
 _log = logging.getLogger(__name__)
 _SAMPLES: Final = 5  # samples in one measurement
 _CANARY_SHARE: Final = 0.25  # share of the nodes that get a new value first, as canaries
+# The length of a canary trial, in sample periods.
 _TRIAL_SAMPLES: Final = 3
+# The loads that are remembered, and below the attempts that each load remembers.
 _LOADS_MAX: Final = 16
 _ATTEMPTS_MAX: Final = 24
+# Caps `switches`, the exponent of the wait between two switches of load.
 _SWITCHES_MAX: Final = 12
 
 
@@ -84,6 +87,7 @@ class LimitTuner:
         store = self._store
         await store.read()
         state = store.state
+        # Writing the state also takes the lease.
         if not store.lease_holder and self._kernel.is_ready():
             await store.write()
         if store.lease_holder != self._kernel.identity.node:
@@ -137,6 +141,7 @@ class LimitTuner:
         old = load.values.get(setting, KNOBS[setting].default)
         state.is_changing, state.summary = True, f"Trying {setting} = {tried} for the load ({load.name})."
         await self._store.write()
+        # A non-empty result means that the canary trial was reverted.
         if refusal := await self._stage(setting, tried, f"self-tuning tries {setting} for {load.name}"):
             verdict = TuningVerdict(0.0, refusal)
         else:
@@ -144,7 +149,8 @@ class LimitTuner:
             # measure again, because a rejection lasts for `retry_s`
             if (verdict := compare_measurements(before, after, gain_min)).is_inconclusive:
                 verdict = compare_measurements(before, after := await self._measure(), gain_min)
-            # the offered load may have risen meanwhile, so measure the old value again
+            # The offered load may have risen meanwhile, so measure the old value again.
+            # Work demonstrably waits for a saturated pool, so a pool's gain needs no such check.
             if verdict.gain and not KNOBS[setting].is_pool:
                 await self._release(state.values, f"self-tuning checks the gain of {setting}")
                 # Verdicts are tuples that begin with the gain, so this takes the smaller gain.
@@ -166,6 +172,7 @@ class LimitTuner:
             release = await self._config.set(values, why=why, first=_CANARY_SHARE, watch=watch_s)
         except BadRequest:  # a trial needs two enabled nodes
             release = await self._config.set(values, why=why)
+        # `_store.check` raises `Conflict` if an operator or another node has changed the tuner's state.
         while release.state == "trial":
             await asyncio.sleep(self._settings.sample_s / 2)
             await self._store.check()

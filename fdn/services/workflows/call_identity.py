@@ -39,8 +39,10 @@ __all__ = (
 )
 
 _SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
+# The most variants of each kind that `former_digests` tries, because their number grows exponentially.
 _FORMER_DIGESTS_MAX: Final = 256
 _NO_DEFAULT: Final = object()
+# A class and the name of one of its attributes.
 _Field = tuple[type, str]
 
 
@@ -78,6 +80,7 @@ def digests_of(name: str, arguments: Any) -> tuple[str, str]:
     """
     full = _digest(name, arguments)
     bare = _normalized(name, arguments, lambda field: True)
+    # `_normalized` returns the same object if it has changed nothing.
     return full, full if bare is arguments else _digest(name, bare)
 
 
@@ -144,6 +147,7 @@ def build_of(workflow: Callable[..., Any]) -> str:
 
     The function's closure counts too, because a factory may make several workflows from the same source.
     """
+    # The checksum of the application's source, as this process has loaded it.
     checksum = LOADED.remember({(workflow.__module__ or "").partition(".")[0]})
     function = inspect.unwrap(workflow)
     captured = [it if type(it) in _SCALARS else getattr(it, "__qualname__", "") for it in _captured(function)]
@@ -212,6 +216,7 @@ def _normalized(name: str, value: Any, omits: Callable[[_Field], bool]) -> Any:
         is_plain = _SCALARS.issuperset(map(type, value.values()))
         return value if is_plain else {key: _normalized(name, it, omits) for key, it in value.items()}
     if isinstance(value, set | frozenset):
+        # `_canonical` sorts such a set itself.
         if set(map(type, value)) in ({str}, {int}):
             return value
         return sorted((_normalized(name, it, omits) for it in value), key=functools.partial(_canonical, name))
@@ -234,6 +239,7 @@ def _normalized(name: str, value: Any, omits: Callable[[_Field], bool]) -> Any:
         items = [*kept.values()]
         while items and items[-1] is _NO_DEFAULT:
             items.pop()
+        # An omitted field before a kept one becomes an empty extension, so that the later fields keep their positions.
         return [msgspec.msgpack.Ext(0, b"") if it is _NO_DEFAULT else it for it in items]
     # Encode here: `_canonical` would sort a dict, but the fields of a class must keep their order.
     return msgspec.Raw(msgspec.msgpack.encode({key: msgspec.Raw(_canonical(name, it)) for key, it in kept.items()}))

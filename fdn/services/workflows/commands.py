@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 __all__ = ("export", "resume", "send_query", "send_signal", "send_update")
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
+# The start of a parked task's `TaskInfo.error`; see `fdn.services.tasks.decisions.parked_tasks`.
 _PARKED: Final = "Error: parked: "
 
 
@@ -44,6 +45,7 @@ _PARKED: Final = "Error: parked: "
 @click.pass_obj
 def resume(invocation: Invocation, /, ids: Sequence[str], name: str, every: bool, **how: bool) -> None:
     """End the pause of a task's name, or replay parked workflows with the present code."""
+    # Exactly one of `--all` and the ids is required. `how` holds `--force`, `--keep` and `--undo`.
     if every == bool(ids):
         raise click.UsageError("give a paused name, the ids of the workflows to resume, or --all")
     with connected(invocation) as client:
@@ -80,6 +82,7 @@ def _is_name(client: "Client", argument: str) -> bool:
         if not (rows := client.tasks.counts(argument)) or rows[0].paused_at:
             return bool(rows)
         client.tasks.get(argument)
+    # The argument is not a valid name, or tasks of several names have it as their id.
     except (BadRequest, Conflict):
         return False
     except (Denied, NotFound):  # credentials that may not search all task names can only mean a name

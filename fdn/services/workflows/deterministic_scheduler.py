@@ -83,6 +83,7 @@ class Scheduler:
         # The context of the running callback; None between two slices.
         self._running: contextvars.Context | None = None
         self._next_slice: asyncio.Handle | None = None
+        # The calls of `sleep(0)`, and the callbacks, since the code was last idle.
         self._yields = 0
         self._callbacks = 0
         self.timers = ReplayedTimers(history, self.wake)
@@ -91,6 +92,7 @@ class Scheduler:
         self.is_in_turn = False
         self.stepped: dict[asyncio.Task[Any], None] | None = None
         self.on_frozen: Callable[[], None] | None = None
+        # None once the scheduler is closed.
         self.router: _LoopRouter | None = _LoopRouter.join(self._loop)
 
     @property
@@ -119,6 +121,7 @@ class Scheduler:
         if (self.is_busy or self._next_slice is not None) and (caller := asyncio.current_task(self._loop)) is not None:
             if self._next_slice is not None:
                 self._next_slice.cancel()
+            # asyncio runs no task while another one is current, so the caller stops being current for this slice.
             asyncio._leave_task(self._loop, caller)
             try:
                 self._context.run(self._run_slice)
@@ -133,6 +136,7 @@ class Scheduler:
             held = [*self._ready]
             self._ready.clear()
 
+            # As `on_idle`, it runs after the callbacks of the cancellation, and then completes the closing.
             def release() -> bool:
                 self._ready.extend(held)
                 self.close()
@@ -168,6 +172,7 @@ class Scheduler:
             self.tasks.add(task)
             task.starter = _starter()
         if self._running is not None and (rank := rank_in_as_completed(coroutine)) is not None:
+            # Creating the task has just queued its first callback.
             self._unordered.append((rank, self._ready.pop()))
         return task
 
@@ -232,6 +237,7 @@ class _LoopRouter:
             # `float()` returns 0.0, which means no delay for `call_later`.
             "call_later": functools.partial(self._route_timer, loop.call_later, float),
         }
+        # Earlier patches of these methods on the loop, which `leave` restores.
         self._shadowed = {name: vars(loop)[name] for name in self._routes if name in vars(loop)}
         vars(loop).update(self._routes)
 
@@ -289,6 +295,7 @@ def _family_of(callback: Any) -> str | None:
     """Return a timer's family, which prefixes its key, or None for a timer that is not replayed."""
     module = getattr(callback, "__module__", None) or ""
     target = getattr(callback, "__self__", None)
+    # The empty family is asyncio's own. "limit" is a timer of `async_timeout`, or one that calls a method of a task.
     if module in _TIMER_MODULES:
         return ""
     if module.startswith("anyio.") and hasattr(target, "deadline"):
@@ -301,6 +308,7 @@ def _starter() -> dict[str, Any]:
 
     A helper task, such as that of `wait_for`, passes on the globals of its own starter.
     """
+    # Skip this function, `Scheduler.create_task` and `_LoopRouter._route_task`.
     frame: types.FrameType | None = sys._getframe(3)
     while frame is not None and frame.f_code is not _run.__code__:
         if not frame.f_globals.get("__name__", "").startswith(_STARTING_MODULES):

@@ -33,6 +33,7 @@ __all__ = ("EXTERNAL_AWAIT_S_MAX", "ExternalAwait", "ExternalAwaitTracker")
 
 EXTERNAL_AWAIT_S_MAX: Final = 300.0
 _STANDARD_LIBRARY: Final = os.__file__.removesuffix("os.py")
+# The modules of asyncio's locks, events and queues, which code may share at module level.
 _SHARED: Final = ("asyncio.locks", "asyncio.queues")
 _PRIMITIVES: Final = (
     *(*_SHARED, "asyncio.tasks", "asyncio.taskgroups", "anyio.streams.memory", "anyio.abc._streams"),
@@ -69,6 +70,7 @@ class ExternalAwaitTracker:
     def __init__(
         self, module: str, body: "asyncio.Task[Any]", scheduler: Scheduler, operations: Container[object]
     ) -> None:
+        # A workflow inside fdn counts only its own module as application code.
         self._package = module if module.startswith("fdn.") else module.partition(".")[0]
         self._scheduler = scheduler
         self._operations = operations
@@ -99,6 +101,7 @@ class ExternalAwaitTracker:
 
     def _classify(self, task: Any) -> ExternalAwait | None:
         """Classify a suspended task's await by the table in the module docstring. Return None unless it is external."""
+        # `_fut_waiter` is the future on which asyncio has suspended the task.
         if task._fut_waiter is None or task._fut_waiter in self._operations or _is_racing(task):
             return None
         frames = [frame for _, frame in _stack(task)]
@@ -114,10 +117,12 @@ class ExternalAwaitTracker:
         elif caller is not None and _module(caller).startswith(__package__):
             is_external = False
         elif caller is None or self._is_app_code(caller.f_globals) or last.f_code.co_qualname.startswith("TaskGroup."):
+            # Functions such as `asyncio.wait` suspend on a helper future, and keep the awaited futures in their locals.
             awaited = [task._fut_waiter, *(last.f_locals.values() if _module(last) == "asyncio.tasks" else ())]
             is_external = self._has_foreign(awaited)
             if caller is not None and _module(last) in _SHARED:
                 is_external = _is_module_level(last.f_locals.get("self"), caller, self._tasks())
+                # `acquire` marks a lock or a semaphore. For an event or a queue, the limit is over at once.
                 limit_s = EXTERNAL_AWAIT_S_MAX if last.f_code.co_name == "acquire" else 0.0
         else:
             is_external = True
@@ -189,4 +194,5 @@ def _is_module_level(primitive: object, caller: types.FrameType, tasks: Iterator
     waiters = set(getattr(primitive, "_waiters", None) or ())
     others = (it for it in tasks if it._fut_waiter not in waiters)
     held = (it for task in others for coroutine, _ in _stack(task) for it in gc.get_referents(coroutine))
+    # A coroutine inside `async with` keeps the primitive's bound `__aexit__`.
     return not any(type(it) is types.MethodType and it.__self__ is primitive for it in held)

@@ -94,8 +94,11 @@ class Flow:
         is_constrained: bool = True,
     ) -> None:
         self.id, self.name = replay.id, replay.name
+        # `_replay` is any pass, also a rehearsal, which has no `_workers`. `_supply` returns the value for an injected
+        # type.
         self._replay, self._workflow, self._workers, self._supply = replay, workflow, workers, supply
         self._history = replay.history
+        # Whether a new child's arguments are validated as new input. Below, `_markers` caches the results of `patched`.
         self._is_constrained = is_constrained
         self._markers: dict[str, bool] = {}
 
@@ -141,6 +144,7 @@ class Flow:
         chosen, policy, kwargs, undo_before, raises = _split_options(options) if options else _NO_OPTIONS
         step = define_step(function, chosen.get("name", ""), **policy)
         signature = step_signature(step.name, function)
+        # An option is ambiguous if the function has a parameter of that name which gets no other value.
         for key in chosen and chosen.keys() & list(signature.stored.parameters)[len(args) :] - kwargs.keys():
             hint = f"pass the parameter by position, or as kwargs={{{key!r}: ...}}"
             raise BadRequest(f"{key}= is both an option of flow.step and a parameter of {step.name}", hint=hint)
@@ -168,6 +172,7 @@ class Flow:
         await self._replay.enter()
         seconds = _wait_s("duration", duration)
         call = self._new_call("sleep", "sleep", seconds)
+        # In a new entry, `due_at` is a duration, which the leader converts to a time.
         call.row.due_at = seconds
         call.returns_nothing = True
         self._history.deliver(call, await self._await_entry(call))
@@ -241,12 +246,14 @@ class Flow:
         Raises:
             DeadlineExceeded: No update has arrived within `timeout`.
         """
+        # Raises unless the handler takes one argument.
         step_signature(valid_task_name(name), handler, "update").bind([None], {})
         while True:
             # in a rehearsal, the stand-in has no value
             if not (packed := (await self._receive_signal(UPDATE + name, timeout))[1]):
                 await self._replay.block_until_unload()
             update_id, value = _decode_update(packed)
+            # Prepare the reply that the sender gets if the handler never ends.
             error = Conflict(f"the handler of the update {name} was interrupted", hint=_INTERRUPTED_HINT)
             self._replay.pending_replies[update_id] = WorkflowReply("failed", pack_error(error))
             try:
@@ -284,6 +291,7 @@ class Flow:
         name, definition = definition_of(task)
         undo = _pop_function(kwargs, "undo")
         call = self._new_call("child", name, definition.signature.bind(args, kwargs) if definition else (args, kwargs))
+        # Set only here, so that a child's entry stores no function tag.
         call.function = definition.function if definition else None
         # The arguments of a stored child have already been accepted. A replay must not validate them by newer rules.
         known = self._history.steps.get(call.row.key)
@@ -329,6 +337,7 @@ class Flow:
         try:
             if winner is not None and winner >= len(tasks):
                 await self._replay.park("the winner of a race is missing", "restore its branches", is_mismatch=True)
+            # Wait for the stored winner. Without one, the first branch to end wins.
             while (first := await ended.get()) != winner and winner is not None:
                 pass
             if known is None:
@@ -350,10 +359,12 @@ class Flow:
         """
         await self._replay.enter()
         if name not in self._markers:
+            # The key has an empty digest and the occurrence 1, because all markers of a name share one entry.
             row = StepRow(f"{MARKER}{valid_task_name(name)}::1", "step", name, is_named=True)
             call = Call(row, MARKER, "", number=len(self._history.calls), returns_nothing=True)
             known = self._replay.find(call)
             if known is None and (known := await self._admit(call)) is None:
+                # If stored entries lie ahead, earlier code has already passed this point.
                 row.state, row.packed = "succeeded", pack_value("the marker", not self._history.ahead())
                 known = await self._replay.write(row) or row
             elif known.key in self._history.steps:
@@ -461,6 +472,7 @@ class Flow:
         call.returns_nothing = True
         known = await self._find_or_record(call, self._replay.find(call))
         self._history.deliver(call, known)
+        # The entry is this update's stored reply, and the handler has now decided otherwise.
         if known.update_id == update_id and known.sequence and known.state != state:
             reason = f"the code {'refuses' if state == 'failed' else 'accepts'} an update {name} unlike its history"
             await self._replay.park(reason, "select the handler's rule with flow.patched", is_mismatch=True)
@@ -500,6 +512,8 @@ class Flow:
         call.is_attempting = True
         try:
             while known is None or known.state == "waiting":
+                # A stored entry in the state `waiting` is in its backoff. `_wait` returns None if a race has removed
+                # it.
                 if known is not None and (known := await self._wait(call)) is not None and known.state != "waiting":
                     break
                 if (stored := await self._admit(call)) is not None:
@@ -548,6 +562,7 @@ class Flow:
             _store_result(row, step, result, self._replay.warn)
             if row.state == "failed" and undo is not None:
                 park_reason = await self._undo_at_once(row, undo.step, result)
+        # The elapsed seconds, which the leader converts to a time.
         row.started_at = loop.time() - began
         return park_reason
 
@@ -675,6 +690,7 @@ def _store_result(row: StepRow, step: TaskDefinition, result: Any, warn: Warn) -
 
 def _wait_s(key: str, value: Duration) -> float:
     refuse_months(key, value)
+    # The result stays above 0, because a `due_at` of 0 means no timer.
     return min(max(to_seconds(key, value, longest=None, required=True), 1e-6), _WAIT_S_MAX)
 
 

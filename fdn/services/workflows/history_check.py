@@ -92,6 +92,7 @@ async def check_history(
     context = Context(node="", node_id="", caller="", target=stored.name, trace_id="", span_id="", deadline_at=math.inf)
 
     async def play(replay: WorkflowPass) -> Any:
+        # None stands for the step workers, which a rehearsal does not need.
         flow = replay.flow = Flow(replay, workflow, None, lambda kind: node, stored.head.is_constrained)
         supplied = {Flow: flow, TaskContext: TaskContext(stored.id, stored.name), Context: context}
         values = signature.read(stored.packed) | {key: supplied.get(it, node) for key, it in signature.supplied.items()}
@@ -99,6 +100,8 @@ async def check_history(
         return await workflow.function(*args, **kwargs)
 
     given = {name: pack_value(f"the result of step {name}", it) for name, it in results.items()}
+    # This pass never runs; it only carries the history. The build "check" equals no stored build, so the code counts as
+    # changed.
     real = WorkflowPass(stored.name, stored.id, "check", FlowCursor(head, stored.steps, "check"))
     await (rehearsal := Rehearsal(real, given)).run(play)
     stored_only = StoredOnlyRehearsal(real, rehearsal.adopted)

@@ -32,6 +32,7 @@ from fdn.services.workflows.race_tags import RaceOwners
 __all__ = ("FlowCursor",)
 
 _EFFECTS: Final = ("step", "child")  # the kinds of entries that a code change may convert into each other
+# The MessagePack of None.
 _NIL: Final = b"\xc0"
 # The position of a branch that has received the outcome of an inserted entry. Such an entry is newer than the entries
 # that follow it in the code. So that branch lags behind the others, and tracks its own position.
@@ -67,6 +68,7 @@ class FlowCursor:
         for key, step in self.unmatched.items() if head.origins else ():
             if not key.startswith(BEFORE):
                 self._unclaimed_origins.pop(head.origin_of(step), None)
+        # The occurrence at which `enter` begins its search, by the key without its occurrence.
         self._first_free: dict[str, int] = {}
         # Entries up to this sequence number may stay unmatched: an operator has accepted them, or a retry has removed
         # an outcome that led to them.
@@ -92,6 +94,7 @@ class FlowCursor:
         while f"{group}{first}" in self.calls:
             first = self._first_free[group] = first + 1
         self.races.note_branch()
+        # A race's own tag is the last part of `races`.
         race = row.races.rpartition("/")[2] if row.kind == "race" else ""
         for occurrence in itertools.count(first):
             row.key = f"{group}{occurrence}"
@@ -154,6 +157,7 @@ class FlowCursor:
         The call's own position counts, because other branches may have passed the entries that follow the call.
         """
         after = max(call.position, self.head.accepted)
+        # Entries up to `head.intact` precede all that a retry has removed, so that retry does not excuse skipping them.
         is_before_intact = any(after < it.sequence <= self.head.intact for it in self.unmatched.values())
         return bool(is_before_intact or self._unmatched_after(call.position) or self.with_same_name(call))
 
@@ -234,6 +238,7 @@ class FlowCursor:
         # If a change has only removed a step, the code still reaches the wait after it, or continues with new steps.
         leaves_wait = any(it.is_open for it in skipped)
         for it in skipped:
+            # The code has called the same operation, so the skipped entry may be a later iteration of a loop.
             is_looped = (it.kind, it.name) in called
             is_lost = (is_looped or restarts) if it.kind == "signal" else (is_looped and restarts)
             is_done = it.has_effect or (it.is_owed_if_done and it.is_open)
@@ -254,6 +259,7 @@ class FlowCursor:
         passed = min(positions, default=self.reached)
         harmless, others = list[StepRow](), list[StepRow]()
         for it in self.unmatched.values():
+            # `is_read` is False for a child whose outcome no run has received.
             if it.sequence > self._same_build_from and it.is_read is not False:
                 is_passed = it.kind == "step" and not (it.is_open or it.has_undo) and it.sequence < passed
                 (harmless if is_passed or self._is_past_sleep(it) else others).append(it)
@@ -281,6 +287,7 @@ class FlowCursor:
         if former := [origin for origin, it in self._unclaimed_origins.items() if it == identity]:
             del self._unclaimed_origins[claimed := usual if usual in former else former[0]]
             return claimed
+        # The values of `origins` are identities, whose last line is the tag of the step's function.
         owner = self.head.origins[usual].rpartition("\n")[2] if usual in self.head.origins else None
         is_taken = owner is not None and (owner == call.row.function or is_other_function(owner, call.function))
         return f"{usual}\n{call.row.function}" if is_taken else ""
@@ -354,8 +361,10 @@ def _is_superseded_by(stored: StepRow, call: Call, former: Any) -> bool:
 
 
 def _digest_of(step: StepRow) -> str:
+    """Return the digest of the arguments from an entry's key, which ends with `:DIGEST:OCCURRENCE`."""
     return step.key.rsplit(":", 2)[1]
 
 
 def _branch_of(call: Call) -> str:
+    """Return the prefix of a call's key that names its race branch, or an empty string outside a race."""
     return call.stem[: call.stem.rfind("/") + 1]

@@ -28,6 +28,7 @@ __all__ = ("Rehearsal", "StoredOnlyRehearsal")
 
 _STAND_INS_MAX: Final = 1000  # the code may loop until a step's result changes
 _FALSE: Final = msgspec.msgpack.encode(False)
+# Whether the current branch has passed a dead end.
 _is_past_dead_end: contextvars.ContextVar[bool] = contextvars.ContextVar("fdn_flow_dead_end", default=False)
 
 
@@ -53,6 +54,7 @@ class Rehearsal(WorkflowPass):
         self.new: dict[str, Call] = {}
         self.dead_ends = real.dead_ends
         self._never_started: set[str] = set()  # the new calls at or after one of `dead_ends`, which never start
+        # The stand-ins: the latest stored result of each kind and name.
         self._results = {(it.kind, it.name): it.packed for it in history.steps.values() if it.state == "succeeded"}
         self._real_results = results
         self.uncertainty = ""
@@ -63,7 +65,9 @@ class Rehearsal(WorkflowPass):
         self._with_stand_in: set[str] = set()  # the calls that have received a stand-in
         self._pending: list[str] = []  # the new calls since the last match
         self._certain: list[Call] = []  # the new calls up to the first stand-in that may differ from the real result
+        # True until a stand-in or a wrong adoption may have led the code off the path of a real pass.
         self._is_certain = True
+        # Why the way in which the code has ended does not fit the history, or empty.
         self._end_mismatch = ""
         self._is_broken = False  # whether `_end_mismatch` is independent of the stand-ins
 
@@ -84,6 +88,7 @@ class Rehearsal(WorkflowPass):
                 self._end_mismatch = self.history.early_end_reason(
                     restarts=self._restart_arguments is not None, continues=continues
                 )
+            # `_futures` has the futures that operations of `Flow` await.
             elif not self._futures and self.history.unmatched:
                 self.uncertainty = "the code awaits something other than an operation of fdn.Flow"
             if self._end_mismatch and self.new:
@@ -149,6 +154,7 @@ class Rehearsal(WorkflowPass):
 
     async def admit(self, call: Call) -> StepRow | None:
         self._admitted.add(call.row.key)
+        # Stop this branch if no entry is left to match, or after too many new calls.
         if not (self.history.unmatched or self._adopters) or len(self.new) >= _STAND_INS_MAX:
             await self.block_until_unload()
         if self._has_begun(call):
@@ -163,6 +169,7 @@ class Rehearsal(WorkflowPass):
     async def wait(self, call: Call) -> StepRow:
         if not self.history.unmatched:
             await self.block_until_unload()
+        # An infinite order delivers the stand-in after every stored outcome.
         await self._take_turn(math.inf, self.history.steps[call.row.key].sequence)
         return msgspec.structs.replace(self._stand_in(call), sequence=self.history.head.sequence + 1)
 
@@ -186,6 +193,7 @@ class Rehearsal(WorkflowPass):
             return msgspec.structs.replace(row, state="succeeded", packed=self._real_results[row.name])
         # Inside a race (a key with "/"), even a call without a result could change the winner.
         self._is_certain &= call.returns_nothing and "/" not in row.key.removeprefix(BEFORE)
+        # A new `flow.patched` gets False, as in a workflow that has passed it. Empty bytes reach the code as None.
         packed = _FALSE if row.key.startswith(MARKER) else self._results.get((row.kind, row.name), b"")
         return msgspec.structs.replace(row, state="succeeded", packed=packed)
 
@@ -209,6 +217,7 @@ class StoredOnlyRehearsal(Rehearsal):
         return self._end_mismatch
 
     async def admit(self, call: Call) -> NoReturn:
+        # Nothing resolves this future. Unlike `block_until_unload`, this wait records a dead end.
         await self._await_start(call, self._new_future())
         raise AssertionError
 

@@ -60,6 +60,7 @@ from fdn.warnings.work import (
 __all__ = ("Replay",)
 
 _log = logging.getLogger(__name__)
+# The interval of polls for the awaited entries, while steps or external work keep the workflow running.
 _POLL_S: Final = 0.25
 _BATCH_MAX: Final = 500
 _ROWS: Final = list[StepRow]
@@ -101,10 +102,13 @@ class Replay(WorkflowPass):
     ) -> None:
         head = WorkflowRow(submitted_at=grant.submitted_at, has_bare_keys=grant.has_bare_keys)
         super().__init__(name, grant.id, build, FlowCursor(head, (), build))
+        # Whether the workflow has no history to load.
         self._is_fresh = grant.is_fresh
         self._token = grant.token
         self._settings = settings
         self._send_request = send_request
+        # The calls that wait to start, and below the entries that wait to be stored, each with its child's submission,
+        # if any.
         self._starts: list[tuple[Call, asyncio.Future[None]]] = []
         self._writes: list[tuple[StepRow, NewTask | None, asyncio.Future[None]]] = []
         self._unstored: dict[str, StepRow] = {}  # finished steps with an undo that the leader has not stored yet
@@ -117,6 +121,7 @@ class Replay(WorkflowPass):
         self.size = 0
         self.is_loaded = False
         self._logged_skips: set[str] = set()  # the skipped entries that have been logged
+        # The number of the last poll, by which the leader recognises a duplicate.
         self._polls = 0
         # Whether this run only replays the history and then runs the undos: after a cancellation, a timeout, or begun
         # undos.
@@ -229,12 +234,14 @@ class Replay(WorkflowPass):
             RunInterrupted: The workflow waits, is parked, restarts, or was cancelled.
         """
         is_expired = has_undone = False
+        # `_body` is the task of the workflow's function. It already exists if a cached workflow is resumed.
         if (code := self._body) is None:
             now = 0.0 if self._is_fresh and not self._limit_s else await self._load()
             has_undone = any(it.kind == "undo" for it in self.history.steps.values())
             has_undone |= bool(self.history.head.undoing_from)
             is_expired = await self._watch_limit(now)
             self._must_undo = has_undone or self.history.head.is_cancelling or is_expired
+            # Each lock that the code takes is then noted in `_tickets`.
             on_hold_var.set(functools.partial(_note_hold, self._tickets))
             code = self._begin(body)
         head, tasks = self.history.head, [code]
@@ -321,6 +328,7 @@ class Replay(WorkflowPass):
 
         if not (self._limit_s and now):
             return False
+        # Even an empty record carries `limit_s`, at which the leader stores `began_at`.
         if not (began_at := self.history.head.began_at):
             await self._record()
         if (left_s := (began_at or now) + self._limit_s - now) > 0:
@@ -357,6 +365,7 @@ class Replay(WorkflowPass):
         Raises:
             RunInterrupted: The workflow is parked, or restarts.
         """
+        # `flow.restart` blocks its caller, so the function has not ended.
         restarts = not code.done()
         reason = self._defect_reason(error) or self.history.early_end_reason(restarts=restarts)
         # a stored failure arrived before a branch's new step could start
@@ -442,6 +451,7 @@ class Replay(WorkflowPass):
             for child in [it for it in steps.values() if it.kind == "child" and it.is_open]:
                 await self.wait(Call(child, "", ""))
         done = [steps[key] for key in undos if steps[key].has_effect]
+        # The placeholders for duplicate undos come last.
         for step in sorted(done, key=lambda it: (undos[it.key] is not _REPLACED, it.sequence), reverse=True):
             assert self.flow is not None
             await self.flow._undo(undos[step.key], step)
@@ -616,6 +626,7 @@ class Replay(WorkflowPass):
             if reason := next(filter(None, mismatches), "") or rehearsal.certain_mismatch():
                 self._request_park(reason, _OVERRIDE_HINT, is_mismatch=True)
                 return
+            # The second list has the skipped entries that are not harmless.
             if rehearsal.history.skipped_by_same_build(new)[1]:
                 self._check_determinism(new, next(filter(None, map(rehearsal.mismatch, rehearsal.new.values())), ""))
             harmless = (it for it in rehearsal.new.values() if not rehearsal.mismatch(it))
@@ -662,6 +673,7 @@ class Replay(WorkflowPass):
         for step in steps.values():
             if step.is_lost_with(race) and step.key in calls and calls[step.key].is_attempting:
                 (unawaited := self._new_future()).cancel()
+                # Both times are durations from now, so the retry is due at once. A `due_at` of 0 would mean no timer.
                 self._writes.append((msgspec.structs.replace(step, started_at=0.0, due_at=1e-6), None, unawaited))
 
     def _drop_losers(self, race: str) -> None:
@@ -754,6 +766,7 @@ def _duplicate_undos(steps: dict[str, StepRow], registered: Container[str]) -> l
     found = []
     for before in (it for it in done if it.startswith(BEFORE) and it.removeprefix(BEFORE) in done):
         pair = (before, before.removeprefix(BEFORE))
+        # The undo that counts is the one that has run, or else the one that the code registers, or else the first.
         chosen = [it for it in pair if f"undo/{it}" in done] or [it for it in pair if it in registered] or pair
         others = (it for it in pair if it != chosen[0])
         found += [it for it in others if it in registered or steps[it].has_undo]

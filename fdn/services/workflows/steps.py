@@ -63,6 +63,8 @@ def _checked_step(function: Callable[..., Any], name: str, options: dict[str, An
             function.close()
         raise BadRequest(f"{function!r:.80} is not a function", hint="write flow.step(charge, user), without a call")
     name = name or name_of(function)
+    # `define_task` accepts only plain functions, and marks them as tasks. So it gets a dummy, which the next line
+    # replaces.
     checked = define_task(lambda: None, name=name, **options) if options or type(name) is not str else _defaults(name)
     return TaskDefinition(**vars(checked) | {"function": function})
 
@@ -106,6 +108,7 @@ class StepWorkers:
         if context.id in self._blocked and self._workflow.limits.concurrency:
             await asyncio.wait([self._blocked[context.id]])
         executor, slots = self._executor_for(step)
+        # The step holds slots of its own. `self._host.slots` below is the limit that all tasks of the node share.
         holding, workflow_holding = HeldSlots(asyncio.get_running_loop()), holding_var.get()
         holding_var.set(holding)
         try:
@@ -154,6 +157,7 @@ class StepWorkers:
         if replaced:
             row.packed = pack_error(error, raises, replaced)
         backoff_s = error.pause_s if isinstance(error, RetryAfter) else step.retry_backoff_s(row.attempts - 1)
+        # `due_at` is a duration here, and 0 would mean no timer.
         row.state, row.due_at = "waiting", max(backoff_s, 1e-6)
 
     async def close(self) -> None:

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
 __all__ = ("Body", "Undo", "Work", "WorkflowPass", "is_broken_code", "is_cause", "undo_key")
 
+# How often a pass checks again whether a branch still lags.
 _LAG_POLL_S: Final = 1.0
 _BETWEEN: Final = 0.5  # orders a turn between two sequence numbers
 # calls the workflow's function, with freshly decoded arguments
@@ -127,10 +128,12 @@ class WorkflowPass:
         # a heap: order, sequence, tie-breaker, future
         self._turns: list[tuple[float, int, int, asyncio.Future[None]]] = []
         self._turn_count = 0
+        # The task that runs the workflow's function.
         self._body: asyncio.Task[Any] | None = None
         self._scheduler: Scheduler  # set by `_begin`
         self._futures: dict[asyncio.Future[None], None] = {}  # the futures that operations are awaiting
         self._cancelled_turns: set[asyncio.Future[None]] = set()  # the turns of the steps in `await_canceller`
+        # `_changed` wakes the driver. `_became_idle` is what `_run_until_idle` waits for.
         self._changed = asyncio.Event()
         self._became_idle: asyncio.Event | None = None
         self._is_undoing = False
@@ -146,6 +149,7 @@ class WorkflowPass:
         self._external: ExternalAwaitTracker | None = None
         self._is_lagging = False  # whether the next outcome is held back for a lagging branch
         self._waits_for_lag = True  # false once a branch has lagged for `EXTERNAL_AWAIT_S_MAX`
+        # Tracks the operations that are called after the unloading, to find a task that loops.
         self._refusals: RefusedCalls | None = None
 
     @property
@@ -399,6 +403,7 @@ class WorkflowPass:
         may_lag = self._waits_for_lag and bool(self.history.unmatched or self._scheduler.timers.cancelled)
         self._is_lagging = may_lag and self._lags(turns[0][0] if has_turn else math.inf)
         has_turn &= not self._is_lagging
+        # Infinity means that no turn is next, so a turn with an infinite order is passed as `sys.maxsize`.
         if self._fire_timer(min(turns[0][0], sys.maxsize) if has_turn else math.inf):
             return True
         if has_turn:
@@ -466,6 +471,7 @@ def _code_of(task: "asyncio.Task[Any]") -> object:
 
 def undo_key(step: StepRow) -> str:
     """Return the key of the call that registers an entry's undo."""
+    # A step that an operator has run again is kept under `former/SEQUENCE/KEY`.
     return step.key.split("/", 2)[2] if step.key.startswith(FORMER) else step.key
 
 

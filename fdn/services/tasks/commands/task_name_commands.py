@@ -62,6 +62,7 @@ def pause(invocation: Invocation, /, name: str) -> None:
 def schedule(invocation: Invocation, /, name: str, words: Sequence[str], schedule_id: str, **times: Any) -> None:
     """Store a schedule that submits a task with these arguments."""
     with connected(invocation) as client:
+        # `times` holds the options `--cron`, `--timezone` and `--every`.
         args, kwargs = parse_arguments(client, name, words)
         client.tasks.schedule(name, args, kwargs, id=schedule_id, **times)
     invocation.report(f"{name} has the schedule {schedule_id}", name=name, id=schedule_id)
@@ -126,8 +127,10 @@ def submit_many(invocation: Invocation, /, name: str, group_name: str, file: Bin
         raise click.UsageError("GROUP is empty")
     source = "standard input" if file is sys.stdin.buffer else file.name
     with spooled(file, source, PAYLOAD_BYTES_MAX) as copy, connected(invocation) as client:
+        # The values are the positions of the `str` parameters, so this tests the first parameter.
         takes_text = 0 in text_parameters(client, name).values()
         try:
+            # This first pass checks every line and prints the notes. The second pass, which submits, prints none.
             count = sum(1 for _ in read_argument_lines(copy, source, takes_text, note))
         except click.UsageError as error:
             raise click.UsageError(f"{error.message}. No task is stored.") from None
@@ -139,6 +142,7 @@ def submit_many(invocation: Invocation, /, name: str, group_name: str, file: Bin
         try:
             ids = client.tasks.submit_many(name, calls, group=group_name)
         except (Error, KeyboardInterrupt):
+            # The page with the last consumed call may not be stored, so it does not count.
             if stored := max(next(taken) - 1, 0) // PAGE_MAX * PAGE_MAX:
                 note(f"note: at least the first {stored:,} of {count:,} tasks are stored; a rerun adds no duplicates")
             raise

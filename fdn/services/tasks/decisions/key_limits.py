@@ -23,6 +23,7 @@ from fdn.services.tasks.records import HEADER, TaskRecord
 
 __all__ = ("KeyLimits",)
 
+# The most tasks that one call of `unblock` moves to the ready queue.
 _UNBLOCKED_MAX: Final = 256
 
 
@@ -36,6 +37,7 @@ class KeyLimits:
     def __init__(self, store: TaskStore) -> None:
         self.missing_header = ""
         self._store = store
+        # The number of runs by key. `store.held` has the tasks that are granted to a node, which is their `holder`.
         self._running = collections.Counter(record.key for record in store.held.values())
         self._aliases = KeyAliases(store, "per", self._is_used)
 
@@ -79,18 +81,21 @@ class KeyLimits:
     def enqueue(self, record: TaskRecord) -> None:
         """Put a waiting task into the ready queue, or into its lane. The record must be in no index."""
         store, policy = self._store, self._store.row.policy
+        # `own_priority` keeps the submitted priority while `ordered` replaces it with the declared one.
         if record.own_priority is not None:
             record.priority, record.own_priority = record.own_priority, None
         if not policy.has_lanes:
             store.index(record)
             return
         record.key = self.key_of(record)
+        # The task joins its lane as blocked. `unblock` below then picks the lane's first task.
         record.is_blocked = True
         record.turn = 0
         if policy.is_ordered and record.priority != policy.priority:
             record.priority, record.own_priority = policy.priority, record.priority
         store.index(record)
         front = store.front(record.key)
+        # A higher priority, or an equal one with an earlier stamp, displaces the lane's first task.
         if front is not None and (record.priority, -record.stamp) > (front.priority, -front.stamp):
             self._move(front, is_blocked=True)
         self.unblock(record.key)
@@ -111,6 +116,7 @@ class KeyLimits:
         store, policy = self._store, self._store.row.policy
         old_key, key = record.key, self.key_of(record)
         if policy.has_lanes:
+            # Only a lane's first task may start, and only if its key is unchanged and within the limits.
             if is_blocked := not (record.turn and key == old_key and self.admits(record)):
                 store.unindex(record)
                 self.enqueue(record)
@@ -136,6 +142,7 @@ class KeyLimits:
         elif self._is_limited(key) or store.front(key) is not None:
             return
         else:
+            # A blocked task that owns the key goes before the lane's other tasks.
             owners = map(store.get, store.workflows.owners(key, 1))
             first = [it for it in owners if it is not None and it.is_blocked] or store.blocked(1, key)
             records = [it for it in first if not self._is_owned_by_others(it)]
@@ -202,6 +209,7 @@ class KeyLimits:
             store.put_row("rest", key, None if until is None else msgspec.msgpack.encode(until))
         return stored is not None
 
+    # `KeyAliases` keeps a key's alias rows for as long as this is true.
     def _is_used(self, key: str) -> bool:
         store = self._store
         has_rows = any(store.get_row(kind, key) is not None for kind in ("front", "rest"))
@@ -228,5 +236,6 @@ class KeyLimits:
         store = self._store
         store.unindex(record)
         record.is_blocked = is_blocked
+        # Even for the time 0, a new stamp exceeds all earlier ones, so the task joins at the tail.
         record.turn = store.next_stamp(0.0) if store.row.policy.has_lanes and not is_blocked else 0
         store.index(record)

@@ -22,9 +22,11 @@ if TYPE_CHECKING:
 
 __all__ = ("ParkedTaskRouter", "has_unfit_arguments", "is_mismatch_error", "parked_error")
 
+# The key in `Error.facts` that marks a mismatch. It is stored with the task, so it must not change.
 _MISMATCH_FACT: Final = "misfit"
 _Boot = tuple[str, float]  # a node's name and start time
 _Boots = frozenset[_Boot]
+# The parked tasks that a sweep reads in one step.
 _PAGE: Final = 256
 
 
@@ -82,6 +84,7 @@ class ParkedTaskRouter:
         self._offered: dict[_Boots, dict[str, None]] = {}
         # The boots that have tried every mismatched task that is only on disk. None means that no task is left there.
         self._tried_on_disk: _Boots | None = frozenset() if store.workflows.marked("p", 1) else None
+        # The sweep in progress, if any. While `_has_new_nodes` is set, the next `step` calls `_review`.
         self._sweep: _Sweep | None = None
         self._has_new_nodes = False
 
@@ -96,6 +99,7 @@ class ParkedTaskRouter:
         """Read the next page of a sweep, once the nodes have taken the previous page. Return whether to step again."""
         if self._has_new_nodes:
             self._review(self._pulls())
+        # A sweep offers its tasks under `sweep.former`, so that group exists until the previous page is taken.
         if (sweep := self._sweep) is None or sweep.former in self._offered:
             return False
         # The mark "p" indexes the parked tasks.
@@ -107,6 +111,7 @@ class ParkedTaskRouter:
         if len(ids) == _PAGE:
             sweep.after = ids[-1]
         else:
+            # The sweep is complete. Review again, because a node may have started during it.
             self._tried_on_disk, self._sweep = sweep.boots, None
             self._has_new_nodes = True
         return True
@@ -154,6 +159,7 @@ class ParkedTaskRouter:
         """After a change of nodes, evict the tasks that no running node can try, and start a sweep for new nodes."""
         self._has_new_nodes = False
         if self._sweep is not None and not any(_may_try(it, self._sweep.former) for it in pulls):
+            # Abandon the sweep. Only the boots in both sets have tried the read and the unread tasks.
             self._tried_on_disk, self._sweep = self._sweep.former & self._sweep.boots, None
         for tried in [it for it in self._offered if not any(_may_try(pull, it) for pull in pulls)]:
             for task_id in self._offered.pop(tried):
@@ -188,4 +194,5 @@ def _boot(pull: PullTasks) -> _Boot:
 
 
 def _may_try(pull: PullTasks, tried: _Boots) -> bool:
+    # A draining node has 0 `slots`, and a node of version 0.2.0 has an empty `build`.
     return bool(pull.slots and pull.build) and _boot(pull) not in tried

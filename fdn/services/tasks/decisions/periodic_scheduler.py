@@ -24,6 +24,7 @@ from fdn.warnings.work import DUE_RUN_DROPPED
 
 __all__ = ("PeriodicScheduler", "StoredSchedule", "timing_of")
 
+# Kinds of rows, by schedule id: a `StoredSchedule`, and the id of a deleted schedule's unfinished task.
 _ROWS: Final = "schedule"
 _LAST: Final = "last"
 
@@ -66,6 +67,7 @@ class PeriodicScheduler:
     def declared_due_at(self) -> float:
         """Return when `run_declared` has work."""
         row = self._store.row
+        # `schedule_at` is the next due time, or 0 without a declared schedule. `scheduled_id` is its last task.
         return row.schedule_at if row.schedule_at and not self._is_busy(row.scheduled_id, row.schedule_at) else math.inf
 
     def run_declared(self, now: float) -> None:
@@ -73,6 +75,7 @@ class PeriodicScheduler:
         store, row = self._store, self._store.row
         if self._is_busy(row.scheduled_id, row.schedule_at) or self._is_expiring(row.scheduled_id, now):
             return
+        # Otherwise the last task still waits for its first run, and covers the due runs.
         if self._has_ended(row.scheduled_id):
             task = self._task_for(NewSchedule(store.name), row.policy, row.schedule_at, now)
             row.scheduled_id = task.id
@@ -197,6 +200,7 @@ class PeriodicScheduler:
         """
         if (last := self._store.get(last_id)) is None or (last.state in ENDED and not last.holder):
             return False
+        # A waiting task's `stamp` is the time at which it became ready, in microseconds.
         return last.state != "waiting" or last.started_at > 0 or last.stamp > stamp_of(due_at)
 
     def _is_expiring(self, last_id: str, now: float) -> bool:
@@ -207,4 +211,5 @@ class PeriodicScheduler:
         return (last := self._store.get(last_id)) is not None and last.state == "waiting" and 0 < last.expires_at <= now
 
     def _has_ended(self, last_id: str) -> bool:
+        """Return whether a schedule's last task is gone, or has ended and no node (its `holder`) still runs it."""
         return (last := self._store.get(last_id)) is None or (last.state in ENDED and not last.holder)

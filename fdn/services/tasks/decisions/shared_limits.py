@@ -51,6 +51,7 @@ class _LimitAccount(msgspec.Struct, array_like=True, eq=False):
 
     @property
     def unused(self) -> int:
+        """The credits that the name has been issued, and has not reported as spent or returned."""
         return self.granted - self.asked.share.used
 
 
@@ -92,6 +93,7 @@ class _LimitRow(msgspec.Struct):
 
     @property
     def _unrestricted_requests(self) -> list[RequestCredits]:
+        """The latest requests of the names whose authors are not restricted."""
         return [it.asked for it in self.members.values() if not it.foreign]
 
     def partial_limits(self) -> list[_PartialLimit]:
@@ -149,10 +151,12 @@ def _values_of(sharer: _LimitAccount) -> tuple[float, int]:
 
 
 def _replaces(younger: _LimitAccount, older: _LimitAccount) -> bool:
+    """Return whether the author of `younger` started later, and may serve every name that the author of `older` may."""
     return younger.asked.policy_at > older.asked.policy_at and {*younger.foreign} <= {*older.foreign}
 
 
 def _unused_max(policy: QueuePolicy) -> float:
+    """Return the most unused credits that one name may hold."""
     return max(1.0, _UNUSED_S * policy.rate_starts / policy.rate_period_s) if policy.rate else math.inf
 
 
@@ -163,10 +167,12 @@ def settle_share(store: TaskStore, wanted: int, now: float) -> None:
     """
     row = store.row
     if row.share is not None and row.share.limit != row.policy.shared:
+        # The name has left this limit: return all credits, and report 0 running and 0 wanted tasks.
         row.share.used = row.share.granted
         _request_credits(store, row.share, 0, 0, now)
         row.share = None
     if row.policy.shared:
+        # A new stamp is the account's `epoch`, which distinguishes it from the name's earlier accounts.
         share = row.share = row.share or ShareRow(row.policy.shared, store.next_stamp(now))
         # Return the surplus credits by counting them as used. `told` is the state that was last reported.
         share.used = max(share.used, share.granted - wanted)
@@ -216,6 +222,7 @@ class SharedLimits:
         self._may_serve = may_serve
         self._warn = warn
         self._rows = rows
+        # `2**31` makes the scan unlimited. `_due_at` below has the time of each limit's next check, with 0 for at once.
         self._limits = {
             key.removeprefix(_PREFIX): msgspec.msgpack.decode(rows.get(key) or b"", type=_LimitRow)
             for key in rows.scan(_PREFIX, prefix_end(_PREFIX), 2**31)
@@ -235,6 +242,8 @@ class SharedLimits:
         if message.sequence < former.sequence:
             return
         has_left = message.policy.shared != message.name
+        # The name has left the limit, opened a new account, or lowered its total. Its own total then replaces the
+        # limit's.
         is_reset = has_left or share.epoch != former.share.epoch or share.granted < former.share.granted
         sharer.granted = share.granted if is_reset else max(sharer.granted, share.granted)
         sharer.asked = message
@@ -284,6 +293,7 @@ class SharedLimits:
     def _issue_credits(self, name: str, now: float) -> float:
         """Issue a limit's credits to its task names in round robin, and return when the next credit may be due."""
         limit = self._limits[name]
+        # Issue nothing while a new node's values have arrived for only some of the names.
         if 0 <= now - limit.changed_at < _PULLS_WAIT_S and limit.is_mixed:
             return limit.changed_at + _PULLS_WAIT_S
         policy, served = limit.policy, dict[str, _LimitAccount]()
@@ -293,6 +303,7 @@ class SharedLimits:
             owner.next_start_at = owner.asked.policy.clamp_next_start(owner.next_start_at, now)
         due_at = math.inf
         for _ in range(min(limit.free_credits, _CREDITS_MAX)):
+            # Each round issues one credit. The candidates are the names that want more credits than they hold.
             candidates = [it for it in limit.sharers.values() if it.unused < min(it.asked.wanted, unused_max)]
             opens_at = [max((each.opens_at(it) for each in partial), default=0.0) for it in candidates]
             candidates = [it for it, at in zip(candidates, opens_at, strict=True) if at <= now]

@@ -33,10 +33,12 @@ from fdn.warnings.work import DUE_RUN_DROPPED, SCHEDULE_STOPPED, UNIQUE_KEY_CHAN
 __all__ = ("STEP_MAX", "Granter", "Puller")
 
 STEP_MAX: Final = 256  # tasks that one step moves or grants, so that the loop stays responsive
+# A step stops granting once the granted tasks' arguments exceed this size.
 _GRANT_BYTES_MAX: Final = 1024 * 1024
 _LONG_HISTORY: Final = 50  # history entries from which a replay on another node costs more than an uneven load
 _REINDEX_WAIT_S: Final = 0.25  # time for which no task starts while the waiting tasks are reindexed
 _PULLS_WAIT_S: Final = 5.0  # time within which the pulls of all running nodes reach a new leader
+# The fraction of a node's slots in use, whether the node is not the leader, and its id. The lowest is served first.
 _Load = tuple[float, bool, str]
 
 
@@ -93,10 +95,12 @@ class Granter:
         self._is_parked_first = False
         # When the pulls of all running nodes should have reached this leader; 0 until the first review is scheduled.
         self._pulls_known_at = 0.0
+        # Until this time, an unfinished reindexing stops all grants.
         self._reindex_wait_until = 0.0
         # The time of the latest grant. NaN equals no task's `started_at`.
         self._granted_at = math.nan
         self._review_at = math.inf
+        # The router calls `pulls` for the current nodes. `reply_ready` below is a dict used as an ordered set.
         self.parked = ParkedTaskRouter(store, self.pulls)
         self.keys = KeyLimits(store)
         self._reindexer = Reindexer(store, self.keys)
@@ -113,6 +117,7 @@ class Granter:
         """Register a node's pull, which replaces its previous pull."""
         pull, row = puller.pull, self._store.row
         former = self.pullers.get(node)
+        # A pull with 0 `slots` comes from a draining node, which may have been the youngest.
         if not pull.slots or (former is None and not self._has_youngest):
             self._review_options(now)
         if former is None or not (former.pull.slots and pull.slots) or former.pull.started_at != pull.started_at:
@@ -123,6 +128,7 @@ class Granter:
         if puller.reply is not None and (puller.reply.grants or puller.reply.revoked):
             self.reply_ready[node] = None
         self._store.set_runner(node, pull.generation if pull.slots else None)
+        # `policy_at` is the start time of the node that declared the current policy.
         if pull.slots and pull.started_at >= row.policy_at:
             self._adopt_policy(node, now)
 
@@ -159,6 +165,7 @@ class Granter:
         self.keys.end_cooldown(record.key)
         if record.started_at == self._granted_at and row.policy.rate:
             if row.share is not None:
+                # The shared limit makes the refund when it receives `wasted`.
                 row.share.wasted = row.share.used
             else:
                 row.next_start_at -= row.policy.gap_s
@@ -186,6 +193,7 @@ class Granter:
                 self._adopt_policy(youngest, now)
             self._has_youngest = youngest is not None
         self.step_at = self._review_at
+        # True means that the reindexing has work left.
         if self._reindexer.step(now):
             self.step_at = now
             if row.policy.is_ordered or now < self._reindex_wait_until:  # an earlier task may not be reindexed yet
@@ -332,6 +340,7 @@ class Granter:
         store, policy, has_requeued = self._store, self._store.row.policy, False
         for node, puller in self.pullers.items():
             ids = self.parked.take(puller.pull)
+            # The range comes first, so that `zip` takes no id beyond the capacity: taking an id withdraws its offer.
             for _, task_id in zip(range(min(self._free_capacity(node), self._starts_allowed(now))), ids, strict=False):
                 if (record := store.get(task_id)) is None:
                     continue
@@ -353,12 +362,14 @@ class Granter:
         store, policy = self._store, self._store.row.policy
         capacity, size, scanned = self._starts_allowed(now), 0, 0
         while capacity > 0 and scanned < STEP_MAX and (node := self._least_loaded()):
+            # Read enough ids to fill one node. Later rounds read up to as many ids as all earlier rounds together.
             limit = min(capacity, STEP_MAX - scanned, max(self._free_capacity(node), scanned))
             ids = store.ready_ids(limit)
             for task_id in ids:
                 if not (node := self._least_loaded()):
                     return False
                 record = store.get(task_id)
+                # An expired task must not start. The queue's timers cancel it in a later step.
                 if size > _GRANT_BYTES_MAX or (record is not None and 0 < record.expires_at <= now):
                     return True
                 if record is None or record.is_blocked or (policy.per and self.keys.block_if_limited(record)):
@@ -388,6 +399,8 @@ class Granter:
         store.unindex(record)
         record.state, record.holder, record.node, record.started_at = "running", node, puller.pull.node_name, now
         record.generation, record.pull = puller.pull.generation, puller.pull.number
+        # The new stamp is the fencing token. `ready_stamp` keeps the queue position, to which an interrupted task
+        # returns.
         record.ready_stamp, record.stamp, record.progress = record.stamp, store.next_stamp(now), None
         # The task no longer represents its `per` key in the ready queue.
         record.turn = 0

@@ -45,9 +45,13 @@ from fdn.warnings.work import STEP_SKIPPED, TASK_ID_REUSED
 __all__ = ("TaskQueue",)
 
 _MAINTENANCE_MAX: Final = 64  # timers fired, and ended tasks deleted per state, in one tick of a leader
+# The timer for deleting ended tasks fires this much after `keep`, so that one step deletes several.
 _EXPIRY_BATCH_S: Final = 0.25
+# The cap of `excess_expiries`, so that this many successes clear it.
 _EXCESS_EXPIRIES_MAX: Final = 20
+# Scheduled tasks that fall due within this time count as having an equal start time.
 _TIES_S: Final = 0.0005
+# The factor by which each success shrinks `usual_s`, the longest recent run time.
 _USUAL_RUN_DECAY: Final = 0.999
 _CLEANUP_CHARACTERS_MAX: Final = 200
 _encode = msgspec.msgpack.Encoder().encode
@@ -89,6 +93,7 @@ class TaskQueue:
         self.scheduler = PeriodicScheduler(self.store, settings, self._submit_scheduled)
         self.unique = UniqueKeys(self.store)
         self._time_corrector = FutureTimeCorrector(self.store, self.scheduler, self.granter.keys)
+        # Each pair is the name and the id of an awaited task.
         self.waits: dict[str, dict[int, list[tuple[str, str]]]] = {}
         self.ended: list[TaskRecord] = []
         self.errors_in_a_row, self.last_error = 0, b""
@@ -219,6 +224,7 @@ class TaskQueue:
         record = self.store.get(task_id)
         if record is None or record.state not in ("failed", "cancelled", "scheduled"):
             return False
+        # The default request names no step, and does not force changed code.
         self._rewind(record, request or messages.RewindFlow(self.store.name, task_id, "", False), now)
         self.store.unindex(record)
         record.errors = 0
@@ -246,6 +252,7 @@ class TaskQueue:
             return False
         reply, listed = PullReply(), {*pull.running, *pull.ending}
         for record in held:
+            # `generation` numbers a node's boots, and `record.pull` is the number of the pull that carried the grant.
             if record.generation != pull.generation:
                 self._crash(record, now, f"node {record.node} restarted")
             elif record.pull == pull.number:  # a duplicate pull, whose reply was lost
@@ -253,6 +260,7 @@ class TaskQueue:
                     reply.grants.append(grant_of(record, self._settings))
                 else:  # the revocation ends this pull, and the next pull releases the task
                     reply.revoked.append(record.stamp)
+            # A held task's `stamp` is its fencing token. The node does not list it, so it never received the grant.
             elif record.stamp not in listed:
                 self._release(record, "waiting", now)
         reply.revoked += [token for token in pull.running if not self._is_valid(node, token)]
@@ -270,10 +278,12 @@ class TaskQueue:
         if report.outcome in ("progress", "begun"):
             if report.outcome == "begun":
                 record.is_begun, record.progress = True, None
+            # The run has outlived its probation after a crash, which clears the suspicion (`strikes`).
             if report.is_settled:
                 record.is_settled, record.strikes = True, 0
             self.store.touch(record)
         elif not is_valid or report.outcome == "stopped":
+            # Here `is_blocked` means that a thread of the run is still running, so the grant must stay.
             if not report.is_blocked:
                 self._release(record, "waiting", now)
         elif report.outcome == "crashed":
@@ -415,6 +425,7 @@ class TaskQueue:
             workflows.restart(record.id, head, now)
             if self.policy.per and self._keys.key_of(record) != record.key:
                 workflows.set_owned_key(record.id, head, "")
+        # A workflow that was woken during its run is ready at once. `wake_at` is 0 if no awaited entry has a due time.
         elif not head.is_woken:
             due_at = head.wake_at or NEVER
         workflows.save(record.id, head)
@@ -445,6 +456,7 @@ class TaskQueue:
         return True
 
     def _record_mismatch(self, record: TaskRecord) -> bool:
+        """Record that a task does not fit its holder's code, and return whether another running node may fit it."""
         holder = self.pullers.get(record.holder)
         return self._parked.park(record.id, holder.pull.build if holder else "")
 
@@ -463,6 +475,7 @@ class TaskQueue:
             return False
         if is_parked and may_skip and not self._parked.is_untried(record.id, pulls):
             return False
+        # A repeated cancellation ends the workflow at once only if no node can run its undos, and `may_skip` is set.
         if head.is_cancelling:
             return bool(self.store.runners or record.holder) or not may_skip
         head.is_cancelling = True
@@ -490,6 +503,7 @@ class TaskQueue:
         if not workflows.rewind(record.id, head, step, now, is_upgraded=self._is_upgraded()):
             hint = f"`fdn task show {record.id}` lists the steps"
             raise NotFound(f"{self.store.name} {record.id} has no step named {step!r}", hint=hint)
+        # Up to these sequence numbers, changed code parks nothing (`accepted`), and may reuse results (`kept`).
         head.accepted = head.sequence if request.force else head.accepted
         head.kept = head.sequence if request.keep else head.kept
         head.is_cancelling |= request.undo
@@ -672,7 +686,9 @@ class TaskQueue:
         store, policy, is_upgraded = self.store, self.policy, self._is_upgraded()
         received_at, now = now, store.next_time(now)
         priority = policy.priority if task.priority is None else task.priority
+        # The 0 is a placeholder for the stamp, which `_transition` sets. The last argument is `submitted_at`.
         record = TaskRecord(task.id, "waiting", 0, priority, task.packed, task.file, task.trace, now)
+        # Selects the format of a workflow's history keys; see `WorkflowRow` in `fdn.services.tasks.records`.
         record.has_bare_keys = is_upgraded
         record.is_constrained = is_constrained and not schedule  # a stored schedule may predate the constraint check
         record.schedule = schedule
@@ -681,6 +697,7 @@ class TaskQueue:
         record.options = submitted_options(task)
         task.at = store.break_tie(task.at, now)
         due_at, target = max(now + task.after_s, task.at), None
+        # `needs_upgrade` means that the submission itself sets a unique key, a debounce or an expiry.
         if policy.has_unique_or_expiry or (task.needs_upgrade and (is_upgraded or not is_promised)):
             record.canonical = self.unique.resolve_key(task)
             target = self.unique.merge_target(task) if task.unique and may_merge else None
@@ -727,6 +744,7 @@ class TaskQueue:
         store = self.store
         store.tally("merged")
         store.is_changed = True
+        # A named group's ids are `GROUP/NUMBER`. Only a submission from outside the target's group counts.
         if not (task.group_size and task.id.rpartition("/")[0] == target.id.rpartition("/")[0]):
             target.merges += 1
             store.touch(target)
@@ -769,6 +787,7 @@ class TaskQueue:
         keeps its stamp, which is the fencing token.
         """
         if record.unique and state == "waiting" and not self.unique.join(record):
+            # Another task is first for the unique key. Its end requeues this task with the saved due time.
             record.due_at, due_at = due_at, NEVER
         if state == "waiting" and due_at > now:
             state = "scheduled"
@@ -831,6 +850,7 @@ class TaskQueue:
         record.runs, record.result, record.result_file, record.error = record.runs + 1, report.packed, report.file, b""
         self.errors_in_a_row = 0
         self.excess_expiries = max(0, self.excess_expiries - 1)
+        # The floor of 1 ms keeps `usual_s` above 0, which means that no run has succeeded yet.
         self.store.row.usual_s = max(now - record.started_at, self.store.row.usual_s * _USUAL_RUN_DECAY, 1e-3)
         self._end(record, "succeeded", report, now)
 
@@ -882,6 +902,7 @@ class TaskQueue:
             record_lapsed_run(record, now, is_counted=is_counted)
         if record.state == "running" and is_counted:
             self.store.tally("crashed")
+            # `count_crash` updates the record, and returns True if the task must fail.
             if count_crash(record, self._settings, is_worker=is_worker):
                 error = Error(
                     f"task {self.store.name} crashed in {record.crashes} runs; in the last, {cause}",

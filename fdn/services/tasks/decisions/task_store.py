@@ -77,6 +77,7 @@ class TaskStore:
         self.timers = TimeIndex(rows, f"timer/{name}{SEPARATOR}")
         self.overdue_schedules = TimeIndex(rows, f"late/{name}{SEPARATOR}")
         self._rows = rows
+        # `_by_state`, `_ready` and `_entered` are the key prefixes of indexes. A limit of `2**31` below means all rows.
         self._by_state = {state: f"i/{name}{SEPARATOR}{state}{SEPARATOR}" for state in STATES}
         self._ready = f"q/{name}{SEPARATOR}"
         self._runner_prefix = prefix = f"runner/{name}{SEPARATOR}"
@@ -84,11 +85,13 @@ class TaskStore:
             key[len(prefix) :]: int(rows.get(key) or 0) for key in rows.scan(prefix, prefix_end(prefix), 2**31)
         }
         self._entered = f"entered/{name}{SEPARATOR}"
+        # The last result of `next_time`.
         self._last_time = 0.0
         stored = rows.get(f"n/{name}")
         self.row = QueueRow() if stored is None else _decode_row(stored)
         self.is_changed = False
         self.warnings: dict[WarningKind, str] = {}
+        # Empty at first, because `get` reads it while the held records are loaded below.
         self.held: dict[int, TaskRecord] = {}
         self._dirty: dict[str, TaskRecord] = {}  # the records that have changed since the last `save`
         self.earliest: dict[TaskState, float] = dict.fromkeys(("scheduled", *ENDED), 0.0)
@@ -167,6 +170,7 @@ class TaskStore:
         if (data := self._rows.get(record_key(task_id, self.name))) is None:
             return None
         record = _decode_record(data)
+        # Return the object in `held`, so that all callers change the same record.
         return self.held.get(record.stamp, record) if record.holder else record
 
     def unindex(self, record: TaskRecord) -> None:
@@ -189,6 +193,7 @@ class TaskStore:
     def touch(self, record: TaskRecord) -> None:
         """Mark a record for saving, after a change that affects no index."""
         self._dirty[record.id] = record
+        # The record reaches the write buffer only in `save`. Count it now, because this size triggers an early commit.
         self._rows.size += len(record.packed) + len(record.result) + len(record.error)
 
     def delete(self, record: TaskRecord, *, keeps_workflow: bool = False) -> None:
@@ -217,6 +222,7 @@ class TaskStore:
 
         A task with a holder is in the index of `running`, whatever its state.
         """
+        # The default `end`, "~", sorts after every position.
         return self._rows.positions(self._by_state[state], limit, start, end, reverse=not is_ascending)
 
     def positions_by_entry(self, state: TaskState, limit: int, start: str, end: str) -> list[str]:
@@ -236,6 +242,7 @@ class TaskStore:
 
     def entered(self, limit: int, after: str) -> list[str]:
         """Return the first positions of the `entered/` rows that follow `after`."""
+        # Appending "\0" gives the first key after `after`.
         return self._rows.positions(self._entered, limit, after and after + "\0")
 
     def drop_stale_entered_row(self, position: str) -> None:
@@ -257,6 +264,7 @@ class TaskStore:
         if found and int(found[0][:STAMP_DIGITS], 16) <= stamp_of(until):
             found = self._rows.positions(self._by_state[state], limit + 1)
         due = [position for position in found[:limit] if int(position[:STAMP_DIGITS], 16) <= stamp_of(until)]
+        # The first position that is not returned gives the new lower bound, in seconds. Its stamp is in hex.
         self.earliest[state] = int(found[len(due)][:STAMP_DIGITS], 16) / 1e6 if found[len(due) :] else math.inf
         return self._records(due, STAMP_DIGITS)
 

@@ -87,6 +87,7 @@ def info_of(store: TaskStore, record: TaskRecord, *, is_full: bool) -> TaskInfo:
         error=error_text(record.error),
         arguments_bytes=record.file.size if record.file else len(record.packed),
         result_bytes=record.result_file.size if record.result_file else len(record.result),
+        # `trace` is the 16 bytes of the trace id, followed by the span id.
         trace_id=record.trace[:16].hex(),
         **details,
     )
@@ -105,6 +106,7 @@ def step_infos(name: str, task_id: str, head: WorkflowRow, steps: Iterable[StepR
             name=title,
             kind=kind,
             state=step.state,
+            # A signal's entry uses `attempts` for the signal's sequence number.
             attempts=0 if step.kind == "signal" else step.attempts,
             started_at=step.started_at,
             finished_at=step.finished_at,
@@ -122,6 +124,7 @@ def step_infos(name: str, task_id: str, head: WorkflowRow, steps: Iterable[StepR
 
 def outcome_of(record: TaskRecord) -> TaskEnd:
     """Return the outcome of an ended task, for callers that wait for its result."""
+    # A task that has expired, or that a newer task of its unique key has replaced, is cancelled with an error.
     error = _plain(record.error) if record.state == "failed" or record.expires_at or record.unique else None
     return TaskEnd(record.id, record.state, record.result, record.result_file, error)
 
@@ -150,6 +153,7 @@ def scan_tasks(stores: Iterable[TaskStore], query: ListTasks, now: float) -> lis
         # At the cursor's own position, include only the names that sort before the cursor's name. "~" is no bound.
         stop = before + SEPARATOR * (store.name < before_name) if before else "~"
         is_held = any(record.state in states for record in store.held.values())
+        # Every task that a node holds is in the index of `running`, whatever its state.
         kept = (it for it in STATES if (is_held if it == "running" else it in states and store.count(it)))
         indexes += [(store, state, stop) for state in kept]
 
@@ -157,6 +161,7 @@ def scan_tasks(stores: Iterable[TaskStore], query: ListTasks, now: float) -> lis
         since, until = (0.0, time_filter.latest_entry) if state == "scheduled" else (query.since, query.until)
         start = position_of(stamp_of(since))
         stop = min(stop, position_of(stamp_of(until) + 1)) if until else stop
+        # Begin with an even share of the page, and double it whenever the merge needs more from this index.
         count = query.limit // len(indexes) + 1
         while positions := store.positions_by_entry(state, count, start, stop):
             yield from ((f"{position}{SEPARATOR}{store.name}", store) for position in positions)
@@ -167,6 +172,7 @@ def scan_tasks(stores: Iterable[TaskStore], query: ListTasks, now: float) -> lis
     merged = heapq.merge(*itertools.starmap(newest_first, indexes), key=lambda each: each[0], reverse=True)
     page: list[tuple[str, TaskInfo | None]] = []
     for cursor, store in itertools.islice(merged, query.limit):
+        # A cursor is a stamp, the task's id, `SEPARATOR` and the task's name.
         record = store.get(cursor[STAMP_DIGITS:].partition(SEPARATOR)[0])
         if record is None or record.state not in states or not _is_selected(store, record, query):
             page.append((cursor, None))
@@ -205,6 +211,7 @@ def counts_of(queue: TaskQueue, now: float) -> TaskCounts:
         paused_at=store.row.paused_at,
         schedules=store.row.schedules,
         options=options_of(policy),
+        # The position of each `str` parameter, or -1 if it is not positional.
         texts={it: policy.parameters.index(it) if it in policy.parameters else -1 for it in policy.texts},
         takes=None if policy.takes is None else list(policy.takes),
         queue_of=policy.queue_of,

@@ -22,6 +22,7 @@ __all__ = ("DIGEST_CHARACTERS", "UniqueKeys", "debounced_until", "expiry_of")
 
 # the longest postponement, in multiples of the debounce, so that steady submissions cannot starve a task
 _POSTPONED_MAX: Final = 10
+# The length of a key that is derived from arguments. A given key of another length is always literal.
 DIGEST_CHARACTERS: Final = 32
 _decode = msgspec.msgpack.Decoder(list[str]).decode
 
@@ -52,6 +53,7 @@ class UniqueKeys:
         Returns:
             The key's canonical form if that differs from the key, and otherwise an empty string.
         """
+        # `given` is a key, True to derive one from all arguments, or false if the submission sets none.
         policy, given = self._store.row.policy, task.unique
         apply_declared_times(task, policy)
         if not given and policy.unique is None and task.debounce_s is None:
@@ -61,6 +63,7 @@ class UniqueKeys:
         derivations = [(policy, () if given is True else declared)]
         # either a literal key, or one that the submitter's function or stub has derived from the arguments
         if isinstance(given, str) and given:
+            # A submitter without the function derives its key without the defaults and the headers.
             stub = msgspec.structs.replace(policy, defaults=(), unique_headers=())
             derivations = [*derivations, (policy, ()), (stub, ())] if len(given) == DIGEST_CHARACTERS else []
         for known, parameters in derivations:
@@ -102,6 +105,7 @@ class UniqueKeys:
         last = self._store.get(ids[-1]) if ids else None
         if last is None or last.state in ENDED or self._store.workflows.head(last.id).is_cancelling:
             return None
+        # A stored schedule's task keeps its arguments too, unless a run of it has failed.
         is_fixed = not self._is_replaceable(last) or (last.schedule and not last.errors)
         return None if task.debounce_s is not None and is_fixed else last
 

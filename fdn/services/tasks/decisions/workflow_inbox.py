@@ -30,8 +30,10 @@ from fdn.values.unset_marks import without_marks
 
 __all__ = ("MisspeltSignal", "StoredSignal", "WorkflowInbox")
 
+# A scan limit that means all rows.
 _ALL: Final = 2**31
 _NAMES_MAX: Final = 20  # signal names of one workflow that are listed, or checked for misspellings
+# The `difflib` ratio, from 0 to 1, from which a name counts as a misspelling.
 _SIMILARITY_MIN: Final = 0.8
 _SWEEPS: Final = 8  # sweeps per retention period of the ids; few, because each sweep reads all ids
 _encode = msgspec.msgpack.Encoder().encode
@@ -75,6 +77,7 @@ class WorkflowInbox:
     def is_id_reused(self, message: DeliverSignal) -> bool:
         """Return whether the message's id was already used by a signal or an update with another name or value."""
         known = self._key_suffixes("d", message.id, message.signal_id, limit=1) if self.is_duplicate(message) else []
+        # `known` holds the stored checksum. Without one, the message counts as a plain duplicate.
         return bool(known) and known[0] != _checksum(message)
 
     def add(self, message: DeliverSignal, head: WorkflowRow, now: float) -> None:
@@ -89,6 +92,7 @@ class WorkflowInbox:
     def post(self, task_id: str, head: WorkflowRow, name: str, signal: StoredSignal) -> None:
         """Store a signal as unread."""
         head.unread += 1
+        # The sequence number is in the key, as 12 hex digits. The value has the other two fields.
         self._rows.put(self._key("g", task_id, name, f"{signal.number:012x}"), _encode(signal[1:]))
 
     def first(self, task_id: str, name: str) -> StoredSignal | None:
@@ -141,6 +145,7 @@ class WorkflowInbox:
         """
         reopen_keys = self._key_suffixes("o", task_id) if head.unread else []
         unread = sorted((it for it in reopen_keys if self._rows.get(self._key("g", task_id, it))), key=_number_of)
+        # `head.reopened` holds the count and the last sequence number of the signals that began the last run.
         return unread if unread and (len(unread), _number_of(unread[-1])) != head.reopened else []
 
     def reopen(self, task_id: str, head: WorkflowRow, reopen_keys: Sequence[str]) -> NewTask:
@@ -153,6 +158,7 @@ class WorkflowInbox:
             if name.startswith(UPDATE):
                 packed = _decode_signal(self._rows.get(self._key("g", task_id, suffix)) or b"")[1]
                 error = Conflict(f"workflow {self._name} {task_id} has ended without an answer to the update")
+                # An update's value is the pair of its id and its argument.
                 update_id = msgspec.msgpack.decode(packed, type=tuple[str, msgspec.Raw])[0]
                 self.put_reply(task_id, update_id, WorkflowReply("failed", _encode(to_wire(error))))
             self.take(task_id, head, name, _number_of(suffix))
@@ -193,6 +199,7 @@ class WorkflowInbox:
         return [key[len(prefix) :] for key in self._rows.scan(prefix, prefix_end(prefix), limit)]
 
     def _names(self, task_id: str) -> Iterator[str]:
+        """Yield the distinct names of a workflow's unread messages, up to `_NAMES_MAX`, with one read for each name."""
         start = prefix = self._key("g", task_id, "")
         for _ in range(_NAMES_MAX):
             if not (keys := self._rows.scan(start, prefix_end(prefix), 1)):
@@ -206,6 +213,7 @@ def _checksum(message: DeliverSignal) -> str:
 
 
 def _number_of(suffix: str) -> int:
+    """Return the sequence number with which a key suffix ends, as 12 hex digits."""
     return int(suffix[-12:], 16)
 
 

@@ -49,15 +49,20 @@ from fdn.services.tasks.settings import TaskSettings
 
 __all__ = ("WorkflowStore",)
 
+# A scan limit that means all rows.
 _ALL: Final = 2**31
 _PAGE_ROWS_MAX: Final = 500
 _PAGE_BYTES_MAX: Final = 256 * 1024
 _ORIGINS_MAX: Final = 100  # bounded, because they are in the head, which each step rewrites
+# The most waits that a head describes for users.
 _AWAITED_MAX: Final = 5
+# `retrying` lists a step from this many failed attempts on, and at most `_RETRYING_MAX` steps.
 _RETRYING_FROM_ATTEMPTS: Final = 5
 _RETRYING_MAX: Final = 1000
 _CACHED_HISTORIES_MAX: Final = 1024  # histories in the cache of keys
+# A history leaves the cache after this many writes.
 _CACHED_KEYS_MAX: Final = 16
+# The fraction of a history's limits at which its workflow gets the mark "l".
 _WARNING_SHARE: Final = 0.8
 _encode = msgspec.msgpack.Encoder().encode
 _decode_head = msgspec.msgpack.Decoder(WorkflowRow).decode
@@ -145,6 +150,7 @@ class WorkflowStore:
         prefix = self._key("s", task_id, "")
         keys = self._rows.scan(prefix + after + "\0", prefix_end(prefix), _PAGE_ROWS_MAX)
         steps = _bounded(_decode_step(self._rows.get(key) or b"") for key in keys)
+        # The last argument is `is_last`: neither the row limit nor the byte limit has cut the page.
         return messages.StepPage(self.head(task_id), steps, len(steps) == len(keys) < _PAGE_ROWS_MAX)
 
     def record(
@@ -193,6 +199,7 @@ class WorkflowStore:
         for update_id, reply in message.answers.items():
             self.inbox.put_reply(task_id, update_id, reply)
         awaited = list(filter(None, (self._step(task_id, key) for key in message.awaited)))
+        # `head.poll` is the fencing token and the number of the last poll.
         if message.poll and head.poll[0] == message.token and message.poll <= head.poll[1]:
             # A duplicate request completes no further wait, because the run may have continued with the first reply.
             stored += _bounded(sorted((it for it in awaited if not it.is_open), key=lambda it: it.sequence))
@@ -250,6 +257,8 @@ class WorkflowStore:
         if (found := head.exposed.get(message.query)) is None and not is_busy:
             hint = f"it exposes {', '.join(head.exposed)}" if head.exposed else "call flow.expose in the workflow"
             raise NotFound(f"{what} does not expose {message.query!r}", hint=hint)
+        # The reply is pending. `is_behind` means that the exposed value may be stale, so it goes along only as an older
+        # value.
         if found is None or (is_busy and head.is_behind):
             return WorkflowReply(packed=found.packed if found and found.state == "succeeded" else b"")
         return found
@@ -277,6 +286,7 @@ class WorkflowStore:
     def end(self, task_id: str, head: WorkflowRow) -> None:
         """Release what an ended or restarted workflow holds, and cancel its unfinished children."""
         for step in self._steps(task_id) if head.has_children else ():
+            # The child failed after `stop_children` had cancelled it, at the sequence number `undoing_from`.
             is_stopped = step.state == "failed" and not step.has_effect and 0 < head.undoing_from < step.sequence
             if step.kind == "child" and (step.state == "waiting" or is_stopped):
                 self._remove(task_id, head, step)
@@ -410,6 +420,7 @@ class WorkflowStore:
 
         `known` is the entry it replaces.
         """
+        # Only an empty history can enter the cache, because all its keys are then known.
         keys = self._cached_keys.pop(task_id, None if head.steps else [])
         if keys is not None and len(keys) < _CACHED_KEYS_MAX:
             if len(self._cached_keys) >= _CACHED_HISTORIES_MAX:
@@ -465,6 +476,7 @@ class WorkflowStore:
                 child.is_read = True
                 self._put(task_id, head, child, child.finished_at, child)
             return ended
+        # The timers that are due, each with its entry's index in `steps`. `reader` below is that index for the signal.
         events = [(it.due_at, position) for position, it in enumerate(steps) if 0 < it.due_at <= now + 1e-6]
         signals = (
             (self.inbox.first(task_id, it.name), position) for position, it in enumerate(steps) if it.kind == "signal"
@@ -510,6 +522,7 @@ def _keep_origins(head: WorkflowRow, steps: list[StepRow], removed: list[StepRow
     origins = head.origins | {head.origin_of(it): it.identity for it in calls if it.identity not in in_place}
     ended = origins.keys() & {head.origin_of(it) for it in steps if it.key in renewed}
     head.origins = dict([it for it in origins.items() if it[0] not in ended][-_ORIGINS_MAX:])
+    # An origin's second line is the entry's key.
     return {it.split("\n")[1] for it in ended}
 
 

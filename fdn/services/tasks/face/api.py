@@ -54,6 +54,7 @@ _P = ParamSpec("_P")
 _Ts = TypeVarTuple("_Ts")
 
 
+# These classes type the keywords of the methods below. `Tasks._query` also checks filters against `_TaskFilters`.
 class _MergeAndExpiryOptions(TypedDict, total=False):
     unique: bool | str | int | uuid.UUID
     debounce: Duration | None
@@ -175,6 +176,7 @@ async def submit(  # type: ignore[misc]  # mypy matches no implementation with a
         Conflict: A task has this `id` and other arguments.
         Overloaded: The name has `tasks.unfinished_max` unfinished tasks, or a disk is full.
     """
+    # Read this first, because `read_call` removes the options of `submit` from `options`.
     has_id = "id" in options
     name, new = read_call(task, args, options, port.wall, port.warnings.warn_or_refuse)
     return await store_task(port, task, name, new, has_id)
@@ -198,6 +200,7 @@ class Tasks(TaskNameMethods):
 
     def __init__(self, port: Port) -> None:
         super().__init__(port)
+        # The name that `_warn_if_unknown` has checked last, so that repeated calls cause one warning.
         self._last_checked_name = ""
 
     def __repr__(self) -> str:
@@ -247,6 +250,7 @@ class Tasks(TaskNameMethods):
         """
         name, definition = definition_of(task)
         warn = self._port.warnings.warn_or_refuse
+        # True is `checks`: the arguments are validated as new input.
         new = new_task(
             name, definition, valid_arguments(args), kwargs or {}, self._port.wall, True, warn, id=id, **options
         )
@@ -281,6 +285,7 @@ class Tasks(TaskNameMethods):
         name, definition = definition_of(task)
         if isinstance(ids, str) or (group and ids is not None):
             raise BadRequest("ids= takes one id for each call, and excludes group=", hint="pass a list, or group=")
+        # An endless supply of ids. For an empty id, `new_task` generates one.
         chosen: Iterable[str] = (f"{valid_task_id(group)}/{it}" if group else "" for it in itertools.count())
         if ids is not None:
             calls, chosen = builtins.list(calls), [valid_task_id(it) for it in ids]
@@ -293,6 +298,7 @@ class Tasks(TaskNameMethods):
             tasks = [make(valid_arguments(it), {}, self._port.wall, True, warn, id=id) for it, id in batch]
             if group:
                 for new in tasks:
+                    # If the total is unknown, store the number so far. Readers take the greatest value of the group.
                     new.group_size = len(calls) if isinstance(calls, Sized) else len(stored) + len(tasks)
             if eager_ports:
                 stored += [eager_ports[-1].store(task, new).id for new in tasks]
@@ -379,6 +385,7 @@ class Tasks(TaskNameMethods):
     ) -> int:
         count = skipped = 0
         for each, selection in itertools.product(await self._queue_names(name) if name else [""], filters):
+            # `failed` applies only if the filters name no state, which happens only in `retry_all`.
             query = self._query(each, selection, ("failed",), PAGE_MAX)
             changed, newly_skipped = await cancel_or_retry_all(
                 self._sender.send_request, kind, query, self._port.wall()
@@ -421,6 +428,7 @@ class Tasks(TaskNameMethods):
         if not isinstance(given := filters.get("labels") or {}, Mapping):
             raise BadRequest(f"labels={given!r:.80} is not a mapping", hint='such as labels={"customer": "ann"}')
         labels = {key: str(value) for key, value in given.items()}
+        # The limit counts scanned tasks, not matching ones, so these filters get whole pages.
         limit = PAGE_MAX if error or node or labels else limit
         limit = min(limit, TIME_FILTER_PAGE_MAX) if since or until else limit
         return ListTasks(_name_of(name), chosen, since, until, error, node, limit, labels=labels)

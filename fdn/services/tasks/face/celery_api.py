@@ -50,6 +50,7 @@ __all__ = ("AsyncResult", "apply_async", "handle_of")
 _log = logging.getLogger("fdn.services.tasks.face.delaying")
 # A wait for a result may be long. It must neither fill the program's default executor, nor delay the process's exit.
 _WAITERS: Final = OnDemandExecutor("fdn-result", 256, daemon=True)
+# Celery's names for fdn's states. `scheduled` and `waiting` are both `PENDING`.
 _STATES: Final = {"running": "STARTED", "succeeded": "SUCCESS", "failed": "FAILURE", "cancelled": "REVOKED"}
 # These keywords of Celery's `get` tune its polling and its broker, and change no result.
 _WITHOUT_EFFECT: Final = frozenset(("interval", "no_ack", "follow_parents", "disable_sync_subtasks"))
@@ -116,6 +117,7 @@ class AsyncResult(Generic[_R]):
                 raise BadRequest(f"a task's get has no option {key}=", hint=hint)
         run = self._run()
         try:
+            # `run_at_once` runs a coroutine on this thread without an event loop. The port's requests block.
             return run_at_once(lambda: run.result(timeout))
         except Exception as error:
             if propagate or self.state not in ("FAILURE", "REVOKED"):
@@ -178,6 +180,7 @@ class AsyncResult(Generic[_R]):
         """Return the `TaskRun` for a blocking call, after waiting for a background submission to be stored."""
         if self._eager_run is not None:
             return self._eager_run
+        # `eager_ports` has one port for each open `eager_tasks` block, with the innermost last.
         if eager_ports and not self._is_stored:
             return eager_ports[-1].find(self._task, self.id)
         if _node_of_loop(self._node_id) is not None:
@@ -222,6 +225,7 @@ def apply_async(
     ) and workflows.owner_var.get() is not None:
         raise BadRequest(f"each replay of a workflow would submit {name} again", hint="use flow.child, or a step")
     definition = _definition(function, name)
+    # `node` is set only on that node's own loop, where the call cannot block.
     node = None if eager_ports else _node_of_loop()
     port = eager_ports[-1] if eager_ports else _blocking_port() if node is None else node._port
     chosen, expires_s = _submit_options(options, port.wall())
@@ -267,6 +271,8 @@ def _submit_options(options: ApplyOptions, now: float) -> tuple[dict[str, Any], 
         refuse_months("expires", expires)
         expires = to_seconds("expires", expires, required=True)
         if after or at or expires <= 0:
+            # fdn counts a duration from the due time, so convert it to a time. The duration stays above 0, which means
+            # none.
             expires_s = min(max(0.001, expires), 1e9)
             expires = datetime.datetime.fromtimestamp(now + expires, datetime.UTC)
     if (task_id := options.get("task_id")) in (None, ""):
@@ -290,6 +296,8 @@ def _store_in_background(node: "Node", handle: AsyncResult[Any], name: str, new:
     if len(node._runner.submissions) >= (limit := node.settings.section("tasks").unfinished_max):
         hint = "use `await node.tasks.submit_many(...)`, or raise tasks.unfinished_max"
         raise Overloaded(f"{limit} submissions from the node's loop are not stored yet", hint=hint)
+    # The calling task or step awaits its `unstored` before it succeeds. A failed submission stays there, and so fails
+    # it.
     unstored = set() if (run := current_run_var.get()) is None else run.unstored
 
     def on_ended(storing: asyncio.Task[None]) -> None:
@@ -318,5 +326,6 @@ def _node_of_loop(node_id: str = "") -> "Node | None":
 
 
 def _blocking_port(node_id: str = "") -> Port:
+    """Return a port whose requests block the calling thread: that of the process's node, or else of a client."""
     port: Port = resolve("fdn.cli.process_port:process_port")(node_id)
     return port

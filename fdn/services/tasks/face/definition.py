@@ -58,6 +58,7 @@ _NAME: Final = re.compile(r"[\w-]+(\.[\w-]+)*")
 _NAME_CHARACTERS_MAX: Final = 200
 _PRIORITY_MAX: Final = 1000
 _DATE: Final = re.compile(r"20\d\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])")
+# The texts that `_warn_once` remembers.
 _NOTES_MAX: Final = 256
 _PERIODS_S: Final = {"second": 1.0, "sec": 1.0, "minute": 60.0, "min": 60.0, "hour": 3600.0, "day": 86_400.0}
 
@@ -128,6 +129,7 @@ class TaskDefinition:
         stored, limits = self.signature.stored.parameters, self.limits
         if limits.cron or limits.every_s:
             try:
+                # A declared schedule submits its task without arguments.
                 self.signature.bind((), {})
             except BadRequest as error:
                 hint = "give each parameter of a scheduled task a default"
@@ -215,6 +217,7 @@ def define_task(
     chosen = _as_tuple(BaseException if retry_on is None else retry_on)
     has_lanes = key_rate is not None or ordered or fair
     soft_timeout_s = 0.0 if soft_timeout is None else _seconds("soft_timeout", soft_timeout, 0.001)
+    # Each message maps to the condition under which it is raised.
     violations = {
         "per= needs concurrency=, key_rate=, ordered= or fair=": per and concurrency is None and not has_lanes,
         "key_rate=, ordered= and fair= need per=": has_lanes and not per,
@@ -231,6 +234,7 @@ def define_task(
     }
     if violation := next((text for text, is_found in violations.items() if is_found), None):
         raise ConfigError(f"task {name}: {violation}", hint="correct the options of @app.task")
+    # The parameters and headers that `unique=` names. For True it is empty, which selects all parameters.
     keys = () if isinstance(unique, bool) or not unique else (unique,) if isinstance(unique, str) else tuple(unique)
     for option, key in [("per", per)] * bool(per) + [("unique", it) for it in keys]:
         if not _is_header(key) and key not in (parameters := annotations.signature(function).parameters):
@@ -294,6 +298,7 @@ def task_stub(function: Any = None, /, *, name: str = "") -> Any:
 
 def refuse_unknown_options(owner: str, options: Iterable[str]) -> None:
     """Raise `ConfigError` for an option that `define_task` lacks."""
+    # Every option is a keyword-only parameter with a default.
     known = list(define_task.__kwdefaults__ or ())
     if unknown := [it for it in options if it not in known]:
         near = difflib.get_close_matches(unknown[0], known, n=1)
@@ -385,6 +390,7 @@ def _seconds(key: str, value: Duration, least_s: float) -> float:
             refuse_months(key, value)
     except BadRequest as error:
         raise ConfigError(error.message) from None
+    # A duration above 3e9 seconds, about 95 years, is shortened and not refused.
     seconds = min(to_seconds(key, value, error=ConfigError, longest=None, required=True), 3e9)
     warn_if_date(key, seconds)
     if seconds < least_s:

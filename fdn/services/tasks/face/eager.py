@@ -102,6 +102,7 @@ class EagerPort(Port):
     def __init__(self, propagates: bool, warnings: WarningLog | None = None) -> None:
         super().__init__(warnings)
         self.tasks: list[EagerTask] = []
+        # Whether a task's error is raised to its submitter. Otherwise it is logged.
         self._propagates = propagates
 
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
@@ -142,10 +143,12 @@ class EagerPort(Port):
         )
         run.task = task
         self.tasks.append(task)
+        # The last app of this process that has declared the name, or None.
         app = declaring_apps.get(run.name)
         definition = run._definition
         if definition is None or not (definition.app or definition.limits.queue_of):  # a name, or a stub
             definition = app and app.tasks.get(run.name)
+        # A shared task belongs to no app, and uses the hooks of the newest one. `_newest` is a weak reference.
         if app is shared_tasks:
             app = AppContents._newest()
         if definition is not None and not definition.is_workflow:
@@ -177,6 +180,7 @@ class EagerPort(Port):
             values = signature.read(packed)
             values |= {key: self._supply(kind, context, new) for key, kind in signature.supplied.items()}
             about = FunctionRun("task", task.name, task.id, task.attempts)
+            # Store the values behind the properties that hooks read from `FunctionRun`.
             about._note(rule=rule, supplied=tuple(signature.supplied))
             call = (runner.hooks, about, definition.function, *signature.call_with(values))
             try:
@@ -184,6 +188,7 @@ class EagerPort(Port):
             except Exception as error:
                 if not rule.should_retry(type(error)):
                     raise
+                # A `RetryAfter` may give the next attempt other arguments.
                 packed = next_arguments(definition, error, packed) or packed
 
     def _supply(self, kind: type, context: TaskContext, new: NewTask) -> object:
@@ -221,6 +226,7 @@ def _off_loop(work: Callable[[], None]) -> None:
 
 
 def _await_call(*call: Any) -> Any:
+    """Run `call_with_hooks` with these arguments on an event loop, and block until it has its result."""
     async def run() -> Any:
         result = call_with_hooks(*call)
         return await result if inspect.isawaitable(result) else result

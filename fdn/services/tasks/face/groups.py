@@ -48,6 +48,7 @@ class TaskGroup(Handle, Generic[_R]):
         self.name = name
         self._port = port
         self._sender = TaskSender.of(port)
+        # The name of a named group, or the ids of the tasks.
         self._members = members
         self._run_of = run_of
         self._has_warned = False
@@ -81,6 +82,8 @@ class TaskGroup(Handle, Generic[_R]):
         ends: dict[str, TaskEnd] = {}
         for start in range(0, len(ids), PAGE_MAX):
             while left := [it for it in ids[start : start + PAGE_MAX] if it not in ends]:
+                # A task that waits here lends its slot meanwhile. The pair names an awaited task for deadlock
+                # detection.
                 found = await with_lent_slot(self._sender.poll(self.name, left, ends_at), (self.name, left[0]))
                 if not found:
                     raise DeadlineExceeded(f"task {self.name} {left[0]} has not ended within {timeout_s:g} s")
@@ -96,6 +99,8 @@ class TaskGroup(Handle, Generic[_R]):
         # A list of ids names a task once for each of the group's own submissions.
         own = collections.Counter(list(whole.states) if isinstance(self._members, str) else self._members)
         unfinished = [key for key, it in whole.states.items() if it not in ENDED]
+        # `merges` excludes the submission that stored the task. So a task with fewer merges than `own` serves only this
+        # group.
         ids = [it for it in unfinished if whole.merges.get(it, 0) < own[it]]
         if skipped := len(unfinished) - len(ids):
             text = "a cancelled group of %s has spared %d of its tasks, which stand for other submissions too"

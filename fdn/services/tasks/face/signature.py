@@ -68,11 +68,14 @@ class TaskSignature:
         kinds = {key: _with_default(hints.get(key, Any), it.default) for key, it in self.stored.parameters.items()}
         self._decoders = {key: self._decoder(key, kind) for key, kind in kinds.items()}
         self._checking_decoders = {key: self._decoder(key, kind, checks=True) for key, kind in kinds.items()}
+        # `_is_positional` covers the stored parameters, and `_positional_names` all of them. They enable the fast paths
+        # of `bind` and `call_with`.
         self._is_positional = all(it.kind <= it.POSITIONAL_OR_KEYWORD for it in self.stored.parameters.values())
         is_positional = all(it.kind <= it.POSITIONAL_OR_KEYWORD for it in parameters.values())
         self._positional_names = tuple(parameters) if is_positional else None
         self.texts = tuple(key for key in self.stored.parameters if _is_text(hints.get(key)))
         self.is_judged = any(getattr(it, "is_judged", False) for it in self._checking_decoders.values())
+        # A cache of the described types for `report_changes`, by parameter.
         self._descriptions: dict[str, Any] = {}
         self._samples = PayloadSamples()
         self._result = self._decoder("return", hints.get("return", Any))
@@ -214,6 +217,7 @@ def _is_text(kind: Any) -> bool:
         return _is_text(kind.__origin__)
     if typing.get_origin(kind) in (typing.Union, types.UnionType):
         return all(it is type(None) or _is_text(it) for it in typing.get_args(kind))
+    # `__supertype__` is the base of a `NewType`.
     return getattr(kind, "__supertype__", kind) is str
 
 
@@ -224,6 +228,7 @@ def _flow_class() -> type | None:
 
 def _supplied_kind(hint: Any) -> type | None:
     """Return the class that fdn supplies for an annotation, or None for a stored parameter."""
+    # Without `Flow`, `Context` only fills its place in the tuple below.
     flow = _flow_class() or Context
     is_optional = type(None) in typing.get_args(hint)
     for kind in typing.get_args(hint) if is_optional else (hint,):

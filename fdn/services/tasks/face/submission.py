@@ -39,6 +39,7 @@ _OPTIONS: Final = ("id", "after", "at", "priority")
 _CONDITIONAL_OPTIONS: Final = frozenset(("unique", "debounce", "expires"))
 _PLAIN: Final = SCALARS | {dict, list, tuple}
 _ID_CHARACTERS_MAX: Final = 250
+# A duration of this many seconds, about 32 years, is probably a time since 1970, and is refused.
 _EPOCH_MIN: Final = 1e9
 _PAST_S: Final = 60.0  # a start time less far in the past causes no warning
 _WARNED_NAMES_MAX: Final = 1000
@@ -81,6 +82,7 @@ def read_call(
                     f"{it.name}= is both an option of submit and a parameter of task {name}",
                     hint=f"pass the parameter by position, or as kwargs={{{it.name!r}: ...}}",
                 )
+    # True is `checks`.
     return name, new_task(name, definition, args, kwargs, wall, True, warn, **chosen)
 
 
@@ -184,11 +186,13 @@ def _check(
     try:
         arrived = signature.read(task.packed, checks=warn is not None, warn=warn)
     except BadRequest as error:
+        # An error with the fact `warning` is a refused warning, which is raised for any size.
         if len(task.packed) <= INLINE_BYTES_MAX or "warning" in error.facts:
             raise
         signature.bind(args, kwargs)
         return  # a large argument of the wrong type fails later, in the run
     task.is_checked = True
+    # The given values, in the order of the parameters in `arrived`.
     sent = [*args, *map(kwargs.get, [*arrived][len(args) :])] if kwargs else [*args]
     if warn is not None and may_differ(sent, [*arrived.values()], task.packed):
         for key, value in signature.bind(args, kwargs).items():
@@ -218,6 +222,7 @@ def _set_merge_and_expiry(
     if debounce is not None:
         task.debounce_s = parse_duration_option("debounce", debounce, 0.0)
     if isinstance(expires, datetime.datetime):
+        # 0 would mean no expiry, and `NewTask` allows at most 1e10.
         task.expires_at = min(max(1.0, expires.timestamp()), 1e10)
     elif expires is not None:
         task.expires_s = parse_duration_option("expires", expires, 0.001)
@@ -232,6 +237,7 @@ def _apply_declared_options(task: NewTask, definition: TaskDefinition) -> None:
     """
     policy = definition.policy()
     apply_declared_times(task, policy)
+    # A stub has neither an `app` nor, unlike a Django task, a `queue_of`.
     is_keyed = policy.unique is not None or (task.debounce_s is not None and bool(definition.app or policy.queue_of))
     if task.unique is True:
         task.unique = unique_key(task, task.packed, policy, ())

@@ -39,6 +39,7 @@ class TaskNameMethods(Handle):
     def __init__(self, port: Port) -> None:
         self._port = port
         self._sender = TaskSender.of(port)
+        # The last arguments of `_warn_if_unfit`, so that equal schedules are checked once.
         self._checked_call: object = None
 
     async def pause(self, name: Callable[..., Any] | str) -> bool:
@@ -94,6 +95,7 @@ class TaskNameMethods(Handle):
         except ConfigError as error:
             raise BadRequest(error.message, hint=error.hint) from None
         warn = self._port.warnings.warn_or_refuse
+        # This only checks and encodes the arguments, and submits nothing. True is `checks`.
         new = new_task(name, definition, valid_arguments(args), kwargs or {}, self._port.wall, True, warn)
         if len(new.packed) > INLINE_BYTES_MAX:
             raise BadRequest(f"the arguments of a schedule of {name} exceed 16 KiB", hint="pass a key to the data")
@@ -131,6 +133,8 @@ class TaskNameMethods(Handle):
         try:
             if definition is None:
                 own = await self._sender.send_request(CountTasks(name))
+                # `takes` is set once a node has declared the name. Search all names unless it is known not to head
+                # several queues.
                 if not any(it.takes is not None and it.queue_of != name for it in own):
                     known = await self._sender.send_request(CountTasks())
                     return [it.name for it in known if name in (it.name, it.queue_of)] or [name]

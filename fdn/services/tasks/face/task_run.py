@@ -88,6 +88,7 @@ class TaskRun(Handle, Generic[_R]):
         """
         timeout_s = to_seconds("timeout", timeout)
         ends_at = self._port.steady() + (math.inf if timeout_s is None else timeout_s)
+        # A task that waits here lends its slot meanwhile. The pair names the awaited task for deadlock detection.
         end = await with_lent_slot(self._sender.wait(self.name, self.id, timeout_s), (self.name, self.id))
         if end is None:
             raise DeadlineExceeded(
@@ -275,6 +276,7 @@ class TaskRun(Handle, Generic[_R]):
         if args is None:
             return None
         warn = self._port.warnings.warn_or_refuse
+        # True is `checks`: the arguments are validated as new input.
         return new_task(self.name, self._definition, args, {}, self._port.wall, True, warn, id=self.id)
 
     async def _await_reply(
@@ -289,6 +291,7 @@ class TaskRun(Handle, Generic[_R]):
             request.wait_s = wait_s
             return self._sender.send_request(request, wait_s + self._port.timeout_s)
 
+        # Poll until a reply has a value. `outage_s=0` adds no retries to those of `send_request`.
         reply = await self._port.poll(
             poll_once, lambda it: it.packed, timeout_s=timeout_s, wait_s=_POLL_S_MAX, outage_s=0
         )

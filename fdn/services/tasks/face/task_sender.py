@@ -53,6 +53,7 @@ from fdn.system_requests.typed import Port, Request
 __all__ = ("TaskSender",)
 
 _A = TypeVar("_A")
+# A request that has timed out is retried only if at least this much time is left.
 _RETRY_TIMEOUT_S_MIN: Final = 1.0
 _BACKOFF_S: Final = 0.2
 _LOST_NODES_MAX: Final = 3
@@ -61,6 +62,7 @@ _OLD_NODE_S: Final = 60.0  # time for which requests omit a field, after a node 
 _NEWER_FIELDS: Final = {"order": "", "accepts": None}
 # With more background tasks than this, new polls are delayed, and no early wait is sent.
 _POLLS_UNPACED: Final = 256
+# A poll is followed by a sleep if more ids remain than `_IDS_UNPACED`, plus `_IDS_PER_END` for each outcome.
 _IDS_UNPACED: Final = 64
 _IDS_PER_END: Final = 4
 _PACE_S: Final = 0.02
@@ -68,6 +70,7 @@ _PACE_S: Final = 0.02
 _EARLY_WAIT_S: Final = 0.5
 _BATCH_BYTES_MAX: Final = 512 * 1024
 _NEED_UPGRADE: Final = (EnqueueTasks, PauseTasks, PutSchedule, ListGroup)  # version 0.2.0 lacks these requests
+# The futures of the waiting callers, by task id.
 _Waiters = dict[str, list["asyncio.Future[TaskEnd]"]]
 # a task, the future of its stored id, and whether its id is generated
 _Submission = tuple[NewTask, "asyncio.Future[str]", bool]
@@ -78,6 +81,8 @@ class TaskSender:
 
     def __init__(self, port: Port) -> None:
         self._port = port
+        # By task name. A name is present here, or in `_waits`, exactly while a background task is due to send its
+        # entries.
         self._submissions: dict[str, list[_Submission]] = {}
         # the early wait of each task in the batch just sent, or None without one; by name and id
         self._early_waits: dict[tuple[str, str], asyncio.Future[TaskEnd] | None] = {}
@@ -201,6 +206,7 @@ class TaskSender:
         try:
             while waiting:
                 _, end = next(_batches([task for task, _, _ in waiting[: PAGE_MAX + 1]]))
+                # Leave out the submissions whose callers were cancelled: their futures are done.
                 if batch := [each for each in waiting[:end] if not each[1].done()]:
                     await self._send_with_waits(name, batch)
                 del waiting[:end]

@@ -62,6 +62,7 @@ def _edges(queue: "TaskQueue", task_id: str) -> list[AwaitedTask]:
         return [(name, first)] if record.state == "scheduled" else []
     if record.state != "waiting" or store.row.paused_at:
         return []
+    # A blocked task waits for its `per` key. `store.held` has the tasks that are granted to a node.
     if record.is_blocked and queue.granter.keys.is_full(record.key):
         return [(name, it.id) for it in store.held.values() if it.key == record.key]
     if queue.granter.is_full():
@@ -90,6 +91,7 @@ class DeadlockDetector:
         self.name = name
         self._send_request = send_request
         self._waits = waits
+        # The tokens of the runs that the current rotation has already searched from.
         self._chased: set[int] = set()
         self._suspect = 0  # the token of the run that the last check has found deadlocked
         self.deadlocked: tuple[str, AwaitedTask] | None = None
@@ -101,6 +103,7 @@ class DeadlockDetector:
             await asyncio.sleep(_CHECK_INTERVAL_S)
             waits = self._waits()
             with contextlib.suppress(Error):  # no leader replies, or its version is 0.2.0
+                # Also send an empty report, which clears the earlier waits at the leader.
                 if waits or is_reported:
                     is_reported = True
                     await self._send_request(
@@ -143,4 +146,5 @@ class DeadlockDetector:
                     return False
                 edges.update(set(found) - seen)
             seen |= edges
+        # Edges remain only if the search has given up at `_EDGES_MAX`, which counts as no deadlock.
         return not edges

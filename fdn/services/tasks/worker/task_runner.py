@@ -71,8 +71,10 @@ _BACKOFF: Final = Backoff(0.05, 0.5)
 # consecutive failed requests that are tolerated before the next one is reported as a problem
 _QUIET_FAILURES: Final = 4
 _REFUSAL_BACKOFF_S: Final = 5.0
+# The shortest time between two progress reports of a run.
 _PROGRESS_S: Final = 0.25
 _RESERVED_S: Final = 0.25  # time for which a slot of the node stays reserved for this name's next grant
+# The largest fraction that is randomly added to a retry's backoff.
 _JITTER: Final = 0.1
 _STALE_S: Final = 1.0  # the age from which a grant is confirmed before its run begins; no node is declared dead sooner
 _AWAITED_MAX: Final = 16  # awaited tasks of one run that deadlock detection follows
@@ -106,10 +108,13 @@ class TaskRunner:
         if self._signature.takes_flow and not definition.is_workflow:
             raise ConfigError(f"task {self._name} takes fdn.Flow", hint="declare it with @app.workflow")
         self._loop = asyncio.get_running_loop()
+        # `_setting` names the setting that gives the size. It is empty if the task declares its own.
         size, self._setting = slots_of(definition, host.settings)
         self._slots = Slots(size, lent_max=host.settings.lent_max if self._setting else 0, on_lend=self._offer_more)
         self._node_slots = None if definition.is_workflow else host.slots  # a workflow takes none; its steps do
         self._takes_more = True
+        # It begins above the numbers of this node's earlier processes, because the leader ignores a pull with a lower
+        # number.
         self._pull_number = first_sequence_number(host.started_at)
         self._offered = 0  # the slots that the open pull has offered
         self._is_idle_pull = False  # whether the open pull is an idle long poll, which has no regular timeout
@@ -129,6 +134,7 @@ class TaskRunner:
         # Identifies this node's code, so that the leader can offer a task that does not fit it to other builds.
         self._build = self._signature.digest()
         self._origin = definition.origin
+        # Runs `deadlocks.watch` while some run waits for a task.
         self._watching: asyncio.Task[None] | None = None
         self.deadlocks = DeadlockDetector(self._name, host.send_request, self._awaited)
         self.outcomes: collections.Counter[str] = collections.Counter()
@@ -215,6 +221,7 @@ class TaskRunner:
         is_idle = not self._held and not self._blocked and self.refusal is None
         # The capacity of worker processes changes without notice, so their pulls must time out regularly.
         self._is_idle_pull = is_idle and bool(slots) and free != 0 and self._place.pool is None
+        # The arguments follow the order of the fields. `free` is the field `room`, and `_is_idle_pull` is `stands`.
         return messages.PullTasks(
             self._name,
             *identity,
@@ -263,6 +270,7 @@ class TaskRunner:
 
     async def _pull_all(self) -> None:
         failures = 0
+        # A draining runner keeps pulling while runs are in progress, because replies also carry revocations.
         while self._takes_more or not all(run.is_ending for run in self._held.values()):
             if (pool := self._place.pool) is not None and pool.start_failure:
                 self._recovering = self._recovering or self._background.spawn(self._await_workers(pool))
@@ -280,6 +288,8 @@ class TaskRunner:
                 self._revoke(token)
             for grant in reply.grants:
                 if grant.token not in self._held and grant.token not in reply.revoked:
+                    # The leader held the pull for `waited_s`, so the grant was still valid at this time on the local
+                    # clock.
                     self._begin(grant, min(sent_at + reply.waited_s, self._host.clock()))
             if reply.grants and pull.room == 0:  # a leader of version 0.2.0 does not read `room`
                 await asyncio.sleep(_BACKOFF.max_s)
@@ -304,6 +314,7 @@ class TaskRunner:
         return _decode(reply)
 
     def _report(self, report: RunReport) -> None:
+        # `_send_reports` runs until the list is empty, so only the first report starts it.
         if not self._reports:
             self._reporting = self._background.spawn(self._send_reports())
         self._reports.append(report)
@@ -388,6 +399,8 @@ class TaskRunner:
         report = RunReport(run.grant.token, "stopped") if task.cancelled() else task.result()
         report.progress = run.progress
         if self._host.clock() - run.valid_at > _STALE_S:
+            # This node may have been declared dead meanwhile. With the id, the leader finds the task without a valid
+            # token.
             report.id = run.grant.id
         self.outcomes["misfit" if report.is_misfit else report.outcome] += 1
         if (thread := run.holding.blocked) is None or thread.done():
@@ -509,7 +522,10 @@ class TaskRunner:
             if is_decoding and isinstance(error, BadRequest):
                 return self._mismatch_report(grant, error)
             self._meter.failed(began, scope, "", error)
+            # A worker process sets the fact `bad_result` if it cannot send the function's result.
             if isinstance(error, BadRequest) and (has_returned or error.facts.get("bad_result")):
+                # The function has succeeded, but its result cannot be stored. For a child, the parent's entry then
+                # counts as having an effect.
                 error.facts["unstored_result_of"] = grant.id
             return (
                 self._error_report(grant, error, packed)

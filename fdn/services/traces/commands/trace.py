@@ -99,6 +99,7 @@ def show(invocation: Invocation, /, trace_id: str, also: tuple[str, ...]) -> Non
     if invocation.is_json:
         invocation.emit(trace)
         return
+    # It is a divisor, so it must not be 0.
     total_ms = trace["duration_ms"] or 1.0
     echo(f"trace {trace['trace_id']} at {format_clock(trace['at'])}: {format_milliseconds(trace['duration_ms'])}", "")
     invocation.emit([_waterfall_row(span, total_ms) for span in trace["spans"]], *_WATERFALL)
@@ -145,6 +146,7 @@ def _add_clusters(invocation: Invocation, trace: dict[str, Any], contexts: tuple
     from fdn.services.traces.tree import SpanRecord, assemble
 
     records = msgspec.convert(trace.pop("records"), list[SpanRecord])
+    # Drop the `FDN_` variables, so that each context alone selects its cluster and key.
     env = {name: value for name, value in invocation.env.items() if not name.startswith("FDN_")}
     for context in contexts:
         with connected(dataclasses.replace(invocation, context=context, join=(), env=env)) as client:
@@ -165,6 +167,7 @@ def _add_clusters(invocation: Invocation, trace: dict[str, Any], contexts: tuple
 
 
 def _waterfall_row(span: Mapping[str, Any], total_ms: float) -> dict[str, Any]:
+    # The bar's offset in characters. The format below pads or cuts the timeline to its width.
     start = min(_TIMELINE_WIDTH - 1, int(span["start_ms"] / total_ms * _TIMELINE_WIDTH))
     bar = ("#" if span["critical_ms"] else "-") * max(1, round(span["duration_ms"] / total_ms * _TIMELINE_WIDTH))
     kind = "" if span["kind"] == "call" else f" ({span['kind']})"

@@ -45,6 +45,7 @@ def _version(text: str) -> str:
     numbers = text.strip().lstrip("vV").split(".")
     if text and not all(map(str.isdecimal, numbers)):
         raise click.BadParameter("expected a version of fdn, such as 0.2.0")
+    # Pad to three numbers, so that `0.3` becomes `0.3.0`. An empty text means that no version is given.
     return text and ".".join(numbers + ["0"] * (3 - len(numbers)))
 
 
@@ -107,6 +108,7 @@ def run(invocation: Invocation, /, words: Sequence[str], resume: bool, again: bo
 
     Exit status 9 after a halt, and 130 after Ctrl-C. --resume continues in both cases.
     """
+    # `given` holds the remaining options by name. `patterns` is `--node`.
     if resume and (again or given["patterns"] or given["stateless"]):
         raise click.UsageError("--resume keeps the nodes of the unfinished run; omit --again, --node and --stateless")
     restart = RestartCommand(words) if words else None
@@ -161,6 +163,8 @@ def confirm_upgrade(invocation: Invocation, /, yes: bool, force: bool) -> None:
     """Let the nodes write formats that the former version cannot read. You cannot go back afterwards."""
     with connected(invocation) as client:
         found = upgrade_status(versioned_members(client))
+        # `FIRST_VERSION` is fdn's first release. A cluster with such a member cannot be confirmed, even if all versions
+        # agree.
         if found["state"] == "mixed" or FIRST_VERSION in found["versions"]:
             raise Conflict(
                 f"the upgrade cannot be confirmed: {listed_versions(found)}", hint="upgrade every member first"
@@ -186,6 +190,7 @@ def _unfinished_run(store: RestartRecordStore, health: ClusterHealth) -> Restart
     if any(log.name == "consensus" and log.outage for log in health.logs):
         return None
     found = store.read()
+    # `is_driven` means that a command still runs this upgrade.
     if found is not None and found.is_driven:
         raise Conflict(f"process {found.pid} on {found.host} runs an upgrade", hint="see `fdn upgrade status`")
     return found if found is not None and found.state != "done" else None
@@ -211,6 +216,7 @@ def _record_to_run(
             f"the last run is unfinished: {unfinished.reason or count}",
             hint="pass --resume to continue it, or --again to begin anew",
         )
+    # The node at which the abandoned run has stopped restarts first.
     first = unfinished.current if unfinished is not None and unfinished.current in health.members else ""
     names = _select_nodes(observer, health, given["patterns"], given["stateless"], given["to"], first)
     baseline = msgspec.structs.replace(health.baseline(), client_services=observer.client_services())

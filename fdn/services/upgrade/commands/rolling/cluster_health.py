@@ -86,6 +86,7 @@ class ClusterHealth(msgspec.Struct, frozen=True):
 
     def baseline(self) -> HealthBaseline:
         """Return the baseline with which `regressions` compares later snapshots."""
+        # None stays None: it means that the problems are unknown, and not that there are none.
         problems = self.problems and {key for key, (level, _) in self.problems.items() if level != "notice"}
         services = {service: sorted(nodes) for service, nodes in self.services.items()}
         return HealthBaseline(sorted(self._serving()), services, None if problems is None else sorted(problems))
@@ -100,6 +101,7 @@ class ClusterHealth(msgspec.Struct, frozen=True):
             unavailable = [it for it in others if it not in serving or it in log.lagging]
             if log.outage:
                 found.append(f"{log.name}: {log.outage}")
+            # If no other replica is unavailable, waiting cannot help. `interruptions` reports that case.
             elif name in log.holders and unavailable and 2 * (len(others) - len(unavailable)) <= len(log.holders):
                 reasons = (f"{it} {'has not caught up' if it in serving else 'does not serve'}" for it in unavailable)
                 found.append(f"{log.name} would lose its majority: {', '.join(reasons)}")
@@ -109,7 +111,9 @@ class ClusterHealth(msgspec.Struct, frozen=True):
         """Return the logs and services that are unavailable while a node is down, however long the restart waits."""
         # A stopping voter hands its vote over, or gives it up, if any other member can hold the log.
         successors = [it for it in self.members.values() if it.is_running and it.role not in ("stateless", "witness")]
+        # The comparison of booleans means that a node with a disk needs a successor with a disk.
         has_successor = any(it.name != name and it.has_disk >= self.members[name].has_disk for it in successors)
+        # A log with fewer than three replicas has no majority while one is down.
         logs = [it.name for it in self.logs if name in it.holders and len(it.holders) < 3]
         logs = [it for it in logs if it != "consensus" or not has_successor]
         services = [f"service {service}" for service, nodes in self.services.items() if [*nodes] == [name]]
@@ -124,6 +128,7 @@ class ClusterHealth(msgspec.Struct, frozen=True):
         return {
             key: sentence
             for key, sentence in self._find_regressions(before)
+            # An id has the form `KIND:SUBJECT`, which may end with `@NODE`. Each of these prefixes selects it too.
             if not any(fnmatch.fnmatchcase(key, it) or key.startswith((f"{it}:", f"{it}@")) for it in ignored)
         }
 

@@ -23,7 +23,9 @@ _LIVING: Final = ("alive", "suspect")
 _DIALS_MAX: Final = 3  # members to try; behind forwarded ports, no advertised address works
 _DIAL_S: Final = 2.0
 _ENTRIES_BEHIND_MAX: Final = 256  # a follower under load is always a little behind
+# The same limit for a replica of a stream or a partition.
 _BATCHES_BEHIND_MAX: Final = 16
+# A voter also counts as lagging if its last contact is older than this.
 _CONTACT_MS_MAX: Final = 2000
 _PAGE: Final = 200
 
@@ -40,6 +42,7 @@ class ClusterObserver:
         self._invocation = invocation
         self._exit_stack = contextlib.ExitStack()
         self._client: Client | None = None
+        # The members as last listed, with their versions. `_connect` chooses among them.
         self._rows: list[dict[str, Any]] = []
         self._avoided = ""
         self.cluster, self.has_consensus = "", False
@@ -111,6 +114,8 @@ class ClusterObserver:
         from fdn.sync import Client
 
         rows = [it for it in self._rows if it["status"] == "alive" and it["endpoints"].get("coordination")]
+        # The best member sorts last: first by not being avoided, then by the newest version, then by not being
+        # stateless.
         rows.sort(key=lambda it: (it["name"] != self._avoided, version_key(it["version"] or ""), not _is_stateless(it)))
         for row in reversed(rows[-_DIALS_MAX:]):
             endpoint = row["endpoints"]["coordination"]
@@ -142,6 +147,7 @@ def _boot(row: dict[str, Any]) -> str:
 
 def _member(row: dict[str, Any]) -> MemberHealth:
     raft_status, endpoint = _raft_status(row), row["endpoints"].get("coordination")
+    # Each item is a text or false, and the first text is reported.
     faults = (
         row["status"] != "alive" and f"its status is {row['status']}",
         not row["reachable"] and "it is unreachable",
@@ -195,6 +201,7 @@ def _replicated_log(name: str, info: dict[str, Any]) -> ReplicatedLog:
     # "holders" names the replicas.
     followers, words = [it for it in info["holders"] if it != info["leader"]], info["problem"].replace(",", " ").split()
     lagging = [it for it in followers if info["behind"].get(it, 0) > _BATCHES_BEHIND_MAX or it in words]
+    # With followers, an empty "behind" means that the leader has not replied.
     is_out = not info["leader"] or (followers and not info["behind"])
     return ReplicatedLog(name, info["holders"], lagging, (info["problem"] or "it has no leader") if is_out else "")
 
@@ -202,6 +209,7 @@ def _replicated_log(name: str, info: dict[str, Any]) -> ReplicatedLog:
 def _services(client: "Client") -> dict[str, set[str]]:
     found: dict[str, set[str]] = {}
     for row in send_request(client, "fdn.node.services"):
+        # A row with "clusters" is an instance in another cluster.
         if _is_working(row) and not row.get("clusters"):
             found.setdefault(row["service"], set()).add(row["node"])
     return found

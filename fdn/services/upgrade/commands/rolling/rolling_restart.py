@@ -24,7 +24,9 @@ from fdn.values.units import format_duration
 __all__ = ("RestartLimits", "RollingRestart")
 
 _POLL_S: Final = 0.5
+# The interval of the record's heartbeat, and also the time for which a failing write is retried.
 _WRITE_EVERY_S: Final = 10.0
+# The shortest time between two progress lines of one wait.
 _REPORT_AFTER_S: Final = 3.0
 _TERMINATE_GRACE_S: Final = 5.0
 _SHOWN_MAX: Final = 3
@@ -68,6 +70,7 @@ class RollingRestart:
     ) -> None:
         self._observer, self._store, self._record = observer, store, record
         self._command, self._limits = command, limits
+        # The number of SIGINT and SIGTERM signals so far.
         self._signals = 0
         self._written_at = 0.0
         self._prefix = ""
@@ -88,6 +91,7 @@ class RollingRestart:
                     self._restart_and_verify(name)
                 record.state = "done"
             except _HaltError as halt:
+                # The prefix is `[N/TOTAL] NAME: `. The reason keeps only its name.
                 record.state, record.reason = "halted", f"{self._prefix.partition(' ')[2]}{halt}"
             except KeyboardInterrupt:
                 record.state = "interrupted"
@@ -98,6 +102,8 @@ class RollingRestart:
         record, began_at = self._record, time.monotonic()
         self._observer.avoid(name)
         member = self._member(name)
+        # `record.boot` identifies the process before the restart. Skip the restart only if a new process of this node
+        # runs.
         if record.current != name or member.boot == record.boot or not member.is_running:
             if member.is_running:
                 self._poll_until("it is not safe to stop", lambda: self._why_unsafe(name), self._limits.wait_s)
@@ -119,6 +125,7 @@ class RollingRestart:
         """Return a member's current health. An unknown name counts as a member that is down."""
         found: dict[str, MemberHealth] = {}
 
+        # It returns no reason to wait, so the poll repeats only while the request raises.
         def check() -> list[str]:
             found.update(self._observer.members())
             return []
@@ -151,6 +158,7 @@ class RollingRestart:
                     member.name, "fdn.restart.begin", {"why": "fdn upgrade run", "force": True}
                 )
             except Error as error:
+                # If the request may have taken effect, go on: the caller waits for the node's return.
                 if not error.facts.get("maybe_carried_out"):
                     raise _HaltError(f"it cannot be asked to restart: {error.message}") from None
             return
@@ -161,6 +169,7 @@ class RollingRestart:
         try:
             status = self._wait_for(process)
         finally:
+            # `terminate` and `kill` do nothing to a command that has already ended.
             process.terminate()
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(_TERMINATE_GRACE_S)
