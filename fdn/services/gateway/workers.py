@@ -76,7 +76,8 @@ class PollingWorker(RemoteWorker):
 
     def __init__(self, workers: "PollingWorkers", name: str, peer: str, options: dict[str, Any]) -> None:
         super().__init__(name, peer, workers.start)
-        key = peer.removesuffix("-http")  # empty without tokens
+        # `peer` is the requester's name in the access rules: its key, which is empty without tokens, and `-http`.
+        key = peer.removesuffix("-http")
         self.title = f"the HTTP worker of {name}" + (f" with the key {key}" if key else "")
         self.refusal: BaseException | None = None
         self._workers = workers
@@ -115,6 +116,8 @@ class PollingWorker(RemoteWorker):
             self._offered.remove(leased := waiting[0])
             leased.lease_s = lease_s
             leased.renew()
+            # `settle` resolves the future `run.begun`, and only its first call counts. A run has begun once a poll has
+            # it.
             leased.run.settle(is_begun=True)
             return leased
         finally:
@@ -143,9 +146,11 @@ class PollingWorker(RemoteWorker):
                 self.abandoned[leased] = asyncio.get_running_loop().time()
                 ended = self.start(self._hold_slot(leased))
                 if run.holding is not None:
+                    # `holding` is the run's slots at its caller. They stay taken until the task `ended` is done.
                     run.holding.blocked = ended
             raise
         finally:
+            # `_hold_slot` finishes an abandoned run.
             if leased not in self.abandoned:
                 self._finish(leased)
         if isinstance(outcome, Exception):
@@ -168,6 +173,7 @@ class PollingWorker(RemoteWorker):
 
     def _response_body(self, run: WorkerRun) -> dict[str, Any]:
         """Return the response body that describes a run to the HTTP worker."""
+        # Encoding and decoding again yields a copy that consists of plain values.
         body: dict[str, Any] = PLAIN.decode(encode_inline(run.body))
         names, args = self._options.get("parameters", ()), body.get("args", ())
         # Pass positional arguments by name if the worker has listed its parameter names, and none collides.
@@ -176,6 +182,7 @@ class PollingWorker(RemoteWorker):
         if (scope := current_scope()) is not None and scope.trace_id:
             body["traceparent"] = traceparent_of(scope.trace_id.hex(), scope.span_id.hex(), scope.flags)
         body["headers"] = dict(scope.headers or {}) if scope is not None else {}
+        # `write_reply` encodes one value as JSON.
         return {key: msgspec.Raw(write_reply(it, self._workers.warn, self.title)) for key, it in body.items()}
 
     async def _hold_slot(self, leased: LeasedRun) -> None:
@@ -190,6 +197,7 @@ class PollingWorker(RemoteWorker):
         """Remove an ended run, and free its slot."""
         # This stops the timer. An outcome that is already set stays.
         leased.end(b"")
+        # This has an effect only if no poll has taken the run.
         leased.run.settle(is_begun=False)
         del self._workers.leased[leased.id]
         self.running -= 1
@@ -222,6 +230,7 @@ class PollingWorkers:
         self.leased: dict[str, LeasedRun] = {}
         self._kernel = kernel
         self.warn = kernel.warnings.warn
+        # by name, peer, and the options as sorted JSON
         self._workers: dict[tuple[str, str, bytes], PollingWorker] = {}
         self._tasks = TaskSet("fdn-gateway-workers")
 
@@ -237,6 +246,7 @@ class PollingWorkers:
         if key not in self._workers:
             limit = self._kernel.settings.calls.client_services_max
             own = sum(it.peer == peer for it in self._workers.values())
+            # One token may use at most half of the limit.
             if len(self._workers) >= limit or own >= max(1, limit // 2):
                 message = f"this gateway has {len(self._workers)} workers, {own} of this token"
                 raise Overloaded(f"{message} (calls.client_services_max)", hint="poll with the same options each time")

@@ -99,6 +99,7 @@ class RemedyExperiment:
         self._limit_s = settings.check_s / 2  # the longest span
         self._baseline: dict[CallGauge, float] = {}  # the baseline: the share of bad calls without the remedy
         self._lag_s = 0.0
+        # empty until `prove` begins
         self.suspects: list[int] = []
         self.recoveries = 0
 
@@ -133,6 +134,7 @@ class RemedyExperiment:
         self._limit_s = min(self._settings.check_s, max(_SPAN_TIMEOUT_S, 2 * _BASELINE_BAD * gap_s))
         failing = [gauge for gauge, it in zip(self._gauges, self._counts(span), strict=True) if it.bad >= _CALLS_MIN]
         self._gauges = [_on_failing_nodes(it, span) for it in failing] or self._gauges
+        # Treat a random half of the nodes of each gauge that has no treated node yet.
         for gauge in sorted(self._gauges, key=lambda it: len(it.nodes)):
             if self._treated.isdisjoint(gauge.nodes):
                 self._treated.update(self._rng.sample(gauge.nodes, max(1, len(gauge.nodes) // 2)))
@@ -155,13 +157,16 @@ class RemedyExperiment:
                 raise Unproven(self._failure_reason())
         if self._lag_s:  # either the program applies changes late, or an outage has just ended
             self._lag_s = 0.0
+            # If the bad calls return promptly without the remedy, the program has no lag.
             self._lag_s = 0.0 if await self._fails_again(()) else self._settings.effect_s
             if not (weight := await self._recovers(may_lag=not self._lag_s)):
                 raise Unproven(self._failure_reason())
+        # The rounds of evidence that each suspect has so far.
         proof = dict.fromkeys(self.suspects, -1.0 if self._lag_s else 0.0)  # a late effect is weak evidence
         while unconfirmed := [it for it in self.suspects if proof[it] < rounds[it]]:
             tried = min(unconfirmed, key=proof.__getitem__)
             rest = [it for it in self.suspects if it != tried]
+            # If the calls stay good with the remedy for `rest` alone, `tried` is not a cause.
             if not await self._fails_again(rest):
                 if not rest:
                     raise Unproven("the calls were good without the remedy too")
@@ -176,6 +181,7 @@ class RemedyExperiment:
         # After a clean recovery the final one must be clean too (weight 1). Otherwise a partial one (0.5) is enough.
         if await self._recovers(is_last=True) < (1.0 if weight in (1.0, _CONTROL_WEIGHT) else 0.5):
             raise Unproven("the bad calls did not end with the remedy on all nodes")
+        # A remedy for slow calls must not turn them into failures, so count the failed calls too.
         errors = self._gauges[0]._replace(slow_s=0.0)
         last, usual = errors.tally([self._spans[-1][1]], errors.nodes), self.compared_calls(errors)[1]
         if self._gauges[0].slow_s and last.bad / last.calls > 2 * usual.bad / usual.calls + _MORE_ERRORS:
@@ -215,6 +221,7 @@ class RemedyExperiment:
             if weight := self._weight(best, span):
                 self._gauges = [best]
                 self.recoveries += 1
+                # `_lag_s` is the extra wait after each switch. It stays 0 unless a recovery comes late.
                 self._lag_s = self._settings.effect_s if is_late else self._lag_s
                 return weight
             if not is_decided(span, 0.0):
@@ -251,6 +258,7 @@ class RemedyExperiment:
             if is_enough(span, self._now() - began) or self._now() - began >= max_s:
                 break
             await asyncio.sleep(_POLL_S)
+        # Record two spans: the control group's, and last the treated nodes', which `_spans[-1]` therefore is.
         self._spans.append(((), {name: it for name, it in span.items() if name not in self._treated}))
         self._spans.append((tuple(applied), {name: it for name, it in span.items() if name in self._treated}))
         return span
@@ -261,6 +269,7 @@ class RemedyExperiment:
     def _classify(self, gauge: CallGauge, span: _Span, nodes: Collection[str], expected: str) -> str:
         """Classify a span as `good` or `bad`, or return "" if undecided. The unexpected result needs more calls."""
         seen, usual = gauge.tally([span], nodes), self._baseline[gauge]
+        # Bad: at least half the baseline's share of bad calls. Good: at most a third, and unlikely to be chance.
         if seen.bad >= max(2 if expected == "bad" else 4, seen.calls * usual / 2):
             return "bad"
         is_rare = seen.calls >= _CALLS_MIN * (1 if expected == "good" else 2) and seen.bad <= seen.calls * usual / 3
@@ -272,6 +281,7 @@ class RemedyExperiment:
         if control == "good" or self._classify(gauge, span, self._treated, "good") != "good":
             return 0.0
         seen = gauge.tally([span], self._treated)
+        # A clean recovery leaves at most 5% of the baseline's share of bad calls. A partial one counts half.
         is_clean = seen.bad <= seen.calls * self._baseline[gauge] / 20
         return (_CONTROL_WEIGHT if control else 1) * (1.0 if is_clean else 0.5)
 
@@ -301,6 +311,7 @@ class RemedyExperiment:
 def slow_limit_s(numbers: Mapping[str, float]) -> float:
     """Return the latency that separates a problem's slow calls from normal ones; 0 for a problem about errors."""
     usual_s = numbers.get("usual_s", numbers.get("siblings_median_s"))
+    # The geometric mean of the normal and the present median, but at least a quarter of the present one.
     return 0.0 if usual_s is None else max(math.sqrt(usual_s * numbers["median_s"]), numbers["median_s"] / 4)
 
 

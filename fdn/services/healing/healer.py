@@ -92,6 +92,7 @@ class HealingLoop:
         return Situation(
             now=self._kernel.wall(),
             problems={it.id: it for it in found},
+            # Before the first collection, the problems of all members are unknown.
             missing=frozenset(found.missing if found.collected_at else members),
             members={name: it for name, it in members.items() if it.status != "left"},
             policy=records.policy or HealingPolicy(),
@@ -120,6 +121,7 @@ class HealingLoop:
         situation = await self.observe(records)
         actions = [it if it.ended_at else self._with_outcome(it, situation) for it in records.actions]
         for index, action in enumerate(actions):
+            # Revise only the actions that had this outcome before this round.
             if action.outcome in ("helped", "right") and action in records.actions:
                 actions[index] = await self._revised(action, replace(situation, actions=actions))
         situation = replace(situation, actions=actions)
@@ -131,7 +133,9 @@ class HealingLoop:
         if not self._is_healer() or self._kernel.wall() - situation.now > _EVIDENCE_AGE_MAX_S:
             return
         running = next((it for it in actions if it.enabled and not it.ended_at), None)
+        # The running action is due if this node has not dispatched it in its present state.
         is_due = running is not None and (running.number, running.outcome) != self._dispatched
+        # The write also takes the healer's lease. It returns false if the policy or the ledger has changed meanwhile.
         if (actions != list(records.actions) or is_due) and await self._store.write(records, actions):
             self._actions = actions
             for action in actions:
@@ -205,6 +209,7 @@ class HealingLoop:
             if _has_ended(action, situation):
                 if remedy.was_done(action, situation):
                     return ended("right", f"the problem ended when that was done anyway, after {rough_duration(age_s)}")
+                # A problem also vanishes when its node does not reply, so wait. The node of `replace` is dead anyway.
                 is_unknown = action.node in situation.missing and age_s < action.within_s and action.remedy != "replace"
                 return action if is_unknown else ended("needless", f"the problem ended after {rough_duration(age_s)}")
             is_right = age_s >= self._settings.right_after_s
@@ -215,6 +220,7 @@ class HealingLoop:
             return ended("stopped", f"{event} after {rough_duration(age_s)}")
         if isinstance(remedy, ExperimentRemedy):
             task = self._experiment
+            # The experiment returns the action with its outcome. Until then, the action stays open.
             if task is None or not task.done() or self._dispatched[0] != action.number:
                 return action
             return replace(task.result(), ended_at=0.0 if task.result().outcome == "undoing" else situation.now)
@@ -235,6 +241,7 @@ class HealingLoop:
             return action
         if not action.enabled:
             was_done = remedy.was_done(action, situation)
+            # None means that the remedy cannot tell whether an operator or a crash has done the same.
             within_s = self._settings.check_s if was_done is None else self._settings.window_s
             if was_done or now - action.at > within_s or action.node in situation.missing:
                 return action
@@ -265,6 +272,7 @@ class HealingLoop:
             return
         request = ExecuteHealingAction(action.number, self._kernel.identity.node, action.outcome == "undoing")
         asked = await self._part.ask_all(request, members=executors, timeout_s=_DISPATCH_TIMEOUT_S)
+        # Only one executor's error counts: the target's, or else the first executor's if no executor has replied.
         refusal = asked.missing.get(action.node if action.node in executors else executors[0])
         if (
             refusal is None

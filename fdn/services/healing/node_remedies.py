@@ -90,6 +90,7 @@ class RestartRemedy(Remedy):
 
     async def act(self, action: HealingAction) -> None:
         record_restart(self.kernel.journal, action)
+        # Every executor records the restart, but only the target restarts.
         if self._is_own_process(action):
             await self.send_request(RestartNode(f"action {action.number}: {action.why}", AUTHOR))
 
@@ -99,6 +100,7 @@ class RestartRemedy(Remedy):
         return is_serving and process_of(member) != action.basis and super().has_helped(action, situation)
 
     async def relapse(self, action: HealingAction, situation: Situation) -> str:
+        """Return a sentence that shows that the hang or leak is back, or an empty string."""
         found = self._candidates(situation)
         for hang in (await self._hangs(found, situation)).values():
             if is_same_hang(hang, action, self.settings):
@@ -106,12 +108,14 @@ class RestartRemedy(Remedy):
         return next((it.sentence for it in found.get(action.node, ()) if it.id in action.problems), "")
 
     def was_done(self, action: HealingAction, situation: Situation) -> bool | None:
+        """Return whether the node was restarted anyway, by an operator or after a crash."""
         return process_of(situation.members.get(action.node)) != action.basis
 
     def _candidates(self, situation: Situation) -> dict[str, list[Problem]]:
         """Return the problems that a restart would end, by node. Hangs come first, then the fullest resources."""
         found: dict[str, list[Problem]] = {}
         problems = situation.of_kind("node_frozen", "node_gone", "resource_full")
+        # A hang has no `used_share`, so it sorts first.
         for problem in sorted(problems, key=lambda it: -it.numbers.get("used_share", math.inf)):
             if problem.node in situation.members and self._is_cured_by_restart(problem, situation):
                 found.setdefault(problem.node, []).append(problem)
@@ -133,9 +137,11 @@ class RestartRemedy(Remedy):
         member = situation.members[problem.node]
         if problem.kind == "resource_full":
             is_near = problem.numbers.get("left_s", 0.0) <= self.settings.leak_lead_s
+            # The problem's subject is `RESOURCE@NODE`.
             return is_near and member.status == "alive" and problem.subject.partition("@")[0] in _LEAKS
         if member.status == "dead":  # the members and the supervisor must agree that the node hangs
             return problem.kind == "node_frozen"
+        # For a member that is not dead, `node_gone` means that it is wedged.
         return problem.kind == "node_gone"
 
     def _is_own_process(self, action: HealingAction) -> bool:
@@ -199,12 +205,14 @@ class ReplaceRemedy(Remedy):
         return _living(situation)
 
     async def act(self, action: HealingAction) -> None:
+        # The id of the dead node.
         node = action.basis.rpartition("/")[0]
         _give_up_replicas(self, node)
         if (consensus := self.kernel.consensus.started_member) is not None:
             consensus.give_up_voter(node)
 
     def obsolete(self, action: HealingAction, situation: Situation) -> str:
+        """Return the event that makes the action pointless, or an empty string."""
         member = situation.members.get(action.node)
         return f"{action.node} came back" if member is not None and member.reachable else ""
 
@@ -213,6 +221,7 @@ class ReplaceRemedy(Remedy):
             it.reachable and it.standing and it.standing.role == "learner" for it in situation.members.values()
         )
         has_vote = action.basis.rpartition("/")[0] in _voters(situation)
+        # `problems[0]` is `node_gone`, and the rest are the under-replication problems (see `propose_steps`).
         is_vote_lost = has_vote and has_learner and action.problems[0] in situation.problems
         return not is_vote_lost and situation.problems.keys().isdisjoint(action.problems[1:])
 
@@ -244,6 +253,7 @@ class RepairRemedy(RestartRemedy):
     KIND = "repair"
 
     async def propose_steps(self, situation: Situation) -> list[HealingStep]:
+        # The problem's subject is `STEM@NODE`.
         damaged = [it for it in situation.of_kind("store_damaged") if it.subject.partition("@")[0] in _STORES]
         return [
             self.step(
@@ -271,6 +281,7 @@ class RepairRemedy(RestartRemedy):
         if folder is None or stem not in _STORES:
             raise Conflict(f"node {action.node} has no store {stem}", hint="see `fdn problems`")
         await super().act(action)
+        # The files are moved after the node has stopped, and before it starts again.
         RESTARTERS[self.kernel.node].after_stop = functools.partial(_set_aside, folder, stem)
 
     def has_helped(self, action: HealingAction, situation: Situation) -> bool:
@@ -281,9 +292,11 @@ class RepairRemedy(RestartRemedy):
         )
 
     async def relapse(self, action: HealingAction, situation: Situation) -> str:
+        # Bypass `RestartRemedy.relapse`, which looks for hangs and leaks.
         return await Remedy.relapse(self, action, situation)
 
     def was_done(self, action: HealingAction, situation: Situation) -> bool | None:
+        """Return None: a new process does not show whether the store was moved aside."""
         return None
 
     def _lacks_replica(self, action: HealingAction) -> bool:

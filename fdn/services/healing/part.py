@@ -99,6 +99,7 @@ class HealingPart(Part):
     @responds_to(requests.ReadHealingPlan)
     async def _plan(self, request: requests.ReadHealingPlan) -> HealingPlan:
         records, has_majority = await self._read(watch=request.watch)
+        # Only a healer's round measures drift, so measure it here while there is no healer.
         if request.watch and self._healer_member() is None:
             await self._healer.drift.measure()
         plan = await self._healer.plan(await self._healer.observe(records, has_majority=has_majority))
@@ -109,6 +110,7 @@ class HealingPart(Part):
     async def _history(self, request: requests.ReadHealingHistory) -> HealingHistory:
         kinds = remedy_kinds(request.kinds) or REMEDY_KINDS
         records, has_majority = await self._read(watch=request.watch)
+        # `stored` is empty if not even the local replica could be read.
         if not has_majority and not records.stored:
             raise NoQuorum("the healer's history cannot be read without a majority", hint="see `fdn journal`")
         actions = [it for it in reversed(records.actions) if it.remedy in kinds]
@@ -282,17 +284,21 @@ class HealingPart(Part):
             ]
             report = requests.ReportFrozen(kernel.identity.name, process_of(members.get(kernel.identity.node)))
             login = {"cluster": kernel.settings.cluster, "key_file": kernel.settings.key_file}
+            # The supervisor keeps the prepared `ReportFrozen`, and sends it to the seeds once the heartbeats stop.
             restarter.beat({"seeds": seeds, "request": report.NAME, "payload": report.to_payload(), **login})
             await asyncio.sleep(_HEARTBEAT_S)
+            # An empty heartbeat tells the supervisor to stop watching this process.
             if not self._is_watching.is_set():
                 restarter.beat({})
 
     def _healer_member(self) -> Member | None:
         """Return the healer: the Raft leader or, if the leader cannot heal, the first able member by name."""
         view, allows = self.kernel.control.last_view, self.kernel.allows
+        # Only the members with healing on gossip this part's record.
         able = [it for node in self.records(view) if (it := view.members[node]).status == "alive"]
         able = [it for it in able if allows is None or allows(it.node, "admin", "heal.act")]
         return min(
+            # Of several members that claim to lead, the one with the highest term wins.
             able, key=lambda it: (-it.standing.term if it.standing and _is_leader(it) else 0, it.name), default=None
         )
 

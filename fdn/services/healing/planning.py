@@ -120,6 +120,7 @@ def plan_of(steps: Iterable[HealingStep], situation: Situation, settings: Healin
             or _backoff_obstacle(step, situation, settings)
         )
         budget_obstacle = "" if budgets[step.remedy] else f"{spent} for {step.remedy}"
+        # Precedence: the step's own final obstacle, the halt, its other obstacles, the running action, the budget.
         obstacle = (step_obstacle if step.is_stopped else halt or step_obstacle) or (
             (busy or budget_obstacle) if enabled else ""
         )
@@ -140,6 +141,7 @@ def plan_of(steps: Iterable[HealingStep], situation: Situation, settings: Healin
 
 def halt_problem(plan: HealingPlan) -> Problem | None:
     """Return the problem `healing_stopped` if an enabled remedy's step is blocked by a limit or needs an operator."""
+    # A limit of the healer comes before a step that is left to an operator, which has a `command`.
     held = sorted((it for it in plan if it.enabled and it.is_stopped), key=lambda it: bool(it.command))
     if not held:
         return None
@@ -172,6 +174,7 @@ def action_reports(actions: Sequence[HealingAction], now: float, *, has_trial: b
             what = f"the healer's action {OUTCOME_TEXTS[action.outcome]}:"
             changes.append((action.outcome, max(action.ended_at, action.revised_at), what, action.result))
         is_mended = action.outcome in ("helped", "stopped")
+        # Whether this rollback makes the instances differ, or did so before it helped or was stopped.
         has_split = action.remedy == "rollback" and (is_mended if action.ended_at else has_trial)
         found += [
             Problem(
@@ -236,6 +239,7 @@ def _futility_obstacle(step: HealingStep, situation: Situation) -> str:
     undone = [
         it for it in situation.actions if (it.remedy, it.outcome) == (step.remedy, "undone") and it.ended_at > began_at
     ]
+    # The earlier attempts that covered all of the step's releases and one of its problems.
     tries = [it for it in undone if {*step.releases} <= {*it.releases} and {*step.problems} & {*it.problems}]
     if step.remedy not in _EXPERIMENTS or not tries:
         return ""
@@ -253,6 +257,7 @@ def _tries_max(step: HealingStep, last: HealingAction, worse_instances: int) -> 
     if worse_instances > 1:  # the other bad instances go on failing
         return 1
     share = (with_remedy.bad + other.bad) / (with_remedy.calls + other.calls)
+    # The standard error of the difference between the two shares, as in a two-proportion z-test.
     noise = math.sqrt(share * (1 - share) * (1 / with_remedy.calls + 1 / other.calls))
     if last.recoveries or abs(with_remedy.bad / with_remedy.calls - other.bad / other.calls) > _DEVIATIONS * noise:
         return _TRIES_MAX  # the remedy had an effect, or another fault interfered
@@ -270,6 +275,7 @@ def _backoff_obstacle(step: HealingStep, situation: Situation, settings: Healing
         earlier = earlier[1:]  # an operator's release cut the first experiment short, so it does not count
     if not earlier:
         return ""
+    # The cap keeps the power below from overflowing.
     retries = min(len(earlier) - 1, 20)
     is_unproven = step.remedy in _EXPERIMENTS and earlier[-1].outcome != "helped"
     # an outage may have spoilt the experiment, so the first retry comes sooner

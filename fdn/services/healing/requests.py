@@ -26,6 +26,7 @@ __all__ = (
     "ReportFrozen",
 )
 
+# In each `@request` below: the name on the wire, the permission that the sender needs, and whether a retry is safe.
 _READ: Final = Permission("admin", "heal.read")
 _SET: Final = Permission("admin", "heal.set")
 _ACT: Final = Permission("admin", "heal.act")

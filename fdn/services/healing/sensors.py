@@ -55,6 +55,7 @@ def calls_of(kernel: "Kernel", services: Sequence[str]) -> Samples:
     for meter, service in itertools.product(kernel.recorder.meters() if services else (), services):
         kind, _, direction = meter.activity.partition(".")
         if kind in ("call", "cast") and _is_target_of(meter.target, service):
+            # Only the errors that count against the service, and not those that are the caller's fault.
             errors = sum(meter.errors_in_share().values())
             found.append({f"{direction} {service}": CallSample(errors, meter.read())})
     return pooled(found)
@@ -92,6 +93,7 @@ class PathReaders:
         found = {}
         for service in filter(None, map(kernel.dispatcher.service, kernel.dispatcher.callees())):
             found[service.name] = [path for path, it in readers.items() if id(service.callees) in it]
+            # Each service with a pool of worker processes counts as a reader of all paths that were read in workers.
             found[service.name] += in_workers if service.name in pools else ()
         return {name: read for name, read in found.items() if read}
 
@@ -109,6 +111,7 @@ class DriftSensor:
     def __init__(self, kernel: "Kernel") -> None:
         self._kernel = kernel
         self._found: list[Problem] = []
+        # the loop time of the next comparison
         self._due_at = -math.inf
 
     async def measure(self, *, at_once: bool = False) -> None:
@@ -129,6 +132,7 @@ class DriftSensor:
 
 
 def _drift_problem(row: Mapping[str, Any]) -> Problem:
+    """Return the problem `config_drift` for one row of the drift report. Its `hold_s=None` means `alerts.worse_s`."""
     # The healer cannot fix a differing default, which comes from new code, or a setting, which needs a restart.
     is_mendable = row.get("majority", True) and row.get("layer") != "default" and not row["path"].startswith("fdn.")
     sentence = f"{row['node']} runs {row['path']} = {row['running']!r:.60}, and {row['expected']!r:.60} is expected"
@@ -153,6 +157,7 @@ class FrozenReports:
 
     def __init__(self, kernel: "Kernel") -> None:
         self._kernel = kernel
+        # by member name: the loop time at which the report expires, and the report
         self._reports: dict[str, tuple[float, ReportFrozen]] = {}
 
     def add(self, report: ReportFrozen) -> None:
@@ -190,6 +195,7 @@ class FrozenReports:
 
 
 def _start_problem(name: str) -> Problem:
+    """Return the notice that a dead member's supervisor is starting it again."""
     return Problem(
         kind="node_unwell",
         subject=name,
@@ -197,6 +203,7 @@ def _start_problem(name: str) -> Problem:
         sentence=f"{name} is starting again",
         reason="its supervisor reports the start of a new process",
         look=f"fdn why {name}",
+        # The remedy `replace` looks for this key, and does not replace a node that is starting.
         numbers={"starting": 1},
         node=name,
         causes=(f"node_gone:{name}",),

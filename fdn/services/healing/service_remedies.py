@@ -116,6 +116,7 @@ class EjectRemedy(ExperimentRemedy):
             if problem.node not in ready or not _is_ongoing(problem, situation):
                 continue
             lasts_s = self.settings.eject_s * 2 ** min(len(earlier), _DOUBLINGS_MAX)
+            # At least half of the instances must stay in service.
             is_needed = 2 * (len(ready) - 1) < total
             step = self.step(
                 [problem],
@@ -153,14 +154,19 @@ class EjectRemedy(ExperimentRemedy):
             await asyncio.sleep(_PROPAGATION_S + numbers.get("median_s", 0.0))
 
         numbers, siblings = action.numbers, self._instances(action.service)[1] - 1
+        # Estimate the whole service's calls. `total_calls` are the bad instance's, and `load_ratio` is its call rate
+        # relative to a sibling's.
         calls = numbers["total_calls"] * _MARGIN * (1 + siblings / (numbers.get("load_ratio") or 1.0))
         known = ComparedCalls(calls=round(calls), bad=round(numbers["total_calls"] * numbers.get("error_share", 1.0)))
         gauge = CallGauge(action.service, ("in", "out"), tuple(sorted(situation.members)), slow_limit_s(numbers), known)
-        return await self._run(action, [gauge], switch, {0: 1})  # its siblings are the control group
+        # One suspect, 0, needs only one round of evidence, because the instance's siblings are the control group.
+        return await self._run(action, [gauge], switch, {0: 1})
 
     async def relapse(self, action: HealingAction, situation: Situation) -> str:
         symptoms = situation.of_kind(*_REGRESSIONS, "service_gone", "instance_worse", "hot_key")
+        # Only while the instance is still ejected can a symptom show that the ejection has not helped.
         for it in symptoms if action.node not in self._instances(action.service)[0] else ():
+            # The time of the latest evidence for the action's own problem, and the start for any other problem.
             at = situation.now - it.evidence_age_s if it.id in action.problems else it.since
             if it.service == action.service and at > action.ended_at:
                 return it.sentence
@@ -275,8 +281,10 @@ class RollbackRemedy(ExperimentRemedy, _ConfigRemedy):
             if gauges
             else f"no code of {blamed[0].service} or its callers has read"
         )
+        # A path with `@` sets a value for one node. Such a release can explain why one instance is worse.
         node_path = next((change.path for it in suspects for change in it.changes if "@" in change.path), "")
         obstacle = "" if node_path else _ejection_first(situation)
+        # A trial without `experiment` is an operator's.
         if trial is not None and trial.experiment is None:
             obstacle = f"release {trial.release.number} is on trial"
         elif situation.now - min(it.evidence_age_s for it in blamed) < newest.by.at + _ONSET_ERROR_S:
@@ -313,6 +321,7 @@ class RollbackRemedy(ExperimentRemedy, _ConfigRemedy):
         newest = head.trial.release if head.trial and not head.trial.experiment else head.stable
         if newest.number > int(action.basis) and newest.by.author != AUTHOR:
             return f"release {newest.number} came"
+        # Once the experiment has made a release of its own, it no longer gives way to `eject`.
         return "" if head.last > action.numbers.get("last_release", -1) or action.path else _ejection_first(situation)
 
     async def relapse(self, action: HealingAction, situation: Situation) -> str:
@@ -346,6 +355,7 @@ class RollbackRemedy(ExperimentRemedy, _ConfigRemedy):
         # A suspect needs one more round unless it was released when the bad calls began: good calls under it, or errors
         # before it, speak against it as the cause.
         tries = [it for it in situation.recent_actions(self.settings.blame_s) if it.service == action.service]
+        # The onset is taken from the oldest recent rollback that has not helped, or else from this action.
         began_at = next(_onset(it) for it in (*tries, action) if it.remedy == self.KIND and it.outcome != "helped")
         gaps_s = sorted((abs(began_at - it.by.at), it.number) for it in suspects)
         # a release that a later one has overwritten goes last

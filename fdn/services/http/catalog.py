@@ -83,7 +83,9 @@ class Catalog:
 
     def __init__(self, registry: RegistryReader, first: int) -> None:
         self._registry = registry
+        # the registry's revision at the last `refresh`; -1 before the first
         self._revision = -1
+        # each service's tuple from the registry, to be compared by identity
         self._seen: dict[str, tuple[Instance, ...]] = {}
         self._entry_cache: dict[
             str, dict[str, tuple[Instance, CatalogEntry | None]]
@@ -138,10 +140,12 @@ class Catalog:
         return self._indexes.get(service.lower(), self._removal_index)
 
     def _put(self, service: str, entries: tuple[CatalogEntry, ...]) -> None:
+        """Replace a service's entries, and advance the indexes if they differ. Empty `entries` remove the service."""
         former = self._entries.get(service, ())
         if entries == former:
             return
         self._index += 1
+        # The service has appeared or disappeared, or its tags have changed.
         if not (former and entries) or {entry.tags for entry in former} != {entry.tags for entry in entries}:
             self._names_index = self._index
         folded = service.lower()

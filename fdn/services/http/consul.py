@@ -20,6 +20,7 @@ __all__ = ("ConsulApi", "ConsulQuery", "ConsulRefusal")
 
 _VERSION: Final = "1.20.0"  # the emulated Consul version; some clients request it, and expect a number
 _UNSUPPORTED_FILTERS: Final = ("filter", "node-meta")
+# The namespace for the UUIDs that are derived from node ids, because Consul's node ids are UUIDs.
 _IDS: Final = uuid.UUID("6ba7b810-9dad-11d1-80b4-00c04fd430c8")
 
 
@@ -98,6 +99,7 @@ class ConsulApi:
             "Revision": "",
             "Version": _VERSION,
         }
+        # Status 1 is Serf's code for an alive member.
         member = {"Name": self._agent["Node"], "Addr": self._agent["Address"], "Tags": {}, "Status": 1}
         return _constant_query({"Config": config, "Member": member, "Meta": {}})
 
@@ -105,6 +107,7 @@ class ConsulApi:
         return _constant_query([self._datacenter])
 
     def _leader(self, query: Mapping[str, Sequence[str]]) -> ConsulQuery:
+        # Every node names itself as the leader, with the default port of a Consul server.
         return _constant_query(f"{self._agent['Address']}:8300")
 
     def _nodes(self, query: Mapping[str, Sequence[str]]) -> ConsulQuery:
@@ -174,6 +177,7 @@ class ConsulApi:
         self._checks = now
         return [check for _, checks in now.values() for check in checks]
 
+    # Each path's pattern and its method, which gets the pattern's groups and then the query.
     _PATHS: Final[tuple[tuple[str, Callable[..., ConsulQuery]], ...]] = (
         ("/v1/agent/self", _self),
         ("/v1/catalog/datacenters", _datacenters),
@@ -277,6 +281,7 @@ def _checks_of_service(entry: CatalogEntry) -> Iterator[dict[str, Any]]:
 def _check(
     entry: CatalogEntry, check: str, name: str, health: Health, output: str, of: tuple[str, Iterable[str]] = ("", ())
 ) -> dict[str, Any]:
+    """Return one check in Consul's format. `of` is the service's name and tags, and is empty for a node's check."""
     service, tags = of
     return {
         "Node": entry.instance.node_name,

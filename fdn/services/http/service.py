@@ -48,6 +48,7 @@ _NOTIFY_DELAY_MIN_S: Final = 0.05
 # the delay is at least this multiple of the last encoding time, which caps its share of the loop
 _NOTIFY_COST_FACTOR: Final = 20
 _CACHED_RESPONSES_MAX: Final = 32  # cached response bodies, for clients that send the same query
+# Go's duration units. Microseconds may be written with the micro sign or with the Greek mu.
 _SECONDS: Final = {"ns": 1e-9, "us": 1e-6, "\u00b5s": 1e-6, "\u03bcs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600}
 _DURATION_PART: Final = re.compile(rf"([0-9]+(?:\.[0-9]*)?|\.[0-9]+)({'|'.join(_SECONDS)})")
 _DURATION: Final = re.compile(rf"[-+ ]?(?:{_DURATION_PART.pattern})+")  # a + in a query string arrives as a space
@@ -115,6 +116,8 @@ class HttpService(HttpListener):
                 # DNS rebinding: a web page can point its own name at loopback, and read through a local browser.
                 raise ConsulRefusal(421, "only this machine may ask, by its address or as localhost")
             route = self._routes.admit(request.method, request.path, request.headers, on_loopback=self.is_loopback)
+            # The probes and the catalog are routes of the part in `fdn.services.http.part`, which calls `handle_http`
+            # below.
             result = await (await self._load(route.part)).handle_http(route.path, request)
             return result if isinstance(result, web.StreamResponse) else _json(msgspec.json.encode(result))
         except ConsulRefusal as error:
@@ -153,16 +156,19 @@ class HttpService(HttpListener):
                 found = tuple(one for instances in self._registry.services().values() for one in instances)
         except BadRequest as error:
             raise ConsulRefusal(400, str(error)) from error
+        # This drops the instances without an endpoint that can be dialled.
         return filter(None, map(entry_of, found))
 
     async def _serve_consul(self, consul_query: ConsulQuery, path: str, query: "MultiMapping[str]") -> web.Response:
         """Serve a Consul query. If the client's `index` is current, first block until it changes or `wait` ends."""
         self._catalog.refresh()
         known = _parse_index(query.get("index") or "0")
+        # Index 0 never blocks: from the client it means a plain query, and from `consul_query` a constant result.
         if known and consul_query.index():
             await self._wait(lambda: consul_query.index() != known, _parse_wait(query.get("wait", "")))
         index = consul_query.index()
         cache_key = (path, *((name, value) for name, value in query.items() if name not in ("index", "wait")))
+        # No result has the index -1, so a cache miss is encoded below.
         cached = self._response_cache.pop(cache_key, (-1, b""))
         if cached[0] != index:
             began = time.perf_counter()

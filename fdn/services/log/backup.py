@@ -68,7 +68,9 @@ class LogBackupServer:
     """Handles the request `backup` for the logs that this node leads."""
 
     def __init__(self) -> None:
-        self._holds: dict[Any, dict[str, asyncio.TimerHandle]] = {}  # by leadership and cut
+        # The timer that ends each hold, by leader and cut. A leader, typed `Any` here, is a `StreamLeader` or a
+        # `PartitionLeader`.
+        self._holds: dict[Any, dict[str, asyncio.TimerHandle]] = {}
 
     async def handle_request(self, driver: ReplicaDriver[Any] | None, name: str, body: msgspec.Raw) -> Any:
         """Handle a backup request. The caller has checked that the sender may store replicas."""
@@ -123,6 +125,7 @@ class LogBackupServer:
             del self._holds[leader]
             leader.replica.is_held = False
             if not leader.ended:
+                # This makes the leader append what has waited during the hold.
                 leader.on_progress()
         return not leader.ended
 
@@ -137,6 +140,7 @@ class LogsBackup(PartBackup):
     def __init__(self, run: BackupRun, part: str) -> None:
         super().__init__(run, part)
         self.held: dict[str, tuple[LogMetadata, Any]] = {}
+        # the logs to release, including those whose `hold` has failed
         self._hold_targets: list[LogMetadata] = []
 
     @property
@@ -149,6 +153,7 @@ class LogsBackup(PartBackup):
         """Return the current metadata record of each log."""
         await self.kernel.load(self.part)
         await self.logs.catalog.read_all()
+        # The record of a deleted log has no `uid`.
         return [metadata for _, metadata in sorted(self.logs.catalog.records.items()) if metadata.uid]
 
     async def request_log(
@@ -171,6 +176,7 @@ class LogsBackup(PartBackup):
             await self.logs.catalog.declare_each(names[start : start + _DECLARED_MAX], decide)
 
     async def hold(self) -> None:
+        """Hold every log, and record its epoch and position in `held`."""
         async def hold(metadata: LogMetadata) -> None:
             epoch, position = await self.request_log(metadata, "hold", timeout_s=_CUT_TIMEOUT_S)
             self.held[metadata.name] = msgspec.structs.replace(metadata, epoch=epoch), position
@@ -180,6 +186,7 @@ class LogsBackup(PartBackup):
         await gather_bounded(self._hold_targets, hold)
 
     async def release(self) -> bool:
+        """Release every log. Return whether the cut is valid."""
         async def release(metadata: LogMetadata) -> bool:
             with contextlib.suppress(Error):
                 return bool(await self.request_log(metadata, "release", timeout_s=_CUT_TIMEOUT_S))

@@ -45,6 +45,8 @@ class BatchTable:
         for it in batches:
             # A batch without content gets a row only if it begins an epoch, or is the first or the last one here.
             if it.events or it.changes != FOLDED or it.epoch != epoch or it is batches[-1]:
+                # The column `changes` also holds a checksum of the header, so a read can verify a row without its
+                # events.
                 changes, epoch = with_header_crc(it), it.epoch
                 header = (_id(log, it.index), epoch, it.last, it.time, it.total_bytes, batch_crc(it, changes))
                 self._db.execute("REPLACE INTO batches VALUES (?, ?, ?, ?, ?, ?, ?, ?)", (*header, changes, it.events))
@@ -61,6 +63,7 @@ class BatchTable:
     def header(self, log: LogRecord, index: int) -> EventBatch:
         """Return the header of a batch that the log holds, or the base for an earlier index."""
         found = self.tip(log, index)
+        # Only a compacted batch may lack its row.
         if found.index < index > log.compacted:
             raise Corrupt(f"batch {index} of stream {log.name} is missing")
         return found if found.index >= index else replace(found, index=index)
@@ -82,12 +85,14 @@ class BatchTable:
                 if batch.index > log.compacted:
                     is_next = batch.index == max(previous.index, log.compacted) + 1
                 else:
+                    # Compacted batches may skip indexes, so a missing row shows only in the total size of the events.
                     is_next = not events or batch.total_bytes - len(batch.events) == previous.total_bytes
                 if not is_next:
                     break
                 previous = batch
                 yield replace(batch, changes=FOLDED) if batch.index <= log.compacted else batch
             else:
+                # The rows had no gap. Unless they end too early, the walk is complete.
                 if max(previous.index, log.compacted) >= last:
                     return
         raise Corrupt(f"batch {previous.index + 1} of stream {log.name} is missing")
@@ -96,6 +101,7 @@ class BatchTable:
         """Remove the oldest folded changes, and the batches that hold nothing else. Returns the log's new record."""
         after = max(log.compacted, log.base.index)
         last, loose_bytes = min(log.applied, after + _COMPACT_BATCHES_MAX), log.loose_bytes
+        # `emptied` collects the rows to delete, and `stripped` the batches to rewrite without their changes.
         previous, emptied, stripped = self.header(log, after), [], []
         with contextlib.closing(self.walk(log, after, last, events=False)) as batches:
             for batch in batches:

@@ -68,6 +68,7 @@ class LogCatalog:
         self._patterns: PatternTrie[str] = PatternTrie()
         # The patterns that this node routes to each stream.
         self._subjects: dict[str, tuple[str, ...]] = {}
+        # the cache of `stream_of`
         self._by_subject: dict[str, str] = {}
         self._proposals: dict[str, tuple[LogMetadata, LogMetadata]] = {}  # the current record, and the next one
         self._unverified: set[str] = set()  # the names whose records must be checked against consensus
@@ -129,6 +130,8 @@ class LogCatalog:
             # A wrong record costs no data on a node without a replica, and such a node may have no right to read
             # consensus.
             is_harmless = record.name not in self.replica_names and (is_later or not record.history.written_ms)
+            # A higher version is adopted at once only if it is credible. A record of an earlier release has no
+            # `written_ms`.
             is_credible = is_stored or is_later or is_harmless or not former.history.written_ms
             # `descends` returns None if the records prove nothing, hence `is False`.
             is_behind = descends(record, former) is False
@@ -185,6 +188,7 @@ class LogCatalog:
 
         This task also checks the records in `_unverified` against consensus.
         """
+        # `wait` always returns True, so this runs until it is cancelled.
         while await self._proposed.wait():
             self._proposed.clear()
             waiting, self._proposals = list(self._proposals.values()), {}
@@ -203,6 +207,7 @@ class LogCatalog:
 
     async def _store(self, proposals: list[tuple[LogMetadata, LogMetadata]]) -> None:
         """Store each proposal whose former record is still the current one."""
+        # A stored proposal changes the current record, and so drops out of this list.
         while proposals := [(former, record) for former, record in proposals if self._is_current(former)]:
             stored = await self._read_reconciled([record.name for _, record in proposals], timeout_s=_TIMEOUT_S)
             if all(self._is_current(former) for former, _ in proposals):
@@ -274,6 +279,7 @@ class LogCatalog:
     async def read_all(self) -> int:
         """Load every metadata record, and return a revision from before the read."""
         known = dict(self.records)
+        # The serial is read before the records, so the records are complete up to it.
         counters, revision = await self._stored.read_prefix(self._serial_key)
         stored, _ = await self._stored.read_prefix(self._prefix)
         self._reconcile(known, stored)
@@ -294,6 +300,7 @@ class LogCatalog:
         return records
 
     def _serial_of(self, stored: StoredEntry) -> int:
+        """Return the serial that an entry holds; 0 for another key or a malformed value."""
         value = stored.value or b""
         return int(value) if stored.key == self._serial_key and value.isdigit() and len(value) < 18 else 0
 

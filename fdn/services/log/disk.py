@@ -124,6 +124,7 @@ class StreamDisk:
         self._thread = _StoreThread()
         self._is_virtual = is_virtual
         self._waiting: list[tuple[StoreWrite, Callable[[], None] | None]] = []
+        # set and cleared at once whenever the waiting writes go to the thread, which wakes `run`
         self._submitted = asyncio.Event()
         self._retry: asyncio.TimerHandle | None = None
         # `_is_writing` lasts from the submission of a group of writes until its success, retries included.
@@ -134,8 +135,10 @@ class StreamDisk:
         self.problem = self._failure = self._damage = self._shortage = self._hang = ""
         self.fault = StoreFault.NONE
         self.latency = StoreWriteLatency(settings.slow_after_s)
+        # the loop time at which the last group of writes was submitted, and the real time that it took
         self._submitted_at = self._write_s = 0.0
         self.incidents: dict[Path, Incident] = {}
+        # written on the store's thread; `_report` copies it to `incidents` on the loop
         self._found_incidents: dict[Path, Incident] = {}
         self.used_bytes = self.syncs = self._bytes_until_measure = 0
 
@@ -196,6 +199,7 @@ class StreamDisk:
         """Finish the writes that wait, and close the store. A disk that hangs is left to the daemon thread."""
         self._submit_last()
         closing = self._loop.run_in_executor(self._thread, self.store.close)
+        # None ends the thread.
         self._thread.post(None)
         finished = -1
         # Keep waiting only while the thread's count of finished jobs rises.
@@ -262,11 +266,13 @@ class StreamDisk:
         if self._is_closed:
             return
         if self._failure:
+            # The failed writes go back to the front, which keeps their order.
             self._waiting[:0] = taken
             self._retry = self._loop.call_later(_RETRY_S, self._submit)
         else:
             self.syncs += 1
             now, uids = self._loop.time(), (write.uid for write, _ in taken if isinstance(write, LogWrite))
+            # `record` returns whether the latency has changed significantly.
             if self.latency.record(now - self._submitted_at if self._is_virtual else self._write_s, uids, now):
                 self._loop.call_soon(self._on_problem)
             try:
@@ -280,6 +286,7 @@ class StreamDisk:
         self._report()
 
     def _note_damage(self, error: Exception) -> bool:
+        """Return whether an error shows damage, and if so record it in `_damage`."""
         if is_found := isinstance(error, Corrupt) or (not isinstance(error, Error) and is_damage(error)):
             why = error.message if isinstance(error, Corrupt) else error
             self._damage = self._damage or f"{self.store.path} is damaged: {why}"

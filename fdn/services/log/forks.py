@@ -64,6 +64,7 @@ def descends(metadata: LogMetadata, former: LogMetadata) -> bool | None:
     if last == _ROOT or last in listed:
         return True
     earlier = {_ROOT, *_leaderships(former)}
+    # The absence of `last` proves a fork only if the list goes back far enough to have included it.
     reaches_back = any(it in earlier or (it.uid == last.uid and it.epoch <= last.epoch) for it in listed)
     return False if reaches_back else None
 
@@ -125,12 +126,15 @@ def _is_ahead(known: LogMetadata, stored: LogMetadata) -> bool:
     if is_descendant is None:
         return known.history.led_ms >= stored.history.led_ms
     # A leader that has outlived the restore may never have heard of its successors.
+    # `committed` is an epoch and an index. Consensus wins if it records a commit beyond a later seal in `known`.
     return known.uid != stored.uid or all(stored.committed[1] <= it.sealed for it in new_leaderships(stored, known))
 
 
 def _leaderships(metadata: LogMetadata) -> tuple[LogLeadership, ...]:
+    """Return a record's leaderships: only the current one if the list was dropped, and `_ROOT` for an unknown log."""
     return (metadata.history.leaderships or _current(metadata)) if metadata.version else (_ROOT,)
 
 
 def _current(metadata: LogMetadata) -> tuple[LogLeadership, ...]:
+    """Return a record's current leadership as a tuple of one; empty while the log has no leader."""
     return (LogLeadership(metadata.uid, metadata.epoch, metadata.boot, metadata.sealed),) if metadata.leader else ()

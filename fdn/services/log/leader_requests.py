@@ -30,8 +30,10 @@ __all__ = ("LeaderRequests",)
 _NO_REPLY_BACKOFF: Final = Backoff(1.0, 8.0)  # before the retry of an unanswered request
 _STARVED_RETRY_S: Final = 12.0  # longer than a renewal takes to confirm a long poll
 _NOT_LEADER_BACKOFF: Final = Backoff(0.005, 1.0)  # before the retry at a node that does not lead yet
+# the rates assumed for one request and for a whole window; a retry also waits for the longer transfer
 _SLOW_REQUEST_BYTES_PER_S: Final = 1024 * 1024
 _SLOW_WINDOW_BYTES_PER_S: Final = 4 * 1024 * 1024
+# the shortest time between two ticks once many requests are open
 _TICK_S_MIN: Final = 0.05
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -45,6 +47,7 @@ class _OpenRequest:
     timeout_s: float
     deadline_at: float
     is_long_poll: bool
+    # whether it has left the window's queue, and counts in `admitted_bytes`
     is_admitted: bool = False
     node: str = ""  # the node to which it was last sent
     sends: int = 0
@@ -102,7 +105,8 @@ class LeaderRequests:
         self._open: dict[int, _OpenRequest] = {}
         self._timed: dict[int, _OpenRequest] = {}  # all open requests except the confirmed long polls
         self._long_polls: dict[str, set[int]] = {}  # the long polls' numbers, by their leader
-        self._renewals: dict[int, tuple[str, frozenset[int]]] = {}  # the unanswered ones, by number
+        # The unanswered renewals, by their own number: the leader, and the numbers of the long polls listed.
+        self._renewals: dict[int, tuple[str, frozenset[int]]] = {}
         self._send_renewal = renew
         self._renewing: asyncio.TimerHandle | None = None
         self._windows: dict[str, _Window] = {}
@@ -192,6 +196,7 @@ class LeaderRequests:
             entry.not_leader_backoff_s = _NOT_LEADER_BACKOFF.after(entry.not_leader_backoff_s)
             return
         self.cancel(number)
+        # After a retry, an earlier attempt may have been carried out, and `may_have_run` marks the error so.
         entry.done(body if error is None else may_have_run(error) if entry.sends > 1 else error)
 
     def fail(self, log: str, error: Callable[[], Error]) -> None:
@@ -214,6 +219,7 @@ class LeaderRequests:
         """Send a log's waiting requests while its window has capacity."""
         waiting = window.waiting
         while waiting:
+            # `cancel` leaves a request in `waiting`, so it is dropped here.
             is_open = waiting[0].message.number in window.open
             if is_open and window.admitted_bytes >= self._window_bytes:
                 return
@@ -230,6 +236,7 @@ class LeaderRequests:
             self._track_long_poll(entry, former)
         entry.retry_at = math.inf
         if entry.node:
+            # The backoff has grown only if the previous attempt got no reply.
             if entry.no_reply_backoff_s > _NO_REPLY_BACKOFF.first_s:
                 self._on_unanswered(entry.node, entry.log)
             self._send(entry.node, entry.message, entry.size)
@@ -261,6 +268,7 @@ class LeaderRequests:
         self._long_polls = {node: numbers for node, numbers in self._long_polls.items() if numbers}
         self._renewals = {self.next_number(): (node, frozenset(it)) for node, it in self._long_polls.items()}
         for number, (node, numbers) in list(self._renewals.items()):
+            # A renewal covers all logs of that leader, so it names none.
             self._send_renewal(node, LeaderRequest("", number, RENEW, msgspec.Raw(_encode(sorted(numbers)))))
             self._renew_within(RENEW_S)
 
@@ -286,6 +294,7 @@ class LeaderRequests:
         self._tick_by(entry.retry_at)
 
     def _tick_by(self, time: float) -> None:
+        """Make sure that `_tick` runs at the loop time `time`, or earlier."""
         if time < self._ticks_at:
             if self._timer is not None:
                 self._timer.cancel()

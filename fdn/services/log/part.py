@@ -133,17 +133,20 @@ class LogsPart(Part, Generic[LeaderT]):
         self.watchdog.is_starved = self._requests.is_starved = self._should_throttle
         self._long_polls = LeaderLongPolls(self._loop)
         self._gossiped = 0  # the serial in this node's record
+        # identifies this process in the ids of requests and of chunked messages
         self._boot = random_bits(53)
         self._disk: StreamDisk | None = None
         self._driver: ReplicaDriver[LeaderT] | None = None
         self._open_failure = ""
         self.health = ReplicaHealth()
         self.faults: dict[str, int] = {}
+        # for each unfit replica of this node's logs, the loop time since which it is unfit
         self._unfit_since: dict[str, float] = {}
         self._repair_timer: asyncio.TimerHandle | None = None
         self._catch_up = CatalogCatchUp(self.catalog, kernel.rng, self._fetch_catalog_page, self.route)
         # until consensus is read, the stored metadata may be of a discarded history
         self._has_unchecked_metadata = False
+        # gossiped as `_StoreRecord.planned`; only a subclass changes it
         self._planned = 0
         self._serial_changed = asyncio.Event()
         self._has_logs = asyncio.Event()
@@ -153,6 +156,7 @@ class LogsPart(Part, Generic[LeaderT]):
         self._dropped = FailureLog(self._loop, f"%d {self.NOUN} message(s) were dropped, the last with %s: %s")
         self._chunks = LogMessageAssembler()
         self._backup_server: Any = None
+        # the sender and the number of each backup request in progress, so that a retry does not run beside it
         self._backup_requests: set[tuple[str, int]] = set()
         self._messages_sent = 0
         self._is_started = self._is_closed = False
@@ -194,6 +198,7 @@ class LogsPart(Part, Generic[LeaderT]):
     async def _begin(self, store: StreamStore | None) -> None:
         """Open the store, and begin to take messages and to follow the catalog."""
         if store is not None:
+            # `StreamDisk` takes a loop that the control plane shares for one with virtual time.
             is_virtual = self.kernel.host.loop is self._loop
             self._disk = StreamDisk(store, self.settings, self._loop, self._gossip, is_virtual)
             try:
@@ -339,6 +344,7 @@ class LogsPart(Part, Generic[LeaderT]):
         # The generation keeps a seeded test from giving an emptied store its former id.
         new_id = f"{(self.kernel.rng.getrandbits(48) + self.kernel.identity.generation):012x}"
         serial, records = await disk.run(disk.store.open, new_id)
+        # By uid: the index of each epoch's last batch, and a committed index.
         shapes = await disk.run(disk.store.log_ends)
         await disk.run(disk.measure)
         if records and not (clock := self.kernel.clock).is_confirmed:
@@ -404,6 +410,7 @@ class LogsPart(Part, Generic[LeaderT]):
                 self._write_journal(former, metadata)
             metadata = with_current_names(metadata, [self._driver.me])
             self._driver.on_metadata(former, metadata)
+            # A listed replica that is neither fit nor known as unfit needs its entry in `_unfit_since`.
             if self._driver.me in metadata.all_replicas and not self.health.fit.union(self._unfit_since).issuperset(
                 metadata.copies
             ):
@@ -426,7 +433,9 @@ class LogsPart(Part, Generic[LeaderT]):
 
     def _on_serial(self) -> None:
         if self._driver is not None:
+            # The store takes a plain number as the catalog's serial.
             self._driver.disk.write(self.catalog.serial)
+        # Setting and clearing the event wakes only those callers that are waiting now.
         self._serial_changed.set()
         self._serial_changed.clear()
         self._gossip()
@@ -450,6 +459,7 @@ class LogsPart(Part, Generic[LeaderT]):
     def disk_processes(self) -> set[tuple[str, int]]:
         """Return the running members that may have a store. A list of stores is outdated when they change."""
         return {
+            # `incarnation[0]` is the generation, which changes with each restart.
             (it.node, it.incarnation[0])
             for it in self.kernel.view().members.values()
             if it.status == "alive" and it.standing and it.standing.storage == "disk" and not it.is_stateless
@@ -474,6 +484,7 @@ class LogsPart(Part, Generic[LeaderT]):
                 # Others announce this serial. If each worker did, a new leader would cost a message for each pair.
                 record = msgspec.structs.replace(record, serial=self._gossiped)
             self._gossiped = record.serial
+            # While there is no declaration, plan or fault, the record is empty.
             self.publish_record(_encode(record) if record.serial or record.planned or record.fault else b"")
             self._refresh_health()
 
@@ -593,6 +604,7 @@ class LogsPart(Part, Generic[LeaderT]):
             self._loop.call_soon(self._on_message, node, message)
             return
         encoded = _encode(message)
+        # The envelope has no id, deadline or meta. `send_exempt` needs no credit, and never waits.
         envelope = Envelope(_CORE, self._protocol, 0, 0, None, msgspec.Raw(encoded))
         try:
             self.kernel.data.links.link(node, Channel.EVENTS).send_exempt(envelope)
@@ -620,6 +632,7 @@ class LogsPart(Part, Generic[LeaderT]):
     def _on_message(self, sender: str, message: msgspec.Struct) -> None:
         driver = self._driver
         if isinstance(message, LeaderReply):
+            # Number 0 is the reply to the watchdog's ping.
             if message.number:
                 self._requests.on_reply(sender, message.number, message.body, message.error)
             else:

@@ -67,6 +67,7 @@ def wanted_replicas(metadata: LogMetadata, health: ReplicaHealth) -> tuple[str, 
     only if no other replica is fit.
     """
     count = metadata.policy.copies or REPLICAS_DEFAULT
+    # The heir, if there is one and it is fit.
     successors = health.fit.intersection([metadata.heir])
     if (
         len(metadata.copies) == count
@@ -74,6 +75,7 @@ def wanted_replicas(metadata: LogMetadata, health: ReplicaHealth) -> tuple[str, 
         and successors.issubset(metadata.copies)
     ):
         return metadata.copies
+    # The candidates, best first. The first `count` distinct ones are chosen.
     preferred = (
         *successors,
         metadata.leader,
@@ -87,6 +89,7 @@ def wanted_replicas(metadata: LogMetadata, health: ReplicaHealth) -> tuple[str, 
     # Drop a lost replica if its node has a new, fit store among the wanted ones.
     names = {_store_of(replica)[0] for replica in wanted if replica in health.fit} - {""}
     wanted = [replica for replica in wanted if replica not in health.lost or _store_of(replica)[0] not in names]
+    # If the fit replicas would be no majority without the retiring one, keep only them.
     if not health.retiring.isdisjoint(metadata.copies) and not is_majority(health.fit, wanted):
         wanted = [replica for replica in wanted if replica in health.fit]
     return tuple(ranked(metadata.name, wanted)) or metadata.copies
@@ -124,6 +127,7 @@ def with_survivors(metadata: LogMetadata, up: Collection[str]) -> LogMetadata | 
     if not (survivors := survivors or tuple(replica for replica in present.moving_to if replica in up)):
         return None
     return metadata.next_version(
+        # `committed` is cleared, because it would keep a survivor with a shorter log from leading.
         epoch=metadata.epoch + 1, leader="", boot=0, copies=survivors, moving_to=(), committed=(0, 0)
     )
 
@@ -131,6 +135,7 @@ def with_survivors(metadata: LogMetadata, up: Collection[str]) -> LogMetadata | 
 def _store_of(replica: str) -> tuple[str, str]:
     """Return a replica's node name and store id, which both survive a change of the node's id."""
     node, _, store = replica.partition("/")
+    # A node id is the node's name, a hyphen and a suffix.
     return node.rpartition("-")[0], store
 
 

@@ -39,6 +39,7 @@ _TEXTS: Final[dict[int, str]] = {
 def store_fault(disk: StreamDisk | None, driver: ReplicaDriver[Any] | None) -> StoreFault:
     """Return the worst condition of this node's store."""
     if disk is None or driver is None:
+        # A disk without a driver is a store that could not be opened. `FULL` also stands for a failing disk.
         return StoreFault.NONE if disk is None else disk.fault or StoreFault.FULL
     if driver.trust is Trust.ROLLED_BACK:
         return disk.fault or StoreFault.ROLLED_BACK
@@ -104,6 +105,7 @@ def _is_superseded(part: "LogsPart[Any]", replica: str) -> bool:
 
 def store_problems(node: str, disk: StreamDisk, driver: ReplicaDriver[Any] | None, failure: str) -> Iterator[Problem]:
     """Yield the problems of the store of the node named `node`. `failure` says why the store is not open."""
+    # The words for one log and for its content, such as `stream` and `events`.
     noun, work = disk.store.NOUN, disk.store.WORK
 
     def problem(kind: str, sentence: str, reason: str, subject: str = f"{noun}s") -> Problem:
@@ -157,6 +159,7 @@ def stream_problems(part: "LogsPart[Any]") -> Iterator[Problem]:
         ):
             continue
         nodes = [node_of(it) for it in metadata.copies]
+        # This node reports a stream if it has a replica, if no replica runs, or if a replica does not reply to it.
         is_mine = me in nodes or health.up.isdisjoint(metadata.copies) or not part.watchdog.silent.isdisjoint(nodes)
         if not metadata.uid or not is_mine or not (reason := describe_degradation(part, metadata)):
             continue

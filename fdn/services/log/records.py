@@ -239,6 +239,7 @@ _decode_events = msgspec.msgpack.Decoder(list[tuple[str, list[NewEvent]]]).decod
 def events_of(batch: EventBatch) -> list[StoredEvent]:
     """Return a batch's events in order."""
     groups = _decode_events(batch.events) if batch.events else []
+    # A batch stores only its last sequence number, so count back to the one before its first event.
     sequence, time = batch.last - sum(len(events) for _, events in groups), batch.time
     return [
         StoredEvent(sequence := sequence + 1, time, event.subject, event.body, event.meta, event.id, origin)
@@ -256,6 +257,7 @@ def overlap(one: str, other: str) -> bool:
     """Return whether some subject matches both patterns."""
     ones, others = one.split("."), other.split(".")
     for left, right in zip(ones, others, strict=False):
+        # `>` matches all remaining tokens, and `*` matches one token.
         if left == ">" or right == ">":
             return True
         if left != right and left != "*" and right != "*":

@@ -114,10 +114,12 @@ class ReplicaDriver(Generic[LeaderT]):
         self.has_current_metadata = not self.trust
         self._untrusted: set[str] = set()  # the names of the replicas that have not caught up
         self._health = ReplicaHealth()
+        # the replicas of the next tick, by log name
         self._busy: dict[str, LogReplica] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._sweeps_at: dict[str, float] = {}  # the wall time of each log's next sweep
         self._swept: dict[str, tuple[LogMetadata, int]] = {}  # the inputs of the last sweep
+        # wakes `_sweep_forever`
         self._has_work = asyncio.Event()
         self._fetches = asyncio.Semaphore(_FETCHES_MAX)
         spawn(self._sweep_forever())
@@ -125,7 +127,7 @@ class ReplicaDriver(Generic[LeaderT]):
             _log.error("%s is older than it was; its copies count again when they have caught up", disk.store.path)
 
     def restore(self, metadata: LogMetadata, ends: dict[int, int], commit: int) -> None:
-        """Add a replica whose log is already on the disk, at startup."""
+        """Add a replica whose log is already on the disk, at startup. `ends` has the last index of each epoch."""
         self._add(metadata, ends, commit).on_restart(self.trust)
 
     def on_current_metadata(self) -> None:
@@ -153,6 +155,7 @@ class ReplicaDriver(Generic[LeaderT]):
                 self._drop(metadata.name)
         if self.me in metadata.all_replicas:
             if (replica := self.replicas.get(metadata.name)) is None:
+                # An empty log: epoch 0 ends at index 0, and nothing is committed.
                 replica = self._add(metadata, {0: 0}, 0)
                 if not self.has_current_metadata:  # the store may have lost the whole log
                     replica.on_restart(self.disk.store.trust)
@@ -347,6 +350,7 @@ class ReplicaDriver(Generic[LeaderT]):
             with contextlib.suppress(Error):  # the streams stay due
                 for start in range(0, len(due), _SWEEP_LOGS_MAX):
                     await self.sweep(due[start : start + _SWEEP_LOGS_MAX])
+                # `shrink` and `scrub` each do one step, and return whether more is left.
                 is_shrinking = await disk.run(disk.store.shrink)
             with contextlib.suppress(Error):
                 await disk.run(disk.measure)
@@ -372,6 +376,7 @@ class ReplicaDriver(Generic[LeaderT]):
         for replica, log, (header, due_at), base_index in zip(replicas, logs, *swept, strict=True):
             if self.replicas.get(name := replica.metadata.name) is replica:
                 self._swept[name] = log
+                # A log that has changed during the sweep is due again at once.
                 self._sweeps_at[name] = due_at if log == (replica.metadata, replica.durable_commit) else 0.0
                 replica.on_trimmed(base_index)
                 if name in self.leaders:

@@ -151,9 +151,12 @@ class LogReplica:
         self.is_seal_blocked = False
         # when to tell the leader again of a restart or a discard; None once that is not needed
         self._announce_at: float | None = None
-        self._audited = (0, "")  # the epoch and the leader whose log was last compared with this one
+        # The epoch and the leader whose log was last compared with this one. `_applied` is the index of the newest
+        # state that a leader has sent.
+        self._audited = (0, "")
         self._applied = 0
         self._forked_epoch = 0  # as in `SealedLog`
+        # the last epoch for which this replica has recorded the incident `rolled_back`
         self._reported_epoch = 0
         self._lagged = 0  # the commit index at the previous check for lagging followers
         self._record_commit_at = 0.0
@@ -165,7 +168,7 @@ class LogReplica:
         self._replies: dict[str, tuple[int, ReplicaMessage]] = {}  # each waits for a number of writes
         self._seals: dict[str, SealedLog] = {}
         self._first_seal_at = 0.0
-        # when this replica next acts in a failover; None if none is scheduled
+        # When this replica next acts in a failover, or as the leader in a repair; None if nothing is scheduled.
         self._propose_at: float | None = None
         self._followers: dict[str, _Follower] = {}
         # the leader's newest batches, kept in memory for the followers
@@ -264,6 +267,7 @@ class LogReplica:
         """Add the leader's next batch. The followers write it while the leader does."""
         self.last = self._ends[batch.epoch] = batch.index
         is_small = len(batch.events) + len(batch.changes) < _SMALL_BYTES
+        # Keep the newest batches: with this one, at most `_SMALL_TAIL_MAX` or `_TAIL_MAX`.
         self._tail = [*self._tail[1 - (_SMALL_TAIL_MAX if is_small else _TAIL_MAX) :], batch]
         if not is_small:  # a batch that every follower has would only take memory
             del self._tail[: -max([2, *(self.last - it.match for it in self._followers.values())])]
@@ -285,6 +289,8 @@ class LogReplica:
         elif isinstance(message, Replicated):
             self._on_replicated(message, now)
         elif isinstance(message, SealLog):
+            # Every `SealLog` sent here has `weighs_trust`. An earlier version lacks it, and would count an untrusted
+            # replica.
             if message.weighs_trust or not self.trust:
                 self._reply(message.sender, self._sealed_log())
         elif not self.metadata.leader and message.sender in self.metadata.copies:
@@ -334,6 +340,7 @@ class LogReplica:
             self._replicate_to(replica, follower, now)
             if follower.round and now >= follower.due_at:
                 if follower.backoff_s > _RESEND_S:
+                    # False: the follower does not reply, but has lost nothing.
                     self._host.on_lagging(self, replica, False)
                 follower.backoff_s = Backoff(_RESEND_S, _RESEND_S_MAX).after(follower.backoff_s)
                 self._send(replica, follower, [], now)
@@ -348,6 +355,7 @@ class LogReplica:
     # -- every replica
 
     def _header(self) -> tuple[str, str, int, str]:
+        """Return the fields that begin every `ReplicaMessage`: `stream`, `uid`, `epoch` and `sender`."""
         return self.metadata.name, self.metadata.uid, self.metadata.epoch, self.me
 
     def _is_current(self, message: ReplicaMessage) -> bool:
@@ -358,7 +366,7 @@ class LogReplica:
         return metadata.leader == self.me and metadata.boot == self._boot
 
     def _position(self, index: int) -> tuple[int, int]:
-        """Return the epoch and the index of a batch in this log."""
+        """Return the epoch and the index of a batch in this log. The epoch is -1 for an index beyond the log's end."""
         found = -1
         for epoch, end in reversed(self._ends.items()):
             if end < index:
@@ -367,6 +375,7 @@ class LogReplica:
         return found, index
 
     def _has(self, epoch: int, index: int) -> bool:
+        """Return whether this log holds the batch of `epoch` at `index`. A committed index counts with any epoch."""
         return index <= self.commit or index <= self._ends.get(epoch, -1)
 
     def _contradicts(self, epoch: int, index: int) -> bool:
@@ -418,6 +427,7 @@ class LogReplica:
             return False
         if now >= self._announce_at and self.has_current_metadata:
             self._announce_at = now + _RESEND_S_MAX
+            # Round 0, metadata version 0 and no epochs. The leader accepts it only while no round is open.
             self._host.send(self.metadata.leader, Replicated(*self._header(), 0, 0, {}))
         return True
 
@@ -426,8 +436,10 @@ class LogReplica:
         metadata = self.metadata
         if not self.has_current_metadata:  # this replica may have promised to refuse this leader
             return
+        # A leader of an earlier release sends boot 0.
         if message.sender != metadata.leader or message.boot not in (metadata.boot, 0):
             return  # another history has an epoch with the same number
+        # A position, such as `after`, is an epoch and an index.
         positions = [message.after, *((batch.epoch, batch.index) for batch in message.batches)]
         if message.after[1] <= self.commit and (
             found := next((it for it in positions if self._contradicts(*it)), None)
@@ -448,6 +460,7 @@ class LogReplica:
                     self._host.audit(self, shared)
             reached = self._store_batches(message, base)
             self.commit = max(self.commit, min(message.commit, reached))
+            # An untrusted replica has caught up once it holds all that the leader has committed in this epoch.
             if self.trust and metadata.leader and reached >= message.commit > metadata.sealed:
                 self.set_trust(Trust.CURRENT)
         self._announce_at = now + _RESEND_S if self.trust else None
@@ -537,6 +550,7 @@ class LogReplica:
             return  # the sender's log belongs to another history
         if not self._seals:
             self._first_seal_at = now
+        # A second seal from one sender means that a resend interval has passed.
         has_waited, self._seals[message.sender] = message.sender in self._seals, message
         if not is_majority([it.sender for it in self._seals.values() if not it.is_unchecked], self.metadata.copies):
             has_waited &= now >= self._first_seal_at + _UNCHECKED_WAIT_S
@@ -606,6 +620,7 @@ class LogReplica:
             return
         self._begin_round(follower, now)
         missing = self.last - follower.match
+        # A follower that has not replied yet gets the tail. Its reply then shows where its log ends.
         if not follower.version or missing <= len(self._tail):
             self._send(replica, follower, self._tail[-missing:], now)
         else:
@@ -633,6 +648,7 @@ class LogReplica:
         follower.applied = message.applied
         if message.round:
             if follower.match < follower.last_match:
+                # True: the follower has lost batches that it had acknowledged.
                 self._host.on_lagging(self, message.sender, True)
             follower.last_match = follower.match
         self._advance_commit()
@@ -665,6 +681,7 @@ class LogReplica:
             (it.last_match for replica, it in self._followers.items() if replica in metadata.copies),
             default=self.commit,
         )
+        # `held` is the index that all voting followers have. Batch `sealed + 1` only opens the epoch.
         if self.commit <= max(held, metadata.sealed + 1, metadata.committed[1]):
             self._lagged = 0
             return False

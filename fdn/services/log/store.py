@@ -117,6 +117,7 @@ class StreamStore:
             ConfigError: A newer version of fdn wrote the file.
         """
         is_new = not self.path.exists() or not self.path.stat().st_size
+        # Only a new file gets `auto_vacuum`, which `shrink` relies on.
         db = self._db = self._connect(*_PRAGMAS, *["auto_vacuum=INCREMENTAL"] * is_new)
         self._batches = BatchTable(db)
         found = self._query_int("PRAGMA user_version")
@@ -172,6 +173,7 @@ class StreamStore:
                 self._write_log(only)  # one statement is a transaction
             case _:
                 trusts = [write for write in writes if isinstance(write, Trust)]
+                # A loss of trust is marked before the transaction, and a gain only after it.
                 if mark is not None and trusts and max(trusts) > mark.trust:
                     mark.set_trust(max(trusts))
                 with self._transaction():
@@ -209,6 +211,7 @@ class StreamStore:
         batches, by_index = [], {it.index: it for it in stored}
         previous = self._batches.header(log, min(index, last))
         for each in range(index + 1, (stored[-1].index if stored else last) + 1):
+            # Compaction has removed the row of a batch without events, so rebuild it from the previous header.
             previous = by_index.get(each) or replace(previous, index=each, events=b"", changes=FOLDED)
             batches.append(previous)
         needs_base = after < log.base.index or max(index, applied) < min(log.compacted, previous.index)
@@ -245,6 +248,7 @@ class StreamStore:
     def scrub(self, restart: bool) -> bool:
         """Verify the next few megabytes of the store. Returns whether more is left."""
         if restart:
+            # The index -1 means that the log's state is still to be verified, before its batches.
             self._unscrubbed = [(uid, -1) for uid in self._logs]
         budget = _SCRUB_READS * _READ_BYTES
         while self._unscrubbed and budget > 0:
@@ -356,6 +360,7 @@ class StreamStore:
 
     def _write_metadata(self, metadata: LogMetadata) -> None:
         """Store a metadata record, and create or remove this node's log accordingly."""
+        # `uid` is empty if this node should hold no log under that name.
         db, uid = self._db, metadata.uid if self.me in metadata.all_replicas else ""
         former = db.execute("SELECT name, row FROM streams WHERE name = ?", (metadata.name,)).fetchone()
         was = checksums.decode_metadata(*former)[0] if former else LogMetadata(metadata.name)
@@ -411,6 +416,7 @@ class StreamStore:
         db, digest = self._db, log.digest
         for key, value in changes.items():
             place = (log.slot, key)
+            # The digest is an XOR of the items' checksums, so this takes the old item out.
             digest ^= state_digest(db.execute("SELECT key, value FROM state WHERE slot = ? AND key = ?", place))
             if value is None:
                 db.execute("DELETE FROM state WHERE slot = ? AND key = ?", place)
@@ -427,6 +433,8 @@ class StreamStore:
         policy = metadata.policy.without_retention() if metadata.restoring else metadata.policy
         old, tip = log, table.header(log, last)
         keep_s = policy.keep or math.inf
+        # Retention removes the batches up to this sequence number (-1: none), the total size `size`, or the time
+        # `until`.
         sequence = max(metadata.purged or -1, metadata.before(tip.last, policy.events_max) if policy.events_max else -1)
         size = tip.total_bytes - (policy.bytes_max or math.inf)
         is_time_reliable = self.is_time_confirmed or len(metadata.copies) < 2
@@ -442,6 +450,7 @@ class StreamStore:
         )
         due_at = table.header(log, base.index + 1).time + keep_s if base.index < tip.index else math.inf
         due_at = min(due_at, expires_at) if is_time_reliable else max(due_at, wall + _UNCONFIRMED_S)
+        # One sweep removes a limited amount, and the next is then due at once.
         if base.total_bytes > (most := log.base.total_bytes + _REMOVE_BYTES_MAX):
             index = table.search(log, base.index, lambda it: it.total_bytes <= most).index
             base, due_at = table.header(log, index + 1), wall
@@ -451,6 +460,7 @@ class StreamStore:
         if base != log.base:
             table.remove(log, 0, base.index)
             log = replace(log, base=base)
+        # Compact once the folded changes take more than half of `bytes_max`, down to a quarter.
         if self.may_compact and 0 < policy.bytes_max < 2 * log.loose_bytes and log.applied == tip.index:
             log = table.compact(log, policy.bytes_max // 4)
             due_at = wall if policy.bytes_max < 2 * log.loose_bytes else due_at
@@ -498,6 +508,7 @@ class StreamStore:
         if after < log.base.index and log.base.total_bytes:
             found.append("perhaps events that retention had removed")
         keys = (key for it in self._batches.rows(log, after, last) for key in _decode_changes(it.changes or FOLDED))
+        # Keys with `fdn.` are the stream's own bookkeeping. The other keys belong to consumer groups.
         if after < log.compacted or not all(key.startswith("fdn.") for key in keys):
             found.append("the progress of consumer groups")
         records = (

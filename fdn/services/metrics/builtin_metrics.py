@@ -112,7 +112,9 @@ class ChannelTotals:
     """Sums the counters of listeners and links by channel. A total does not drop when a link closes."""
 
     def __init__(self) -> None:
+        # each counter's previous value, by metric and by listener or link
         self._last: dict[tuple[str, str], int] = {}
+        # by metric and channel
         self._totals: collections.Counter[tuple[str, str]] = collections.Counter()
 
     def read(self, listeners: Mapping[str, Any], links: Mapping[str, Any]) -> Readings:
@@ -172,6 +174,7 @@ def recorded_readings(kernel: "Kernel") -> Readings:
     failures = MetricValues("counter", {}, "Calls, casts and events that failed, counted from 0 for Prometheus.")
     retries = MetricValues("counter", {}, "Further tries of outgoing calls.")
     if kernel.recorder.is_on:  # Prometheus' `increase` needs a sample before the first failure
+        # Only the subjects without a wildcard or a digit.
         subjects = [it for it in kernel.recorder.tables["event.in"].declared.copy() if not re.search(r"[*>\d]", it)]
         methods = kernel.dispatcher.targets()
         for kind, targets in (("call", methods), ("cast", methods), ("event", subjects)):
@@ -188,6 +191,7 @@ def recorded_readings(kernel: "Kernel") -> Readings:
         counts.series[labels] = samples.count
         if kind != "item":
             durations.series[labels], failures.series[labels] = samples, sum(failed.values())
+    # `GC` and `GIL` are the process's recorders of collector pauses, and of long holds of the interpreter lock.
     GC.drain()
     holds: dict[Labels, Value] = {(("line", line),): each.read() for line, each in GIL.holds.copy().items()}
     n_holds = sum(getattr(each, "count", 0) for each in holds.values())
@@ -248,6 +252,7 @@ def _claim_readings(claim_queues: Iterable["ClaimQueue"], ages: "ClaimAges", now
             )
     readings: Readings = {}
     for texts, rows in ((_QUEUES, queues), (_LOCKS, locks)):
+        # Rows compare by their first column first: a queue's items, or a lock's time held.
         kept = heapq.nlargest(_CLAIM_SERIES_MAX, rows, key=rows.__getitem__)
         for column, (name, text) in enumerate(texts.items()):
             readings |= _metric(name, text, {labels: rows[labels][column] for labels in kept})
@@ -260,6 +265,7 @@ def _safeguard_readings(services: Mapping[str, Any]) -> Readings:
     ejected: dict[Labels, Value] = {}
     for name, service in services.items():
         breakers[("service", name),] = int(any(it.breaker != "closed" for it in service.policies.values()))
+        # The trailing comma makes each key a tuple of one label.
         ejected[("service", name),] = sum(it.state != "in" for it in service.instances.values())
     readings = _metric("breaker_open", "1 if this node's circuit breaker for a service is not closed.", breakers)
     return readings | _metric("ejected_instances", "Instances that this node's load balancing leaves out.", ejected)

@@ -84,6 +84,7 @@ def query(
     wanted = {trim(label): unquote(value) for label, _, value in (each.partition("=") for each in where)}
     if len(wanted) < len(where):
         raise click.BadParameter("a label stands twice; use * to select several values", param_hint="--where")
+    # None keeps every label but `node`, and an empty list merges all series.
     kept = [trim(label) for each in by for label in each.split(",") if trim(label)] if by else None
     with connected(invocation) as client:
         result = query_cluster(client, names=names, where=wanted, by=kept, last_s=last, step_s=step)
@@ -118,6 +119,7 @@ def export(invocation: Invocation, /, names: Sequence[str], scale: int) -> int:
     from fdn.services.metrics.prometheus_formats import as_text, with_coverage
 
     with connected(invocation) as client:
+        # `*` does not include the label `node`.
         result = _check_names(client, query_cluster(client, names=names, by=["*", "node"]), names)
     if invocation.is_json:
         invocation.emit(as_otlp(with_coverage(result), invocation.load().settings.cluster, time.time()))
@@ -151,6 +153,7 @@ def emit_merged(
     elif rows:
         invocation.emit(rows, *columns)
     covered_s = max((time.time() - each.at for each in result.series if each.kind != "gauge"), default=0)
+    # The history has whole intervals, so a small excess over `--last` is normal, and gets no note.
     if last and covered_s > 1.1 * last + _PERIOD_SLACK_S:
         note(f"note: the figures cover up to {covered_s:.0f} s, because a node's history has no finer interval there")
     return _report_coverage(result)
@@ -172,6 +175,7 @@ def _check_names(client: Any, result: "MetricsResult", names: Sequence[str]) -> 
     from fdn.metrics.query import MetricsQuery
     from fdn.services.metrics.builtin_metrics import LAZY_METRICS
 
+    # A missing member might have the metric, unless it has left.
     if result.series or not names or set(result.missing.values()) - {"left"}:
         return result
     known = [*LAZY_METRICS, *(each.name for each in query_cluster(client, by=[]).series)]

@@ -29,6 +29,7 @@ DETAIL_S: Final = 10.0
 _log = logging.getLogger(__name__)
 _COARSE_S: Final = 1800.0
 _DETAILED_S: Final = 3600.0
+# the fields of `_Entry`: tier, number, start and end
 _FILE: Final = re.compile(r"(detail|coarse)-([0-9]+)-(-?[0-9]+)-(-?[0-9]+)\.v1")
 _UNPACKED_BYTES_MAX: Final = 2**28
 _WIDTHS: Final = (1, 4, 16, 64)  # histogram buckets merged into one, tried in this order until an interval fits
@@ -68,6 +69,7 @@ class MetricsHistory:
         self._tiers: dict[str, list[_Entry]] = {tier: [] for tier in self._intervals_max}
         self._in_memory: dict[_Entry, bytes] = {}
         self._warned: set[str] = set()
+        # the bucket width that the last interval was stored with
         self._width = 1
         self._writing = threading.Lock()
         with contextlib.suppress(OSError):  # the first write logs the error
@@ -98,6 +100,7 @@ class MetricsHistory:
         """Yield the intervals up to number `newest` that overlap the period, oldest first, as detailed as possible."""
         detail, wants = self._tiers["detail"], functools.cache(wants)
         entries: list[_Entry] = []
+        # Coarse intervals serve only the time before the oldest detailed interval.
         for entry in self._tiers["coarse"] if not detail or since * 1000 < detail[0].start_ms else ():
             if detail and (entries[-1].number if entries else 0) + 1 >= detail[0].number:
                 break
@@ -134,6 +137,7 @@ class MetricsHistory:
             for old in on_disk:
                 (self._folder / old.file).unlink(missing_ok=True)
             self._folder.mkdir(mode=0o700, exist_ok=True)
+            # Write a temporary file and rename it, so that no reader sees a partial interval.
             (self._folder / "next").touch(0o600)
             (self._folder / "next").write_bytes(data)
             (self._folder / "next").replace(self._folder / entry.file)
@@ -146,6 +150,7 @@ class MetricsHistory:
         try:
             return unpacked(self._data(entry), wants)
         except (OSError, zlib.error, msgspec.DecodeError) as error:
+            # An interval that was dropped during the read is no reason for a warning.
             if entry in self._tiers[entry.tier]:
                 self._warn_once("the history of metrics skips unreadable intervals: %s", f"{entry.file}: {error}")
             return None
@@ -187,6 +192,7 @@ def unpacked(data: bytes, wants: Callable[[str], bool]) -> Readings:
 
 
 def _half_hour(entry: _Entry) -> float:
+    """Return the number of the half hour since 1970 in which the middle of an interval lies."""
     return (entry.start_ms + entry.end_ms) / 2000 // _COARSE_S
 
 

@@ -50,6 +50,7 @@ _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 _Packed: TypeAlias = dict[str, MetricValues | bytes]
 _LOOP_TIMEOUT_S: Final = 1.0  # wait for the user's loop; after it, the data plane's last known values are reported
+# the longest wait for the parts' `measure`
 _MEASURE_S: Final = 0.125
 _STALE_S: Final = 3.0
 _TICK_LATE_S: Final = 2.0
@@ -70,15 +71,18 @@ class MetricsPart(Part):
         self._channels = ChannelTotals()
         # the data plane's last known metrics
         self._data: Readings = {}
+        # the data plane's last known statistics of listeners and links; None before the first reading
         self._data_plane: Any = None
         self._reading = LoopReading(kernel.loop, self._read_data_plane)
         self._samples_problems = False
+        # the service names seen so far, so that `_labels_of` also knows a service that has gone
         self._services: Collection[str] = ()
         self._history: MetricsHistory | None = None
         self._departed = DepartedHistories(self._settings.history_bytes_max // 8, self._settings.history_s)
         self._predecessors: set[str] = set()  # ids of earlier members with this node's name
         self._counted_boots = 0  # the boot count in the history's last interval before this start
         self._stored: _Packed = {}  # the totals at the end of the history's last interval
+        # the loop time at which that interval ended
         self._stored_at = kernel.started_at
         self._stored_number = 0
         self._storing = asyncio.Lock()
@@ -187,6 +191,7 @@ class MetricsPart(Part):
             now = self.kernel.loop.time()
             start = end - (now - self._stored_at)
         running = {it.node for it in self.kernel.control.last_view.members.values() if it.status == "alive"}
+        # The start of the period, rounded down to a whole interval.
         first = -math.inf if query.last_s is None else ((query.until or end) - query.last_s) // DETAIL_S * DETAIL_S
 
         def intervals() -> Iterable[MetricsInterval]:
@@ -222,11 +227,16 @@ class MetricsPart(Part):
         return readings_delta(totals, relabel_totals(stored, totals, self.kernel), keep_idle=keep_idle)
 
     def _restarts(self) -> int:
+        """Return the number of restarts.
+
+        Without a data directory, only the earlier members with this name show them.
+        """
         return max(self.kernel.identity.generation - 1, len(self._predecessors))
 
     def _last_boots(self) -> int:
         assert self._history is not None
         last = self._history.last(_BOOTS.__eq__).get(_BOOTS)
+        # The maximum of the gauge's only series, which has no labels.
         return int(last.range_of(())[1]) if last else 0
 
     async def _hand_over(self, history: MetricsHistory) -> None:
@@ -250,6 +260,7 @@ class MetricsPart(Part):
         if measuring := [part.measure() for part in parts if hasattr(part, "measure")]:
             await asyncio.wait([asyncio.gather(*measuring, return_exceptions=True)], timeout=_MEASURE_S)
             stats = await self.kernel.node.stats()
+        # `_store` sets this flag, so that the data plane's parts sample their backlogs once per interval.
         if self._samples_problems:
             self._samples_problems = False
             await self.kernel.problems("data")
@@ -309,6 +320,7 @@ class MetricsPart(Part):
                 lambda: history.append(MetricsInterval(start, end, self._change(totals, stored, keep_idle=False)))
             )
             self._stored, self._stored_at, self._stored_number = stored | packed, now, history.newest
+            # Adopting nothing only expires the old histories.
             self._departed.adopt((), end)
 
     async def _compute(self, work: Callable[[], _T]) -> _T:

@@ -20,6 +20,7 @@ __all__ = ("PROTOBUF", "TEXT", "as_protobuf", "as_text", "with_coverage")
 TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
 PROTOBUF: Final = "application/vnd.google.protobuf; proto=io.prometheus.client.MetricFamily; encoding=delimited"
 
+# the most fixed bounds in a range; above it there is only one bound per doubling
 _DENSE_MAX: Final = 128
 # Up to this scale, the bounds depend on the metric's name alone, so that `sum by (le)` over nodes is right.
 _FIXED_SCALE_MAX: Final = 1
@@ -27,6 +28,7 @@ _FIXED_SCALE_MAX: Final = 1
 _BUILT_IN_RANGE: Final = (-20, 12)
 _SECONDS_RANGE: Final = (-20, 22)
 _OTHER_RANGE: Final = (-12, 44)
+# the exponents of the negative bounds, for users' metrics that are not times
 _NEGATIVE_POWERS: Final = (-8, -4, -2, 0, 1, 2, 3, 4, 5, 6, 8, 12, 16, 24, 32)
 # the protobuf `MetricType`, and the field number in `Metric`
 _TYPES: Final = {"counter": (0, 3), "gauge": (1, 2), "histogram": (4, 7)}
@@ -113,6 +115,7 @@ def _classic_buckets(family: Sequence[MetricSeries], scale: int) -> Iterator[lis
         counts[bounds.index(0.0)] = each.distribution.zeros
         for sign, buckets in ((1, each.distribution.positive), (-1, each.distribution.negative)):
             for index, count in buckets.items():
+                # `index - 0.5` is the middle of the native bucket, so it never falls on a bound.
                 counts[bisect.bisect_left(bounds, sign * bound(index - 0.5))] += count
         yield list(zip(bounds, itertools.accumulate(counts[:-1]), strict=True))
 
@@ -129,6 +132,7 @@ def _native(samples: Distribution, classic: Iterable[tuple[float, int]]) -> byte
 def _spans(number: int, buckets: Mapping[int, int]) -> Iterator[bytes]:
     """Yield the runs of adjacent buckets as field `number`, and the deltas of their counts as `number + 1`."""
     indexes, following = sorted(buckets), 0
+    # Index minus position is constant within a run of adjacent buckets.
     for _, group in itertools.groupby(enumerate(indexes), key=lambda pair: pair[1] - pair[0]):
         run = [index for _, index in group]
         yield _field(number, _field(1, _zigzag(run[0] - following)) + _field(2, len(run)))
@@ -138,6 +142,7 @@ def _spans(number: int, buckets: Mapping[int, int]) -> Iterator[bytes]:
 
 
 def _field(number: int, value: float | bytes) -> bytes:
+    """Encode one protobuf field. The value's type selects the wire type: bytes (2), varint (0) or double (1)."""
     if isinstance(value, bytes):
         return _varint(number << 3 | 2) + _varint(len(value)) + value
     if isinstance(value, int):

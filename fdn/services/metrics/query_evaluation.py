@@ -15,7 +15,9 @@ __all__ = ("MetricsInterval", "SeriesMerger", "select")
 
 _POINTS_MAX: Final = 200_000
 _TICK_SLACK_S: Final = 5.0  # an interval ends a little after the step that it belongs to
+# the labels that `*` in `by` does not select
 _HIDDEN: Final = ("node", DEPARTED)
+# a series' name, labels and kind
 _Key = tuple[str, Labels, str]
 
 
@@ -125,6 +127,7 @@ def select(
     for interval in intervals:
         whole.extend(interval)
         if query.step_s:
+            # The moment that decides the interval's step: shortly before its end, but not before its middle.
             inside = max((interval.start + interval.end) / 2, interval.end - _TICK_SLACK_S)
             at = inside // query.step_s * query.step_s
             steps.setdefault(at, _Period(max(at, since), at + query.step_s)).extend(interval)
@@ -158,6 +161,7 @@ def _rescale_rate(point: MetricPoint, seconds: float) -> None:
 
 
 def _add(total: MetricPoint, more: MetricPoint) -> None:
+    """Add `more` to `total`. Both rates are first rescaled in place to the longer of the two durations."""
     total.at = min(total.at, more.at)
     total.value += more.value
     _rescale_rate(total, more.seconds)

@@ -21,6 +21,7 @@ from fdn.values.durations import Duration, to_seconds
 __all__ = ("DeclaredModel", "DeclaredVote", "WeightSource", "declare_model", "declare_vote", "share_of")
 
 _VERSION: Final = re.compile(r"[A-Za-z0-9_.-]{0,48}")
+# `[ORGANISATION/]MODEL[@REVISION]`; the groups are the repository and the revision
 _REPOSITORY: Final = re.compile(r"(\w[\w.-]*(?:/\w[\w.-]*)?)(?:@([\w./-]+))?")
 _HUB_PREFIXES: Final = ("hf://", "hf:", "https://huggingface.co/")
 _LISTS: Final = (list, collections.abc.Sequence, collections.abc.Iterable, collections.abc.Collection)
@@ -173,6 +174,7 @@ def declare_model(
         isolated=isolated,
         timeout_s=timeout_s,
     )
+    # An annotation may name a type that is defined later, which is no error yet.
     with unless_undefined():
         model.input_decoder()
     return model
@@ -185,6 +187,7 @@ def declare_vote(name: str, models: Sequence[str], quorum: int | None, by: Calla
         ConfigError: An argument is invalid.
     """
     voters = () if isinstance(models, str) else tuple(valid_name(str(model)) for model in models)
+    # The set is too small if a model is listed twice, or is the vote itself.
     if len(voters) < 2 or len({name, *voters}) <= len(voters):
         raise ConfigError(f"vote {name!r}: models={models!r}", hint="expected a list of two or more other models")
     quorum = len(voters) // 2 + 1 if quorum is None else quorum
@@ -213,6 +216,7 @@ def _source(weights: Any, files: tuple[str, ...]) -> WeightSource:
     if not text or (prefix and not found):
         raise ConfigError(f"weights={weights!r}", hint='expected a file, a folder, or "hf:ORGANISATION/MODEL"')
     path = None if prefix else Path(text).expanduser().absolute()
+    # Without a prefix, only a name with a slash can be a repository.
     if found and (prefix or "/" in found[1]):
         return WeightSource(text, path, found[1], found[2], files)
     return WeightSource(text, path, "", None, files)

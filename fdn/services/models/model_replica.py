@@ -43,6 +43,7 @@ _SPEED_STALE_S: Final = 10.0  # after this idle time, a slow replica takes a req
 _OVERDUE_S: Final = 1.0  # without a measured speed, a batch counts as overdue after this time
 _BACKOFF: Final = Backoff(2.0, 60.0)
 _CAUSES_MAX: Final = 8
+# stands for the step after a generator's last one
 _END: Final = object()
 
 
@@ -93,11 +94,14 @@ class ModelReplica:
         self.model = model
         self.state = "unloaded"
         self.counts = collections.Counter[str]()
+        # a dict as an ordered set
         self.waiting: dict[_InferenceJob, None] = {}
         self.running: Sequence[_InferenceJob] = ()
         self.used_at = self.retry_at = self.loading_since = 0.0
         self.error = ""
         self.label = f"model {model.name}" + (model.version and f" version {model.version}") + f" on {node_name}"
+        # `fetch` returns the path of the weights, and is told whether the last load has failed. It is None without
+        # weights.
         self._settings, self._fetch, self._on_change = settings, fetch, on_change
         self._decoder, self._streams = model.input_decoder(), model.streams
         self._loop = asyncio.get_running_loop()
@@ -108,6 +112,7 @@ class ModelReplica:
         self._task: asyncio.Task[None] | None = None
         self._wake = asyncio.Event()
         self._is_wanted = False
+        # the sending node of each request that waits or runs
         self._senders: dict[_InferenceJob, str] = {}
         self._work = collections.Counter[str]()  # the total size of the requests, by sending node
         # `_seconds` and `_tokens` are decaying sums over the batches, whose ratio is the speed. `_began_at` is the
@@ -193,6 +198,7 @@ class ModelReplica:
             raise Overloaded(message, hint="call less often, or allow more replicas")
         job = _InferenceJob(self._typed(inference.value))
         job.size = self._measure(job.value) or 0
+        # After a long idle time, the measured speed is forgotten, and the replica does not decline.
         is_stale = not (self.request_count or self.running) and self._loop.time() - self.used_at > _SPEED_STALE_S
         if (
             inference.cost_max
@@ -230,6 +236,7 @@ class ModelReplica:
             self.used_at = self._loop.time()
 
     def _reply(self, job: _InferenceJob, sender: str, value: Any = None, is_declined: bool = False) -> InferenceReply:
+        # The fourth field is `others`: the work of all other senders, which the sender's router cannot know.
         return InferenceReply(value, is_declined, job.size, self._total_work() - self._work[sender], self.unit_s)
 
     def _total_work(self) -> int:
@@ -321,6 +328,7 @@ class ModelReplica:
                 await self._invoke(instance.unload)
             except Exception:
                 _log.exception("%s failed to unload", self.label)
+        # Drop the last reference, so that the collection below frees the model.
         del instance
         await self._invoke(_release_memory)
         _log.info("%s is unloaded", self.label)
@@ -423,6 +431,7 @@ class ModelReplica:
         finally:
             if is_async:
                 await steps.aclose()
+            # After a cancellation the thread may still be in a step, and a running generator cannot be closed.
             elif not self._executor.stats()["running"]:
                 await self._invoke(steps.close)
 
@@ -454,6 +463,7 @@ class ModelReplica:
 
 def _is_no_list(results: Any) -> bool:
     """Return whether a value with a length iterates over characters, keys or columns, or in no order."""
+    # `columns` marks a data frame, and `_fields` a named tuple.
     if isinstance(results, str | bytes | set | frozenset) or hasattr(results, "columns") or hasattr(results, "_fields"):
         return True
     return hasattr(results, "keys") and getattr(results, "ndim", 0) != 1  # a series iterates over its values

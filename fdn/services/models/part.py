@@ -98,10 +98,12 @@ class ModelsPart(Part):
         self._declarations: list[DeclaredModel | DeclaredVote] = []
         self._settings = kernel.settings.section("models")
         self._routers: dict[str, Router] = {}
+        # by model name and version
         self._hosted: dict[tuple[str, str], _HostedModel] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     async def declare(self, declarations: Sequence[DeclaredModel | DeclaredVote]) -> tuple[()]:
+        """Collect the declarations, which `on_declared` serves."""
         self._declarations += declarations
         return ()
 
@@ -135,6 +137,7 @@ class ModelsPart(Part):
             self._timer = self.kernel.loop.call_later(_TICK_S, self._tick)
 
     def skip(self, seconds: float) -> None:
+        """Move the idle timeouts and load retries `seconds` closer. Only a test passes more than 0."""
         for hosted in self._hosted.values():
             hosted.replica.used_at -= seconds
             hosted.replica.retry_at -= seconds
@@ -211,6 +214,7 @@ class ModelsPart(Part):
         return ModelList(models, {name: msgspec.structs.asdict(why) for name, why in result.missing.items()})
 
     def _info(self, hosted: _HostedModel) -> ReplicaInfo:
+        # All versions share one router, so only the first version reports its fallbacks.
         replica, is_first = hosted.replica, hosted.replica is next(iter(hosted.router.replicas.values()))
         return ReplicaInfo(
             model=replica.model.name,
@@ -324,13 +328,17 @@ class ModelsPart(Part):
         for (model, version), hosted in self._hosted.items():
             if model == name:
                 is_busy = hosted.busy_s >= self._settings.scale_after_s
+                # The number of replicas that this one asks for: one more if it is busy and a node is free, and
+                # otherwise 0.
                 wants = (
                     hosted.loaded_count + 1
                     if is_busy and hosted.loaded_count < len(hosted.router.versions().get(version, ()))
                     else 0
                 )
+                # The node is left empty, because the label belongs to this node's own registry entry.
                 placed = ReplicaPlacement("", version, hosted.replica.state, wants, hosted.share)
                 labels.update([placement.replica_label(placed)])
+        # After `close` there is no replica, and nothing is published.
         if len(labels) > 1:
             self.kernel.own_services.redescribe(ServiceDescription(name, labels))
 

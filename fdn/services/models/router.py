@@ -36,10 +36,13 @@ if TYPE_CHECKING:
 __all__ = ("Router", "time_left_s")
 
 _TRIED_HEADER: Final = "fdn-fallback-of"
+# after this many, the request is sent with `cost_max` 0, which no replica declines
 _DECLINES_MAX: Final = 3
 _FAILURES_MAX: Final = 4  # replicas of one version that a call tries
 _SLACK: Final = 1.25  # a replica declines only if it is clearly worse than the second-best
+# A replica's report of its work holds for a time between these two. Its report of its speed holds for the second.
 _WORK_FRESH_S, _SLOW_FRESH_S = 0.2, 2.0
+# the longest timeout, which a call without a deadline gets
 _NO_LIMIT_S: Final = 86_400.0
 
 
@@ -84,12 +87,14 @@ class Router:
         self.last_fallback = (-math.inf, "")
         self._kernel = kernel
         self._keys_max: int = kernel.settings.section("models").keys_max
+        # the registry's instances from which `_versions` was built, to be compared by identity
         self._instances: object = None
         self._versions: dict[str, list[ReplicaPlacement]] = {}
         self._shares: dict[str, float] = {}
         self._loads: dict[Any, _ReplicaLoad] = collections.defaultdict(_ReplicaLoad)  # by node and version
         # LRU: the sticky node of each key and version
         self._sticky_nodes = collections.OrderedDict[tuple[Key, str], str]()
+        # a moving average of the inputs' sizes, for an input that this node cannot measure
         self._mean_size = 1.0
 
     @property
@@ -173,6 +178,7 @@ class Router:
         if len(versions) < 2:
             return list(versions)
         key = context.key
+        # A number from 0 to 1: random, or derived from the key's 64-bit hash.
         point = self._kernel.rng.random() if key is None else int.from_bytes(rank_by(key)(self.name)) / 2**64
         return versions_in_order(self._shares, point)
 
@@ -214,6 +220,7 @@ class Router:
 
     def _choose(self, candidates: Sequence[ReplicaPlacement], size: float, key: Key | None) -> tuple[str, float, float]:
         """Return the node for a request, with the fields `cost_max` and `best_unit_s` of its `Inference`."""
+        # `STATES` has the best state first. If no replica is loaded, all routers use the first in rank order.
         state = min((it.state for it in candidates), key=STATES.index)
         version, nodes = candidates[0].version, [it.node for it in candidates if it.state == state]
         if state != "loaded":
@@ -223,6 +230,7 @@ class Router:
             self._sticky_nodes[key, version] = sticky = sticky if sticky in nodes else node_of_key(key, nodes)
             if len(self._sticky_nodes) > self._keys_max:
                 self._sticky_nodes.popitem(last=False)
+            # With `cost_max` 0, the replica never declines.
             return sticky, 0.0, 0.0
         if len(nodes) == 1:
             return nodes[0], 0.0, 0.0

@@ -62,6 +62,7 @@ class ModelWeights:
     ) -> None:
         self.origin = ""
         self._model, self._source, self._kernel, self._peers = model, source, kernel, peers
+        # A peer's weights are used only if it declares the same source and patterns.
         self._identity = [source.text, *source.files]
         self._settings = kernel.settings.section("models")
         self._cache: Path = self._settings.cache_folder()
@@ -91,6 +92,7 @@ class ModelWeights:
             return path
         me, peers = self._kernel.identity.node, self._peers()
         likely = sorted((it for it in peers if it.node != me), key=lambda it: STATES.index(it.state))
+        # Each source is a node, and whether to ask it to download the weights from the hub.
         sources = [(it.node, False) for it in likely[:_PEERS_MAX]]
         if self._source.repository and peers and peers[0].node != me:
             sources.append((peers[0].node, True))
@@ -136,6 +138,7 @@ class ModelWeights:
                 hashing = self._hash(path, listing)
                 self._hashing = start_task(hashing, self._kernel.loop, context=contextvars.Context())
             task = self._hashing
+            # The first set holds the finished tasks. While the hashing lasts, the requester polls again.
             if not (await asyncio.wait([task], timeout=_POLL_S))[0]:
                 return WeightFiles(is_pending=True)
             self._hashing = None
@@ -223,6 +226,7 @@ class ModelWeights:
             if not parts or ".." in parts or name.startswith("/") or "\0" in name:
                 raise Corrupt(f"node {node} offers a file named {name!r}", hint="expected a relative path")
             if await self._save(reference, folder / name):
+                # The node's name, which is its id without the suffix.
                 origin = node.rpartition("-")[0]
         await offload(_keep_newest, folder, self._settings.cached_max)
         self.origin, self._digests = origin, {folder / name: it.id for name, it in offer.files.items()}
@@ -268,6 +272,7 @@ def _listing(path: Path, patterns: Iterable[str]) -> dict[str, tuple[int, int]]:
     found = {path.name: path} if path.is_file() else {}
     for file in _files_below(path, ()):
         name = file.relative_to(path).as_posix()
+        # The string `*` iterates as the one pattern that matches every file.
         if any(fnmatch.fnmatchcase(name, it + "*" if it.endswith("/") else it) for it in patterns or "*"):
             found[name] = file
     return {name: (file.stat().st_size, file.stat().st_mtime_ns) for name, file in sorted(found.items())}

@@ -56,6 +56,7 @@ class OutboxRelay:
         self._wall = wall
         self._loop = asyncio.get_running_loop()
         self._backlogs: list[RowCount] = []
+        # the loop time at which the running count began; None between two counts
         self._counting_since: float | None = None
         self._unreadable = ""  # why the last count has failed
         self._failures: dict[str, str] = {}  # by name: why the last batch has failed
@@ -63,6 +64,7 @@ class OutboxRelay:
         self._undeleted: set[str] = set()  # the names whose last deletion has failed
         # by schema: the time of the oldest row in an outbox table that this relay does not read
         self._other_schemas: dict[str, float] = {}
+        # the loop time of the last search for other schemas
         self._searched_at = -math.inf
         self._sending: dict[str, asyncio.Task[None]] = {}
 
@@ -91,6 +93,7 @@ class OutboxRelay:
                 reason=self._unreadable or f"a query has had no answer for {rough_duration(waited_s)}",
                 look=f"fdn logs {node}",
                 node=node,
+                # The alert then fires after `alerts.worse_s`.
                 hold_s=None,
             )
             return
@@ -142,6 +145,7 @@ class OutboxRelay:
         finally:
             self._counting_since = None
         self._unreadable = ""
+        # The cap keeps the counts frequent enough to report a backlog in time.
         return min(_COUNT_DELAY_FACTOR * (self._loop.time() - began), self._settings.backlog_s / _COUNT_DELAY_FACTOR)
 
     async def _relay(self, name: str) -> None:
@@ -165,11 +169,13 @@ class OutboxRelay:
             tokens = [row.token for row in rows]
             try:
                 tasks = [read_task(row.task) for row in rows]
+                # The last two fields are the receipt that this relay expects to be stored, and the batch's own receipt.
                 batch = AddTasksOnce(name, tasks, self._table.name, self._receipts.get(name, []), tokens)
                 receipt = await self._send(batch)
             except (BadRequest, Conflict, Overloaded, msgspec.DecodeError) as error:
                 if len(rows) > 1:
                     limit = len(rows) // 2
+                # Overload is no fault of the row, so it is retried later instead of being marked.
                 elif isinstance(error, Overloaded):
                     raise
                 else:

@@ -95,6 +95,7 @@ class OutboxTable:
 
     def backlogs(self) -> list[RowCount]:
         """Count the rows of each name."""
+        # Each name has up to two groups: its waiting rows, and its refused rows.
         groups = f"GROUP BY {self._exact('name')}, error = ''"
         query = f"SELECT MIN(name), COUNT(*), MIN(created_at), MAX(error) FROM {self.table} {groups}"
         return [RowCount(*row) for row in self.execute(query, ())]
@@ -103,6 +104,7 @@ class OutboxTable:
         """Return the time of the oldest waiting row in each further schema that has an outbox, on PostgreSQL."""
         if self.dialect != "postgresql" or self.table != TABLE:
             return {}
+        # The schemas whose table this role may read, but not by its plain name. A name with `%` or `:` is skipped.
         query = (
             "SELECT quote_ident(nspname) FROM pg_class it JOIN pg_namespace ON pg_namespace.oid = relnamespace "
             "WHERE relname = %s AND NOT pg_table_is_visible(it.oid) AND nspname !~ '[%%:]' "
@@ -114,6 +116,7 @@ class OutboxTable:
 
     def oldest(self, name: str, limit: int) -> list[OutboxRow]:
         """Return the first waiting rows of a name, as far as they fit one request."""
+        # The plain comparison can use an index, and the second makes it exact on MySQL.
         named = f"name = %s AND {self._exact('name')} = {self._exact('%s')}"
         query = f"SELECT token, LENGTH(task) FROM {self.table} WHERE {named} AND error = '' ORDER BY seq LIMIT %s"
         heads = self.execute(query, (name, name, limit))

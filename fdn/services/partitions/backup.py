@@ -145,10 +145,13 @@ class PartitionsBackup(LogsBackup):
     def __init__(self, run: BackupRun, part: str) -> None:
         super().__init__(run, part)
         self._copied: dict[str, tuple[LogMetadata, int]] = {}  # the metadata and the last copied index, by partition
+        # the restored rows that are not written yet, by partition
         self._waiting: dict[str, list[BackupRow]] = collections.defaultdict(list)
         self._waiting_bytes = 0
+        # the items being restored
         self._names: Collection[str] = ()
-        # By item: the checksums of the written rows, minus those of the rows that were replaced or read back.
+        # By item: the checksums of the written rows, minus those of the rows that were replaced or read back. None once
+        # a leader has turned out to be too old to report checksums.
         self._unverified_sums: collections.Counter[str] | None = collections.Counter()
         self._read_at: dict[str, float] = {}  # the last read of each log that the backup still needs
 
@@ -167,11 +170,15 @@ class PartitionsBackup(LogsBackup):
             if metadata.restoring:
                 raise Conflict("the restore of tasks and actors is unfinished", hint="repeat `fdn restore` first")
             self._read_at[metadata.name] = loop.time()
+            # `applied` is the index up to which the table holds the log. With `"\0"` appended, a key gives the next
+            # possible one.
             applied, start = await self.request_log(metadata, "applied"), ""
             while page := await self.request_log(metadata, "page", (applied, start), list[BackupRow]):
                 start = page[-1][0] + "\0"
                 for record in self._records(metadata, page, is_page=True):
                     yield record
+                # Keep reading the logs of the partitions that are already copied, so that their leaders do not trim
+                # them.
                 if loop.time() >= follows_at:
                     for former, _ in list(self._copied.values()):
                         async for record in self._changes(former, None):
@@ -222,6 +229,7 @@ class PartitionsBackup(LogsBackup):
 
     def _name_of(self, key: str, value: bytes) -> str:
         if key.startswith(_OUTBOX):
+            # The third segment of an outbox entry's key is the receiving tenant.
             return self._tenant(key.split("/")[2]).name_of_request(value)
         tenant, _, rest = key.partition("/")
         return self._tenant(tenant).name_of(rest)
@@ -253,6 +261,7 @@ class PartitionsBackup(LogsBackup):
         await gather_bounded(await self.read_metadata(), clear)
 
     async def restore(self, record: BackupRecord) -> None:
+        # `NAMES` are the partitions' names. The base class raises for any other kind.
         if record.kind not in NAMES:
             await super().restore(record)
         for key, value in record.rows:

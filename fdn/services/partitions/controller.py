@@ -47,6 +47,7 @@ class PartitionController:
         self._part = part
         self._catalog = part.catalog
         self._loop = part.kernel.loop
+        # the loop time since which each store has been able to take work
         self._fit_since: dict[str, float] = {}
         self._create_lock = asyncio.Lock()  # serializes the attempts to create the partitions
         self.obstacle = "consensus has not answered"
@@ -102,6 +103,7 @@ class PartitionController:
 
     async def run(self) -> None:
         """After each change, balance the leaders, and recover in-memory partitions that have lost their majority."""
+        # `wait` always returns True, so this runs until it is cancelled.
         while await self.changed.wait():
             self.changed.clear()
             with contextlib.suppress(Error):
@@ -134,7 +136,9 @@ class PartitionController:
         replies = await part.ask_all(
             AwaitPartitions(self._catalog.serial), members=members, timeout_s=_REQUEST_TIMEOUT_S
         )
+        # Each member replies with the name of its replicas, or with an empty string if it can take none.
         stores = [replica for replica in replies.answers.values() if replica and isinstance(replica, str)]
+        # Stores in memory are used only in a cluster without any disk.
         if part.has_disks() or not all(map(is_volatile, stores)):
             stores = [replica for replica in stores if not is_volatile(replica)]
         # One replica less than an odd number has the same majority, so the last node may come later.
@@ -173,8 +177,10 @@ class PartitionController:
             if leader.replica.metadata.heir:
                 await self._transfer_leadership(leader, fit)
                 return True
+        # A move is a partition's record and its next leader. Only the present leader proposes it.
         if (move := next_leader_transfer(records, fit)) is None or move[0].leader != part.store:
             return False
+        # A leadership moves only among the stores that have been fit for `partitions.balance_after_s`.
         steady = [store for store, since in self._fit_since.items() if now - since >= part.own_settings.balance_after_s]
         if (move := next_leader_transfer(records, steady)) is not None:
             self._catalog.propose(move[0].next_version(heir=move[1]))

@@ -107,6 +107,7 @@ class PartitionsPart(LogsPart[PartitionLeader]):
         self.on_leader: list[Callable[[int], None]] = []
         self.is_created = False
         self.leaders = [""] * PARTITIONS
+        # `_tenant_requests` retries the requests for tenants, and sends them through this batcher.
         self._batcher: MessageBatcher[TenantRequest] = MessageBatcher(
             self._loop, lambda node, requests: self._send_batch(node, TenantRequests(requests))
         )
@@ -189,6 +190,7 @@ class PartitionsPart(LogsPart[PartitionLeader]):
         Raises:
             Unreachable: This node knows of none, and reaches no majority of the voters.
         """
+        # A `wanted_serial` above 0 means that a member has gossiped a declaration of the partitions.
         return await self._find(lambda: self.is_created or self._catch_up.wanted_serial > 0, "tasks and actors")
 
     async def request_tenant(
@@ -223,6 +225,7 @@ class PartitionsPart(LogsPart[PartitionLeader]):
         if len(self._tenant_requests) >= self.settings.requests_max:
             text = f"this node waits for streaming.requests_max={self.settings.requests_max} answers of partitions"
             raise Overloaded(text, hint="send less at once")
+        # The epoch is 0 here, because `_enqueue_request` sets it at each attempt.
         message = TenantRequest(self._tenant_requests.next_number(), partition, 0, tenant, request, is_long_poll)
         return self._tenant_requests.send_request(NAMES[partition], message, size, timeout_s)
 
@@ -298,6 +301,7 @@ class PartitionsPart(LogsPart[PartitionLeader]):
     async def _read_catalog_page(
         self, request: ReadPartitionCatalog
     ) -> tuple[int, list[LogMetadata], dict[str, tuple[str, ...]]]:
+        # The empty map is the planned logs, which only streams have.
         return self._catch_up.page(request.after, {})
 
     async def _info(self, name: str) -> PartitionInfo:
@@ -366,6 +370,8 @@ class PartitionsPart(LogsPart[PartitionLeader]):
         self._controller.changed.set()
 
     def _is_new_cluster(self, view: View) -> bool:
+        # `lacks_leader` means that consensus may exist without a leader. `is_uninformed` also holds while this node is
+        # cut off.
         gate = self.kernel.events.gate
         # `founds` marks a member that may bootstrap consensus.
         may_have_missed = gate.lacks_leader if any(it.founds for it in view.raft_statuses()) else gate.is_uninformed
@@ -376,6 +382,7 @@ class PartitionsPart(LogsPart[PartitionLeader]):
 
     def on_view(self, view: View) -> None:
         super().on_view(view)
+        # While the disk has a problem, the store keeps no folded batches, which frees space.
         self._store.log_bytes = 0 if self._disk and self._disk.problem else self.own_settings.log_bytes
         self._notify_members(view)
         self._controller.changed.set()
@@ -403,6 +410,7 @@ class PartitionsPart(LogsPart[PartitionLeader]):
                 self._host.on_request(sender, tenant_request)
         elif isinstance(message, TenantReplies):
             for number, result in message.answers:
+                # A result is the reply's bytes, or an error as a dict.
                 self._tenant_requests.on_reply(sender, number, result, result if isinstance(result, dict) else None)
         else:
             if isinstance(message, LeaderReply):  # it may be the reply to a renewal

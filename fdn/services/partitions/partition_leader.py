@@ -34,6 +34,7 @@ class _OpenBatch:
         self.index = index
         self.changes: dict[str, bytes | None] = {}
         self.size = 0
+        # resolved when the batch is committed
         self.writers: list[asyncio.Future[None]] = []
 
 
@@ -75,7 +76,9 @@ class PartitionLeader:
         self._wall = wall
         self._schedule_tick = schedule_tick
         self._loop = asyncio.get_running_loop()
+        # why full disks refuse new work; empty while they do not
         self._disks_full = ""
+        # the batches that are not appended yet; it begins with the epoch's first, empty one
         self._waiting = collections.deque([_OpenBatch(self._tip.index + 1)])
         self._waiting_bytes = 0
         self._in_flight: _OpenBatch | None = None
@@ -108,6 +111,7 @@ class PartitionLeader:
     def folders(self, prefix: str) -> Iterator[str]:
         """Yield each distinct key segment between `prefix` and the next slash, like the folders of a directory."""
         start = prefix
+        # `\x7f` sorts after every printable ASCII character.
         while rows := self.scan(start, prefix + "\x7f", 1):
             name = rows[0][0][len(prefix) :].partition("/")[0]
             yield name
@@ -184,9 +188,11 @@ class PartitionLeader:
         batch = self._in_flight = self._waiting.popleft()
         self._waiting_bytes -= batch.size
         changes, tip = _encode(batch.changes) if batch.changes else b"", self._tip
+        # The fields `index`, `epoch`, `last`, `time` and `total_bytes`. `last` counts events, and a partition has none.
         header = batch.index, self.epoch, 0, max(self._wall(), tip.time), tip.total_bytes + len(changes) + ROW_BYTES
         self._tip = EventBatch(*header)
         self._schedule_tick(self.replica)
+        # The batch has no events, only changes.
         self.replica.append(EventBatch(*header, b"", changes), self._loop.time())
 
     def _deposed_error(self) -> Unreachable:

@@ -42,6 +42,7 @@ _PAGE_BYTES: Final = 1024 * 1024
 _FOLD_BYTES: Final = 256 * 1024  # of changes in memory; decoded, small rows take several times their size
 _SCRUB_PAGES: Final = 2  # in one call
 _NEEDED_S: Final = 15.0  # a follower's last read keeps the batches that follow it for this long
+# the most that a log keeps for a follower, beyond `log_bytes`
 _NEEDED_BYTES_MAX: Final = 1024 * 1024 * 1024
 _decode_changes = msgspec.msgpack.Decoder(dict[str, bytes | None]).decode
 
@@ -73,7 +74,7 @@ class PartitionStore(StreamStore):
         self._connection_lock = threading.Lock()  # a store in memory has only one connection
         self._reads: dict[str, int] = {}  # the lowest index after which a follower has read since the last sweep
         self._needed: dict[str, tuple[int, float]] = {}  # such an index, and the wall time at which it expires
-        self._unverified: list[tuple[str, str]] = []  # uid and key
+        self._unverified: list[tuple[str, str]] = []  # What `scrub` has left to verify: a log's uid, and the next key.
 
     def open(self, new_id: str) -> tuple[int, list[LogMetadata]]:
         found = super().open(_VOLATILE + new_id[1:] if self.path == IN_MEMORY else new_id)
@@ -139,11 +140,13 @@ class PartitionStore(StreamStore):
             if self._unverified:
                 uid, start = self._unverified.pop()
                 if rows := self._page(uid, start):
+                    # With `"\0"` appended, a key gives the next possible one.
                     self._unverified.append((uid, rows[-1][0] + "\0"))
         return super().scrub(restart) or bool(self._unverified)
 
     def usage(self) -> tuple[int, int]:
         used, free = super().usage()
+        # A store in memory is never full.
         return used, 2**62 if self.path == IN_MEMORY else free
 
     def _connect(self, *pragmas: str) -> sqlite3.Connection:
@@ -170,6 +173,7 @@ class PartitionStore(StreamStore):
 
     def _write_log(self, write: LogWrite) -> None:
         super()._write_log(write)
+        # A base from the leader makes the staged rows the table. A base with index 0 only empties the log.
         if write.base is not None and write.base.header.index and (log := self._logs.get(write.uid)):
             self._db.execute(f"DROP TABLE rows_{log.slot}")
             self._db.execute(f"ALTER TABLE incoming_{log.slot} RENAME TO rows_{log.slot}")
@@ -207,6 +211,7 @@ class PartitionStore(StreamStore):
     def _fold(self, log: LogRecord, applied: int, changes: Mapping[str, bytes | None]) -> LogRecord:
         table, ordered = f"rows_{log.slot}", sorted(changes.items())
         deleted = [key for key, value in ordered if value is None]
+        # A deletion needs one value per row instead of three.
         for start in range(0, len(deleted), 3 * _STATEMENT_ROWS):
             some = deleted[start : start + 3 * _STATEMENT_ROWS]
             self._db.execute(f"DELETE FROM {table} WHERE key IN ({','.join('?' * len(some))})", some)
@@ -224,6 +229,7 @@ class PartitionStore(StreamStore):
         if metadata.uid in self._reads:
             self._needed[metadata.uid] = self._reads.pop(metadata.uid), wall + _NEEDED_S
         needed, due_at = self._needed.get(metadata.uid, (0, 0.0))
+        # The log is trimmed up to this total size, or less while a follower still needs its batches.
         size = tip.total_bytes - self.log_bytes
         if due_at > wall:
             size = min(size, max(table.header(log, min(needed, last)).total_bytes, size - _NEEDED_BYTES_MAX))
@@ -235,6 +241,7 @@ class PartitionStore(StreamStore):
         return tip, due_at if due_at > wall else math.inf
 
     def _last_within(self, log: LogRecord, tip: EventBatch, total_bytes: int) -> EventBatch:
+        """Return the header of the last batch up to `tip` whose total size is at most `total_bytes`."""
         if tip.total_bytes <= total_bytes:
             return tip
         return self._batches.search(log, tip.index, lambda it: it.total_bytes <= total_bytes)

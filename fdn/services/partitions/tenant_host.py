@@ -49,6 +49,7 @@ class _TenantTable:
     @functools.cached_property
     def reply_cache(self) -> LogReplyCache:
         return LogReplyCache(
+            # All stored replies: `~` is the last printable ASCII character, and the limit is never reached.
             REPLY_CACHE_PREFIX, self.scan(REPLY_CACHE_PREFIX, REPLY_CACHE_PREFIX + "~", 2**31), self._reply_cache_bytes
         )
 
@@ -133,6 +134,7 @@ class TenantHost:
             leader, PartitionOutbox(leader, self._request_tenant, self._spawn)
         )
         leader.on_end = functools.partial(self._on_end, hosted)
+        # `_resume` is kept among the opening tasks, so that the end of the leadership cancels it.
         hosted.opening[OUTBOX] = self._spawn(self._resume(hosted))
         self._dispatch_backlog(leader.number)
 
@@ -152,6 +154,7 @@ class TenantHost:
         former_known, self._known_members = self._known_members, known_members
         if (former, former_known) != (generations, known_members):
             steady = frozenset(node for node, it in generations.items() if former.get(node, it) == it)
+            # First without the restarted members, and then with them. Equal sets are reported only once.
             for alive in dict.fromkeys((steady, frozenset(generations))):
                 for tenant in [it for hosted in self.hosted.values() for it in hosted.tenants.values()]:
                     with _logged("a tenant has failed at a change of the members"):
@@ -176,6 +179,7 @@ class TenantHost:
         )
         if backlog:  # a retry has a lower epoch if its sender has left another history
             backlog.pop(key, None)
+        # The sender knows of an epoch that this node does not lead yet. Keep the request, unless another node leads it.
         if hosted is None or message.epoch > hosted.leader.epoch:
             if message.epoch > self._other_leader_epochs[message.partition] and len(backlog) < self._requests_max:
                 backlog[key] = message
@@ -229,6 +233,7 @@ class TenantHost:
 
     def _reply(self, key: _RequestId, result: bytes | BaseException) -> None:
         if isinstance(result, BaseException):
+            # The last argument is the size in bytes, which is only estimated for an error.
             self._batcher.add(key[0], (key[1], self._wire_error(result)), 1024)
         else:
             self._batcher.add(key[0], (key[1], result), len(result))

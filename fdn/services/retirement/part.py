@@ -71,8 +71,10 @@ class RetirementPart(Part):
     ) -> RetireReport:
         """Begin a retirement, or join the running one, and wait for its end. See `fdn.Node.retire`."""
         task, loop = self._begin(), self.kernel.loop
+        # An empty sequence of the same type, so that the comparison below works.
         began_at, reported = loop.time(), self._pending[:0]
         try:
+            # The first set holds the finished tasks, so this polls until the retirement has ended.
             while not (await asyncio.wait([task], timeout=_POLL_S))[0]:
                 if progress is not None and reported != self._pending:
                     progress(reported := self._pending)
@@ -109,6 +111,7 @@ class RetirementPart(Part):
         if task is None or task.cancelled() or (task.done() and task.exception() is not None):
             # An empty context: the retirement must not inherit the deadline of its first requester.
             task = self._task = start_task(self._run(), name="fdn-retire", context=contextvars.Context())
+            # Retrieve the exception, because nothing awaits a retirement that a request has started.
             task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
         return task
 
@@ -122,6 +125,7 @@ class RetirementPart(Part):
         try:
             # Detect members that have just died, so that none is chosen as a successor.
             await self.ask_all("fdn.node.ping", timeout_s=_BLOCKED_S)
+            # True marks this node as retiring, and False below takes the mark back.
             await kernel.host.call(lambda: kernel.consensus.retire(True))
             self._journal(f"{name} retires")
             await self._hand_over()
@@ -149,6 +153,7 @@ class RetirementPart(Part):
         for name in reversed(parts.declared):
             moved_at = loop.time()
             while pending := await parts.hand_over(name):
+                # It counts as progress if a move has finished, or if some move has no obstacle.
                 if len(pending) < len(self._pending) or not all(move.obstacle for move in pending):
                     moved_at = loop.time()
                 elif loop.time() - moved_at > _BLOCKED_S:

@@ -106,6 +106,7 @@ class TypeDescriber:
         """Return the schema of an annotation. A type that no message can hold gets the empty schema."""
         writer = _SchemaWriter(is_result)
         try:
+            # This `describe` is the imported function, which returns msgspec's description of a type.
             return self.adopt(writer.schema(describe(annotation)), writer.describer.definitions)
         except (TypeError, NameError):
             return {}
@@ -138,6 +139,7 @@ class _SchemaWriter:
     def __init__(self, is_result: bool) -> None:
         self.describer = TypeDescriber()
         self._is_result = is_result
+        # the name of each class's definition
         self._names: dict[Any, str] = {}
 
     def schema(self, kind: kinds.Type) -> Schema:
@@ -199,20 +201,24 @@ class _SchemaWriter:
             fields = {kind.tag_field: {"type": scalar_schemas.choice([kind.tag])["type"], "const": kind.tag}, **fields}
             required.insert(0, kind.tag_field)
         if isinstance(kind, kinds.NamedTupleType) or getattr(kind, "array_like", False):
+            # The array must reach its last required field.
             length_min = max((at for at, name in enumerate(fields, 1) if name in required), default=0)
             return _tuple(list(fields.values()), length_min, is_closed=is_closed)
         closed = {"additionalProperties": False} if is_closed else {}
         schema: Schema = {"type": "object", "properties": fields, "required": required, **closed}
+        # The other names under which a field is accepted. An alias that is a nested path is left out.
         aliases = {path[0]: name for name, path in alias_paths(kind) if len(path) == 1}
         return schema | {"x-aliases": aliases} if aliases else schema
 
 
 def _lengths(kind: kinds.Type, noun: str) -> Schema:
+    """Return a type's length limits as keywords. `noun` is `Length`, `Items` or `Properties`, as in `minItems`."""
     limits = {f"{end}{noun}": getattr(kind, f"{end}_length", None) for end in ("min", "max")}
     return {key: it for key, it in limits.items() if it is not None}
 
 
 def _tuple(items: list[Schema], required: int, *, is_closed: bool = True) -> Schema:
+    """Return the schema of a tuple whose first `required` items must be present. A closed one allows no extra items."""
     positions = {"prefixItems": items} if items else {}
     return {"type": "array", **positions, "minItems": required, **({"maxItems": len(items)} if is_closed else {})}
 

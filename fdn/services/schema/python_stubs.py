@@ -35,6 +35,7 @@ _FORMATS: Final = {
     "uuid": "uuid.UUID",
     "decimal": "decimal.Decimal",
 }
+# the names that the generated module uses itself, and that no stub may hide
 _RESERVED: Final = frozenset(
     (
         *("annotations", "collections", "datetime", "decimal", "typing", "uuid", "msgspec", "numpy", "fdn"),
@@ -76,6 +77,7 @@ def _class_name(name: str) -> str:
 
 
 def _identifier(name: str) -> str:
+    # An underscore replaces each invalid character, precedes a leading digit, and stands for an empty name.
     name = re.sub(r"\W|^(?=\d)|^$", "_", name)
     return f"{name}_" if keyword.iskeyword(name) or name in _RESERVED else name
 
@@ -112,6 +114,7 @@ class _StubWriter:
         lines = [f"class {_identifier(name)}(msgspec.Struct, {options}):", f"    {schema.get('description', name)!r}"]
         taken = {"_stubs", *map(_identifier, references(fields))}  # an attribute would hide the class of its name
         for key, it in fields.items():
+            # Python would mangle an attribute with two leading underscores.
             kind, attribute = self._type(it), _free_name(re.sub("^_{2,}", "_", key), taken)
             arguments = [f"name={key!r}"] * (attribute != key)
             if key not in required and self._has_plain_default(it):
@@ -162,6 +165,7 @@ class _StubWriter:
                 forms.add((kind, _tag_of(it) or id(it)))
             else:
                 forms.add((kind, "literal" if it.keys() & {"enum", "const"} else self._type(member, within)))
+        # The dict is shorter if one JSON type has two different forms.
         return len(dict(forms)) == len(forms) and len(set(tags)) == len(tags)
 
     def methods(self, signatures: Mapping[str, Schema]) -> Iterator[str]:
@@ -189,6 +193,7 @@ class _StubWriter:
         written: list[str] = []
         for name, it in given["properties"].items():
             is_required = name in given["required"]
+            # A required parameter can follow an optional one only as keyword-only.
             if is_required and "*" not in written and any(each.endswith("...") for each in written):
                 written.append("*")
             written.append(f"{name}: {self._type(it)}{'' if is_required else ' = ...'}")
@@ -229,6 +234,7 @@ class _StubWriter:
             case {"type": "array"}:
                 return f"list[{self._type(schema.get('items'), within)}]"
             case {"type": "object"}:
+                # `x-key` is the whole schema of a map's keys, and `x-keys` only their JSON type.
                 key = self._type(schema.get("x-key", {"type": schema.get("x-keys", "string")}), within)
                 return f"dict[{key}, {self._type(schema.get('additionalProperties'), within)}]"
             case {"type": str(name)}:

@@ -32,8 +32,10 @@ _DIALECT: Final = "https://json-schema.org/draft/2020-12/schema"
 
 def describe_apps(apps: Iterable[AppContents], injectables: Mapping[type, object]) -> Schema:
     """Return the document of these apps. No handler runs. `injectables` holds the types that a node injects."""
+    # Merging nothing gives an empty document.
     describer, document = TypeDescriber(), merge(())
     for contract, declared in (each for app in apps for each in contracts_of(app, injectables)):
+        # A handler that takes a stream of requests is left out.
         if "request" not in contract.streams:
             section = "streams" if contract.streams else _SECTION_OF[contract.kind]
             document[section].setdefault(contract.name, _signature(contract, declared, describer))
@@ -67,6 +69,7 @@ def published(document: Schema) -> Schema:
     def opened(signature: Schema) -> Schema:
         if len(signature.get("parameters", ())) < 2:
             return signature
+        # `additionalProperties` is the only keyword there whose value is False.
         return signature | {"input": {key: it for key, it in signature["input"].items() if it is not False}}
 
     sections = ("services", "streams", "events")
@@ -151,9 +154,11 @@ def _signature(contract: Contract, declared: Any, describer: TypeDescriber) -> S
     parameters = [inspect.signature(function).parameters[it.name] for it in contract.parameters]
     result = hints.get("return", Any)
     if contract.streams:
+        # The result of a stream is the type of its items.
         result = next(iter(typing.get_args(result)), Any)
     fields = {it.name: describer.describe(hints.get(it.name, Any)) for it in parameters}
     signature = {**summary_of(function), "input": {}, "result": describer.describe(result, is_result=True)}
+    # A task with `*args`, `**kwargs` or positional-only parameters gets no description of its input.
     if any(it.kind not in (it.POSITIONAL_OR_KEYWORD, it.KEYWORD_ONLY) for it in parameters) and contract.kind == "task":
         return signature | {"is_optional": True}
     required = [it.name for it in parameters if it.default is it.empty]

@@ -64,7 +64,9 @@ class StreamDeclarations:
         self._part = part
         self._catalog = part.catalog
         self._lock = asyncio.Lock()
+        # the names of the members that were reported as too old
         self._warned: set[str] = set()
+        # the pending streams whose declaration has met a conflict, or was denied
         self._refused: set[str] = set()
         self.pending = dict.fromkeys(part.kernel.settings.streams, "consensus has not answered")
 
@@ -79,6 +81,7 @@ class StreamDeclarations:
 
     @responds_to(ListStreams)
     async def _list(self, request: ListStreams) -> list[StreamInfo]:
+        # Called only to bring the catalog up to date. The pattern `>` below overlaps every stream.
         await self._part.exists()
         names = [name for name in self._catalog.overlapping(">") if name > request.after]
         return await asyncio.gather(*map(self._info, names[: request.limit]))
@@ -190,6 +193,7 @@ class StreamDeclarations:
                     hint="start nodes with --data-dir, or lower `copies`",
                 )
             replicas = tuple(ranked(name, stores)[:count])
+            # A record with a version and no `uid` is the tombstone of a deleted stream.
             if replaces and row.version:
                 _log.warning("[streams.%s] of this node creates the removed stream again", name, extra={"stream": name})
             return LogMetadata(
@@ -217,6 +221,7 @@ class StreamDeclarations:
     def _report_replaced(self, row: LogMetadata, policy: StreamPolicy, apps: tuple[AppDeclaration, ...]) -> None:
         """Log the values that a declaration replaces. Under `strict`, raise `Conflict` if it contradicts an app."""
         warnings = self._part.kernel.warnings
+        # Whether this node's settings or apps have changed, which makes the log line a warning.
         is_own_change = not apps
         for new in apps:
             # this node's other apps, whose stored declarations are about to change too

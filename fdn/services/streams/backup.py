@@ -84,6 +84,8 @@ class RestoringStream(StreamLeader):
         settings: StreamingSettings,
         touch: Callable[[LogReplica], None],
     ) -> None:
+        # With a wall clock of 0, the leader's own batches do not raise the log's time above that of the restored
+        # events.
         super().__init__(copy, loaded, disk, settings, lambda: 0.0, touch)
         self._tip = self._sequencer.tip
 
@@ -114,6 +116,7 @@ class StreamBackupServer(LogBackupServer):
         super().__init__()
         # pages of the replicated state, by cut and stream uid
         self._states: dict[tuple[str, str], list[list[BackupRow]]] = {}
+        # by cut: the timer that drops its pages
         self._timers: dict[str, asyncio.TimerHandle] = {}
 
     def _position(self, leader: StreamLeader, cut: str) -> _StreamAtCut:
@@ -137,6 +140,7 @@ class StreamBackupServer(LogBackupServer):
     ) -> Any:
         if request.verb == "events":
             start, last, commit = _decode(request.body, type=int), leader.last, leader.replica.commit
+            # From the sequence number `start`, with no limit on the time or on the number of events.
             first, _, batches = await driver.disk.run(driver.disk.store.read, leader.uid, start, 0.0, 2**62, commit)
             return first, last, [(it.last, it.time, it.events) for it in batches if it.events or it is batches[-1]]
         if request.verb == "state":
@@ -152,6 +156,7 @@ class StreamBackupServer(LogBackupServer):
         if request.verb == "fill" and isinstance(leader, RestoringStream):
             return await leader.fill(*_decode(request.body, type=tuple[list[_Events], dict[str, bytes]]))
         if request.verb == "state_sum":
+            # The third item of `load` is the log's state.
             return await driver.disk.run(lambda: _groups_checksum(driver.disk.store.load(leader.uid)[2]))
         raise NotFound(f"stream {leader.name} takes no backup request {request.verb[:100]!r} now")
 
@@ -161,10 +166,12 @@ class StreamsBackup(LogsBackup):
 
     def __init__(self, run: BackupRun, part: str) -> None:
         super().__init__(run, part)
+        # the uid of each stream whose `policy` record is written, by name
         self._uids: dict[str, str] = {}
         self._copied: dict[str, int] = {}  # the last copied sequence number, by uid
         # the last sequence number that retention removed before it was copied, by uid
         self._removed: dict[str, int] = {}
+        # the stores that can take a replica; `conflicts` finds them at the start of a restore
         self._stores: list[str] = []
         self._ends: dict[str, _StreamAtCut] = {}
         self._written: dict[str, _Checksums] = {}  # the checksums of the restored data, by stream name
@@ -181,6 +188,7 @@ class StreamsBackup(LogsBackup):
                     raise
 
     async def export(self) -> AsyncIterator[BackupRecord]:
+        # These streams were deleted before the cut. `VOID` cancels an item's earlier records.
         for name in sorted(self._uids.keys() - self.held.keys()):
             yield BackupRecord(self.part, _PREFIX + name, VOID)
         for row, position in self.held.values():
@@ -216,6 +224,7 @@ class StreamsBackup(LogsBackup):
             copied = self._copied[row.uid]
             first, last, batches = await self.request_log(row, "events", copied + 1, tuple[int, int, list[_Events]])
             until = last if until is None else until
+            # Retention has removed events before they were copied.
             if first > copied + 1:
                 self._removed[row.uid] = self._copied[row.uid] = copied = first - 1
             if taken := [it for it in batches if it[0] <= until]:
@@ -263,6 +272,7 @@ class StreamsBackup(LogsBackup):
             self._written[name].groups ^= _groups_checksum(state)
         elif record.kind == "end":
             end = self._ends[name] = _decode(values[0], type=_StreamAtCut)
+            # A batch without events moves the sequence number to the end of the gap.
             gap = [(self._floor(end), 0.0, b"")]
             await self.request_log(row, "fill", (gap, {}))
             self._written[name].add(gap)

@@ -104,6 +104,7 @@ class StreamsPart(LogsPart[StreamLeader]):
         self.overlapping = self.catalog.overlapping
         self.on_change: list[Callable[[str], None]] = []
         self._gate = kernel.events.gate
+        # Awaiting `settled` waits until this node knows every stream that a member knows.
         self.settled = self._gate.settled
         self._check_permission = kernel.events.check_permission
         self._declarations = StreamDeclarations(self)
@@ -117,6 +118,7 @@ class StreamsPart(LogsPart[StreamLeader]):
             self._long_polls,
         )
         self._publish_queues: dict[str, StreamPublishQueue] = {}
+        # the numbers of this process's submissions, shared by all queues
         self._numbers = itertools.count(1)
         self._event_bytes_max = min(self.settings.event_bytes_max, kernel.settings.data.body_bytes_max)
 
@@ -267,6 +269,7 @@ class StreamsPart(LogsPart[StreamLeader]):
             subjects.update(self.kernel.settings.streams[name].subjects)
         if not self.catalog.route(name, tuple(sorted(subjects))):
             return
+        # `start` routes the declared streams before it registers this part with the gate.
         if self._gate.sink is self:
             self._gate.changed()
         if (consumers := self.kernel.started("consumers")) is not None:
@@ -347,6 +350,7 @@ class StreamsPart(LogsPart[StreamLeader]):
 
     async def _resume_consumers(self, leader: StreamLeader) -> None:
         """Let the consumers part report the lag of stored groups, also while no consumer runs."""
+        # Every state key without `fdn.` belongs to a consumer group.
         if not all(key.startswith("fdn.") for key in leader.state):
             with contextlib.suppress(Unreachable):
                 consumers = await self.kernel.load("consumers")

@@ -137,6 +137,7 @@ class StreamPublishQueue:
             entry = queue.popleft()
             taken = entry[0]
             size += entry[2]
+            # The future has expired or was cancelled, so its events are not sent.
             if entry[1].done():
                 self._queued_events -= len(taken) if isinstance(taken, list) else 1
                 continue
@@ -170,6 +171,7 @@ class StreamPublishQueue:
                 result += [~it for it in result if ~(it + position) in duplicates]
                 position += len(events)
             else:
+                # True means that the event was stored, and False that it is a duplicate.
                 result = ID_REUSED if ~position in duplicates else position not in duplicates
                 position += 1
             if future.done():
@@ -178,8 +180,10 @@ class StreamPublishQueue:
                 future.set_exception(reply)
             else:
                 future.set_result(result)
+        # `count` is the number of outstanding events: those just answered, and those queued meanwhile.
         count, self._in_flight = position + self._queued_events, []
         halves = count >= _HALVED_MIN and count * _PUBLISH_S > self._loop.time() - self._sent_at
+        # A lone publisher's next event is sent at once. Infinity waits for the end of the loop iteration.
         self._submit_threshold = 1 if count == 1 else count // 2 if halves else math.inf
         if self._queued_events >= self._submit_threshold and not isinstance(reply, Error):
             self._submit()

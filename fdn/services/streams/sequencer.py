@@ -49,8 +49,10 @@ class Sequencer:
         self.state = state
         self.forgotten = 0
         self._ids_max = ids_max
+        # the next batch's events, in groups with their publisher's node id
         self._events: list[tuple[str, list[NewEvent]]] = []
         self._changes: dict[str, bytes | None] = {}
+        # like `_ids`, but only the ids of the next batch
         self._new_ids: dict[bytes, bytes] = {}
         self._ids: dict[bytes, bytes] = {}  # the checksum of each id's subject; empty if an older leader stored it
         # Both ordered dicts have the oldest key first.
@@ -102,6 +104,7 @@ class Sequencer:
 
     def forget_ids(self) -> int:
         """Empty the deduplication window. Returns the sequence number of the last event that it covered."""
+        # The value None deletes each key.
         self.write(dict.fromkeys(self._id_keys))
         self._id_keys.clear()
         self._ids, self._new_ids = {}, {}
@@ -116,6 +119,7 @@ class Sequencer:
         """Close and return the next batch, which may be empty."""
         tip = self.tip
         if self._new_ids:
+            # The fixed width makes the keys sort by index.
             key = f"{_IDS}{tip.index + 1:016x}"
             self._id_keys[key] = wall
             subjects = _SUBJECTS + b"".join(self._new_ids.values())
@@ -123,6 +127,7 @@ class Sequencer:
         events = _encode(self._events) if self._events else b""
         changes = _encode(self._changes) if self._changes else b""
         last = tip.last + sum([len(each) for _, each in self._events])
+        # The fields `index`, `epoch`, `last`, `time` and `total_bytes`.
         header = (tip.index + 1, self._epoch, last, max(wall, tip.time), tip.total_bytes + len(events))
         self.tip, self._events, self._changes, self._new_ids = EventBatch(*header), [], {}, {}
         return EventBatch(*header, events, changes)

@@ -27,6 +27,7 @@ from fdn.services.streams.sequencer import Sequencer
 __all__ = ("StreamLeader",)
 
 _log = logging.getLogger("fdn.services.streams.led")
+# the prefix of the state keys that hold `request_replies`
 _REQUESTS_PREFIX: Final = "fdn.o/"
 _WAIT_S_MAX: Final = 300.0
 _DISK_LAG_S: Final = 0.1  # the delay before a reader retries for events that only the followers' disks hold
@@ -42,6 +43,7 @@ class _Waiters:
     __slots__ = ("publishers", "size", "writers")
 
     def __init__(self) -> None:
+        # each publisher's callback, and the positions of its duplicates
         self.publishers: list[tuple[_Done, list[int]]] = []
         self.writers: list[asyncio.Future[None]] = []
         self.size = 0
@@ -76,6 +78,7 @@ class StreamLeader:
     ) -> None:
         self.replica = replica
         self.name, self.uid, self.epoch = replica.metadata.name, replica.metadata.uid, replica.metadata.epoch
+        # `tip` is the header of the log's last batch.
         self.base, tip, state = loaded
         # A recovered replica may end before the last purge point. Skip to that point, or the purge would remove new
         # events too.
@@ -92,6 +95,7 @@ class StreamLeader:
         self._loop = asyncio.get_running_loop()
         self._sequencer = Sequencer(self.epoch, tip, state, settings.ids_max)
         self._state_bytes = sum(_size(key, value) for key, value in state.items())
+        # why full disks refuse new events; empty while they do not
         self._refusal = ""
         self._warns_at = 1  # the number of forgotten ids at which the next warning is logged
         self._readers: set[asyncio.Future[None]] = set()
@@ -163,6 +167,7 @@ class StreamLeader:
         if self._recent and start >= self._recent[0][0] and since <= self._recent[0][1].time:
             batches = [it for begins, it in self._recent if it.last >= start and begins < start + limit]
         else:
+            # A pattern may drop most events, so read more than `limit`.
             span = limit if pattern == ">" else max(limit, 4096)
             stored, start, batches = await self._read_disk(start, since, span)
             first = max(first, stored)
@@ -210,6 +215,7 @@ class StreamLeader:
         """Refuse new events because of full disks. An empty reason admits them again."""
         self._refusal = reason
         if reason:
+            # These events are already in a batch or in the sequencer, and may still be committed.
             self._fail_publishers(may_have_run(self._full()))
 
     def on_progress(self) -> None:
@@ -303,6 +309,7 @@ class StreamLeader:
 
 
 def _size(key: str, value: bytes | None) -> int:
+    """Return an entry's size for `streaming.state_bytes_max`. The reserved keys do not count."""
     return 0 if value is None or key.startswith("fdn.") else len(key) + len(value)
 
 

@@ -76,6 +76,7 @@ class Child:
         match: str = "",
         restart: RestartPolicy = "permanent",
     ) -> None:
+        # `@app.child` sets this attribute.
         declared = getattr(function, "_fdn_child", None)
         if declared is None and not isinstance(function, str):
             raise BadRequest(f"{function!r} is not a registered child", hint="declare it with @app.child")
@@ -86,8 +87,10 @@ class Child:
             hint = "pass small values that a call could send"
             raise BadRequest(f"the arguments of {function} cannot be stored: {error}", hint=hint) from None
         if declared is not None:
+            # Called only to check that the arguments fit the function.
             declared.arguments(arguments)
         self._spec = _checked(ChildSpec(name or function, restart, count, function, arguments, on, match))
+        # Warnings about the models among the arguments. They are issued when the tree is spawned or changed.
         self._changes = stored_changes([args, kwargs], f"the arguments of the child {function}")
 
 
@@ -153,6 +156,8 @@ class ChildTree(Handle):
 
     def __init__(self, port: Port, name: str, service: str = "") -> None:
         self.name = name
+        # `service` is the exported service of a federated cluster, as `LINK.FUNCTION`; empty for a tree of this
+        # cluster.
         self._port, self._service = port, service
 
     def __repr__(self) -> str:
@@ -275,6 +280,7 @@ class Children(Handle):
         Raises:
             Overloaded: The list has more than 2,000 entries.
         """
+        # An empty name selects all trees.
         return await ChildTree(self._port, "").children()
 
 
@@ -349,6 +355,7 @@ async def spawn(  # type: ignore[misc]  # mypy does not match `*args: Any` with 
         Conflict: A different tree runs under that name, and `change` is false.
         Overloaded: The cluster has `supervision.children_max` children.
     """
+    # The token lets the leader recognise a retry of this request.
     token = random_bytes(8).hex()
     if not isinstance(child, Child | Supervisor):
         child = Child(child, *args, on=on, match=match, restart=restart)

@@ -71,6 +71,7 @@ class ChildHost:
         self.functions: dict[str, ChildFunction] = {}
         self._numbers = itertools.count(first_sequence_number(started_at))
         self._tasks: dict[int, asyncio.Task[None]] = {}  # by run number
+        # the cancelled runs: the end to report, and the timer that gives up waiting
         self._stopping: dict[int, tuple[RunEnd, asyncio.TimerHandle]] = {}
         self._ended: dict[int, RunEnd] = {}  # kept until the leader has acknowledged them
         self._changed = asyncio.Event()
@@ -138,7 +139,9 @@ class ChildHost:
         return None if request.cancelled() else _decode_reply(request.result())
 
     def _report(self, wait_s: float) -> HostReport:
+        """Return the next report. `wait_s` is how long the leader may hold its reply while nothing changes."""
         stopping, number = frozenset(self._stopping), next(self._numbers)
+        # A report with ended runs asks for a reply at once, which acknowledges them.
         running, wait_s = frozenset(self._tasks) - stopping, 0.0 if self._ended else wait_s
         return HostReport(self._generation(), number, running, stopping, dict(self._ended), self._is_draining, wait_s)
 
@@ -146,6 +149,7 @@ class ChildHost:
         if not self._is_draining:
             name = f"fdn-child-{wanted.path}"
             self._tasks[run] = start_task(self._run(run, wanted), name=name, context=contextvars.Context())
+            # Only a run's first end counts, so this applies only if `_run` has recorded none.
             self._tasks[run].add_done_callback(lambda _: self._end(run, RunEnd("raised", "its task was cancelled")))
 
     async def _run(self, run: int, wanted: ChildRun) -> None:

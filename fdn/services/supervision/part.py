@@ -98,6 +98,7 @@ class SupervisionPart(Part):
         if not isinstance(request, SpawnTree | ChangeTree) and not await partitions.exists():
             if name := getattr(request, "name", ""):
                 raise NotFound(f"no supervision tree is named {name!r}", hint="`fdn actor tree` lists them")
+            # Only the list of all trees has no name. Without partitions it is empty.
             return cast("A", ChildList())
         message = TreeRequest(
             request.NAME, msgspec.Raw(msgspec.msgpack.encode(request)), function, partitions.new_request_id()
@@ -118,6 +119,7 @@ class SupervisionPart(Part):
         return min((store.idle_s() for store in self._stores()), default=math.inf)
 
     def skip(self, seconds: float) -> None:
+        """Act on the restarts that have become due after a jump of the wall clock."""
         for store in self._stores():
             store.advance_all()
 
@@ -147,6 +149,7 @@ class SupervisionPart(Part):
 
     def _instances(self, function: str) -> list[Instance]:
         found = self.kernel.directory.index.instances(function)
+        # `CAPABILITY` marks the service of a child, and `beyond` is None for an instance of this cluster.
         return [each for each in found if CAPABILITY in each.capabilities and each.beyond is None]
 
     def _candidates(self, spec: ChildSpec) -> list[tuple[Any, Instance]]:
@@ -154,6 +157,7 @@ class SupervisionPart(Part):
         members, match, found = self.kernel.view().members, parse_match(spec.match) if spec.match else None, []
         for each in self._instances(spec.function):
             if each.is_well and each.node in members and spec.on in ("", each.node_name, each.node):
+                # `match` tests the node's tags, so they take the place of the instance's labels.
                 tagged = msgspec.structs.replace(each, labels=members[each.node].tags)
                 if match is None or match.test(tagged):
                     score = match.score(tagged) if match else 0

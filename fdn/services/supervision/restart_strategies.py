@@ -93,6 +93,7 @@ class SupervisionTree:
             self.entries[path].record = record
         self.deaths_count = deaths_count
         self.pending: TreeEntry | None = None
+        # a dict as an ordered set
         self.changed: dict[TreeEntry, None] = {}
         self.deaths: list[ChildDeath] = []
 
@@ -113,6 +114,7 @@ class SupervisionTree:
         then, record.then, record.node, record.node_name = record.then, "", "", ""
         is_final = child.spec.restart == "temporary" or (child.spec.restart == "transient" and kind == "returned")
         record.state = then or ("ended" if is_final else "waiting")
+        # A run with `then` was told to stop, so its end restarts nothing.
         if not then and not is_final:
             self._restart(child, now, counts=kind != "lost")
 
@@ -144,6 +146,7 @@ class SupervisionTree:
         self.root, self.pending = self.pending, None
         self.entries, self.leaves = {each.path: each for each in self.root.walk()}, self.root.leaves()
         for each in self.entries.values():
+            # A failed supervisor starts afresh if its specification has changed.
             if (old := former.get(each.identity)) and (old.record.state != "failed" or old.spec == each.spec):
                 each.record = old.record
         self.changed = dict.fromkeys(self.entries.values())
@@ -154,6 +157,7 @@ class SupervisionTree:
         """Begin the next stops, or else the next starts. `place` assigns a child to a node, or returns False."""
         if leaving := [each for each in self.leaves if each.record.then]:
             for each in leaving:
+                # Only the last child stops now, together with its copies.
                 if _are_copies(each, leaving[-1]) and each.record.state != "stopping":
                     self._edit(each).state = "stopping"
             return
@@ -202,6 +206,7 @@ class SupervisionTree:
         group = {"one_for_one": [dead], "one_for_all": siblings, "rest_for_one": siblings[siblings.index(dead) :]}
         for sibling in group[spec.strategy]:
             for leaf in sibling.leaves():
+                # A temporary sibling is never restarted. Neither is a temporary child below it that already has a run.
                 is_final = sibling.spec.restart == "temporary" or (
                     leaf.spec.restart == "temporary" and leaf.record.node
                 )

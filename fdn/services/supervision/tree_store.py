@@ -92,11 +92,14 @@ class TreeStore:
         self._trees: dict[str, SupervisionTree] = {}
         self._headers: dict[str, _Header] = {}
         self._assigned: dict[str, dict[int, TreeEntry]] = collections.defaultdict(dict)  # by node and run
+        # each node's last report
         self._hosts: dict[str, HostReport] = {}
         # The children that no node can run yet, and since when.
         self._unplaced: dict[TreeEntry, float] = {}
+        # by tree: the wall time of its next restart or its expiry, and the timer
         self._timers: dict[str, tuple[float, asyncio.TimerHandle]] = {}
         self._events: dict[str, asyncio.Event] = {}  # wake long polls: by node id, or by "/" and a tree's name
+        # The default is MessagePack for 0.
         self._last_run: int = _decode(table.get("run") or b"\0")
         for key, value in self._rows("t/"):
             name, header = key[2:], _decode(value, type=_Header)
@@ -177,6 +180,7 @@ class TreeStore:
                     numbers={"restarts": len(recent), "window_s": round(span_s, 1)},
                     **facts,
                 )
+        # The copies of one child share a key, and so one problem.
         waiting = {it.path.rpartition("/")[0] + f"/{it.spec.name}": (it, at) for it, at in self._unplaced.items()}
         for path, (child, since) in waiting.items():
             if now - since > _UNPLACED_S:
@@ -220,8 +224,10 @@ class TreeStore:
         await self._until(
             node, lambda: wanted() != report.running or self._hosts.get(node) is not report, report.wait_s
         )
+        # If the node was declared gone during the wait, `assigned` is outdated, and the node gets no runs.
         runs = {run: assigned[run] for run in wanted() if self._assigned.get(node) is assigned}
         return {
+            # A run that the node already has needs no arguments or headers.
             run: ChildRun(it.path, it.spec.function, it.index, b"")
             if run in report.running
             else ChildRun(it.path, it.spec.function, it.index, it.spec.arguments, self._headers[_name_of(it)].headers)
@@ -264,7 +270,8 @@ class TreeStore:
             specs = [*known, request.tree] if isinstance(request, SpawnTree | ChangeTree) else known
             if not name or any(leaf.function != message.function for spec in specs for leaf in spec.leaves()):
                 raise Denied(f"the service {message.function} reaches only trees of its own function", hint="name one")
-        # If this request has been applied before, this is the token of the tree that it changed.
+        # `order` is the request id. If this request has been applied before, this is the token of the tree that it
+        # changed.
         token = self._table.reply_cache.find(message.order) if message.order else None
         if token is not None and not isinstance(request, StopTree):
             return None
@@ -291,6 +298,7 @@ class TreeStore:
                 tree.stop()
                 self._advance(name)
             return await self._until(f"/{name}", lambda: tree.has_ended, request.wait_s)
+        # Only `ReadDeaths` is left. Without `after`, it begins with this tree's oldest death that is kept.
         after = request.after or max(self._headers[name].deaths_before, tree.deaths_count - self._settings.deaths_max)
         await self._until(f"/{name}", lambda: tree.deaths_count > after or tree.has_ended, request.wait_s)
         rows = self._table.scan(_death_key(name, after + 1), _death_key(name, tree.deaths_count + 1), _PAGE_MAX)
@@ -313,6 +321,7 @@ class TreeStore:
         if old is not None and request.token and request.token == header.token:
             return
         if old is not None and not old.has_ended:
+            # Spawning the running tree again is no conflict, even if it has been scaled since.
             if _is_ending(old) or (spec != (old.pending or old.root).spec and _digest(spec) != header.unscaled):
                 hint = "pass change=True, stop it first, or choose another name"
                 raise Conflict(f"another tree runs under the name {name}", hint=hint)
@@ -333,6 +342,7 @@ class TreeStore:
         if _is_ending(tree):
             raise Conflict(f"the tree {name} has ended, or stops", hint="spawn it again when it has ended")
         if isinstance(request, ScaleTree):
+            # The path may begin with the root's name, unless a child has that name too.
             has_root = request.child.startswith(f"{name}/") and all(it.name != name for it in before.children)
             spec = scaled(before, request.child.removeprefix(f"{name}/" * has_root), request.count)
             unscaled = header.unscaled or _digest(before)
@@ -431,6 +441,7 @@ class TreeStore:
         start = prefix
         while page := self._table.scan(start, prefix[:-1] + "0", _PAGE_MAX):  # "0" is the character after "/"
             yield from page
+            # The next page begins right after the last key.
             start = page[-1][0] + "\x01"
 
     def _tree_of(self, entry: TreeEntry) -> SupervisionTree:

@@ -40,6 +40,7 @@ RawArguments: TypeAlias = tuple[list[msgspec.Raw], dict[str, msgspec.Raw]]
 # MessagePack for `([], {})`.
 NO_ARGUMENTS: Final = b"\x92\x90\x80"
 _LEGACY_ENCODINGS_MAX: Final = 16  # legacy encodings tried per submission, so that the leader stays responsive
+# MessagePack for nil
 _NIL: Final = b"\xc0"
 split_arguments: Final = msgspec.msgpack.Decoder(RawArguments).decode
 
@@ -66,6 +67,7 @@ def legacy_encodings(task: NewTask, policy: QueuePolicy) -> Iterator[bytes]:
     shapes = read_shape(policy.shape).fields
     with contextlib.suppress(ValueError, TypeError, RecursionError):  # such a value is compared by its bytes
         named = {str(key): it for key, it in _by_name(task.packed, policy).items()}
+        # A value with a shape stays encoded, so that `legacy_variants` leaves it alone.
         values = [it if key in shapes else msgspec.msgpack.decode(it) for key, it in named.items()]
         for former in legacy_variants(values, task.filled, _LEGACY_ENCODINGS_MAX):
             yield msgspec.msgpack.encode(((), dict(zip(named, former, strict=True))))
@@ -76,6 +78,7 @@ def conflicting_id(task: NewTask) -> str:
 
     A promised task is one that the leader must not refuse. The id is deterministic, so a duplicate gets the same id.
     """
+    # The id is cut, so that the result stays within the length limit of ids.
     return f"{task.id[:230]}~{_digest_of(task).hex()[:12]}"
 
 
@@ -92,6 +95,7 @@ def needs_file(task: TaskRecord | NewTask, policy: QueuePolicy, parameters: tupl
 
     Empty `parameters` selects all parameters.
     """
+    # A key over all parameters reads the file only if it is small enough to compare. A larger one counts by its digest.
     if task.file is None or not parameters:
         return task.file is not None and task.file.size <= COMPARED_BYTES_MAX
     return any(key in parameters and bytes(it) == _NIL for key, it in _by_name(task.packed, policy).items())
@@ -152,10 +156,12 @@ def arguments_digest(
 
 
 def _digest(value: Any, size: int) -> str:
+    """Return a hexadecimal digest of `size` bytes over a value's `repr`. Stored keys depend on this exact form."""
     return hashlib.blake2b(repr(value).encode(errors="replace"), digest_size=size).hexdigest()
 
 
 def _digest_of(task: TaskRecord | NewTask) -> bytes:
+    """Return the digest of the arguments' bytes, whether they are inline or in a file."""
     return hashlib.sha256(task.packed).digest() if task.file is None else task.file.digest
 
 
@@ -180,6 +186,7 @@ def _sorted(value: Any) -> Any:
 
 
 def _by_name(packed: bytes, policy: QueuePolicy) -> dict[str | int, msgspec.Raw]:
+    """Return the encoded arguments by name. A positional argument beyond the known names has its position as key."""
     args, kwargs = split_arguments(packed)
     names = policy.parameters
     named: dict[str | int, msgspec.Raw] = {names[at] if at < len(names) else at: it for at, it in enumerate(args)}

@@ -24,6 +24,7 @@ _LOOKUP_S: Final = 3.0  # below the 5 s that a stub resolver waits
 _HOSTS_TRIED_MAX: Final = 4
 _IDLE_S: Final = 10.0
 _ATTEMPTS: Final = 16  # with port 0: attempts to find a port that is free for both TCP and UDP
+# the length prefix of a DNS message over TCP
 _LENGTH: Final = struct.Struct("!H")
 
 
@@ -62,6 +63,7 @@ class DnsService(asyncio.DatagramProtocol):
             try:
                 hosts = await addresses_of(at.host)
                 self._server = await asyncio.start_server(self._on_connection, hosts, at.port)
+                # TCP listens on all addresses of the host. UDP takes the first that was bound, with its port.
                 bound = dict(each.getsockname()[:2] for each in self._server.sockets)
                 host = next((each for each in hosts if each in bound), next(iter(bound)))
                 port = bound[host]

@@ -46,6 +46,7 @@ _TTL_S: Final = 1
 _ZONE: Final = dns.name.from_text("fdn.")
 _ADDRESSES: Final = {4: dns.rdatatype.A, 6: dns.rdatatype.AAAA}
 _Address = ipaddress.IPv4Address | ipaddress.IPv6Address
+# IP addresses by host name; None before the lookup, and empty if no host has resolved
 _Resolved = Mapping[str, Sequence[str]] | None
 _Records = tuple[dns.rdatatype.RdataType, Iterable[dns.rdata.Rdata]]
 
@@ -93,6 +94,7 @@ class DnsZone:
             query = dns.message.from_wire(question)
         except (dns.exception.DNSException, ValueError) as error:
             raise Unintelligible(f"{type(error).__name__}: {error}") from error
+        # The QR flag marks a response.
         if query.flags & dns.flags.QR:
             raise Unintelligible("an answer")
         response = dns.message.make_response(query, our_payload=UDP_BYTES_MAX)
@@ -160,6 +162,7 @@ class DnsZone:
         if self._catalog.names_index == self._names_index:
             return
         self._names_index = self._catalog.names_index
+        # The empty suffix ends the loop below.
         suffixes = {""}
         for name in map(str.lower, self._catalog.services()):
             while name not in suffixes:
@@ -180,6 +183,7 @@ class DnsZone:
 
     def _soa(self) -> dns.rdata.Rdata:
         serial = self._catalog.index & 0xFFFFFFFF
+        # After the serial come refresh, retry, expire, and the TTL of negative responses, all in seconds.
         text = f"ns.fdn. hostmaster.fdn. {serial} 60 60 600 {_TTL_S}"
         return dns.rdata.from_text(dns.rdataclass.IN, dns.rdatatype.SOA, text)
 
@@ -205,6 +209,7 @@ def _fitting(records: Iterable[dns.rdata.Rdata], bytes_left: int) -> tuple[list[
 
 def _hosts(entries: Sequence[CatalogEntry], kind: dns.rdatatype.RdataType, resolved: _Resolved) -> _Records | None:
     """Return the address records of the healthiest entries, or a CNAME if all of those have only host names."""
+    # `entries` has the healthiest first.
     best = [entry for entry in entries if entry.health is entries[0].health]
     addresses = [address for address in (_parse_address(entry.host) for entry in best) if address is not None]
     if best and not addresses:
@@ -222,6 +227,7 @@ def _cname_addresses(
 ) -> list[dns.rrset.RRset]:
     """Return the address records of a CNAME's target."""
     found = (
+        # An IPv6 address may end with `%` and a zone id, which a record cannot hold.
         _parse_address(text.partition("%")[0])
         for host in resolved
         if _absolute(host) == target

@@ -189,6 +189,7 @@ def _add_resolution(verb: str, kind: type[GroupQuery[int]], done: str, line: str
             raise click.UsageError("name a dead letter, a stream or a group, or pass --all")
         with connected(invocation) as client:
             found = _letters(client, words)
+            # Ask for confirmation only if no single letter was named.
             if verb == "drop" and found and not found[0][0]["sequence"]:
                 confirm(f"Drop {sum(reply['total'] for _, reply in found)} dead letter(s)?", yes)
             invocation.emit({done: sum(send_request(client, kind(**query)) for query, _ in found)})
@@ -216,10 +217,12 @@ def _groups(client: "Client", names: list[str]) -> list[dict[str, Any]]:
         raise click.UsageError(f"{'/'.join(names)!r}: expected a stream, a group, or both")
     if len(names) == 2:
         return send_request(client, ListGroups(names[0], names[1]))
+    # The pattern `>` finds every stream. A single name is a stream's if there is one, and otherwise a group's.
     streams = send_request(client, FindStreams(">"))
     if names and names[0] in streams:
         streams, names = names, []
     rows = groups_of(client, streams, partial=len(streams) > 1)
+    # No name selects every group, and one name the groups with that name.
     groups = [row for row in rows if names in ([], [row["group"]])]
     if names and not groups:
         raise NotFound(f"no stream or group is named {names[0]!r}", hint="`fdn stream consumer ls` lists them")
@@ -229,6 +232,7 @@ def _groups(client: "Client", names: list[str]) -> list[dict[str, Any]]:
 def _letters(client: "Client", words: Sequence[str], limit: int = 1) -> list[tuple[dict[str, Any], Any]]:
     """Return the query and the listing of each selected group that has letters. A sequence number must select one."""
     names = _split(words)
+    # A number at the end selects one letter. The sequence number 0 selects all.
     sequence = int(names.pop()) if names and re.fullmatch("[1-9][0-9]{0,17}", names[-1]) else 0
     groups = [row for row in _groups(client, names) if row["dead"]]
     queries = [{"stream": row["stream"], "group": row["group"], "sequence": sequence} for row in groups]

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
 __all__ = ("command",)
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
+# a `keep` of 100 years or more is shown as `forever`, as is 0
 _FOREVER_S: Final = 36_500 * 86_400
 _SOON_S: Final = 60.0  # an event that a change removes within this time counts as removed by it
 _COLUMNS: Final = (
@@ -74,6 +75,7 @@ def command() -> None:
 
 
 def _declaration(function: _Command) -> _Command:
+    """Add the options and arguments that `create` and `update` share."""
     return stacked(
         function,
         click.option("--subjects", "--subject", metavar="PATTERN", multiple=True, help="Repeat it, or use commas."),
@@ -88,6 +90,7 @@ def _declaration(function: _Command) -> _Command:
 
 
 def _fields(subjects: tuple[str, ...], more: tuple[str, ...], **limits: Any) -> dict[str, Any]:
+    """Return the stream settings that the command line states. `more` holds the subjects given as arguments."""
     patterns = [each for text in (*subjects, *more) for each in text.replace(",", " ").split() or [text]]
     fields = {name: value for name, value in {"subjects": patterns or None, **limits}.items() if value is not None}
     _limits(fields)  # a node of an older version would take "6M" for minutes
@@ -95,6 +98,7 @@ def _fields(subjects: tuple[str, ...], more: tuple[str, ...], **limits: Any) -> 
 
 
 def _limits(fields: dict[str, Any]) -> dict[str, float]:
+    """Check the stated limits as the settings file would, and return them as numbers."""
     from fdn.settings.config_file import checked_value
 
     names = fields.keys() & {"keep", "dedup_window", "events_max", "bytes_max"}
@@ -169,6 +173,7 @@ def info(invocation: Invocation, /, name: str) -> None:
     invocation.emit({**plain(found), "groups": groups}, *_COLUMNS)
     if groups and not invocation.is_json:
         echo("")
+        # Without the column `stream`.
         invocation.emit(groups, *GROUP_COLUMNS[1:])
 
 
@@ -262,6 +267,7 @@ def get(invocation: Invocation, /, name: str, sequence: int) -> None:
 def replay(invocation: Invocation, /, source: str, count: int | None, raw: bool, **options: Any) -> None:
     """Print stored events. With --json, each event is one line."""
     with connected(invocation, reconnect=True) as client:
+        # `source` is a stream's name only if it is neither dotted nor a wildcard, and such a stream exists.
         is_name = "." not in source and source not in "*>" and source in send_request(client, FindStreams(">"))
         events = client.replay(stream=source, **options) if is_name else client.replay(source, **options)
         for event in map(event_record, itertools.islice(events, count)):

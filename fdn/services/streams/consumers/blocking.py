@@ -38,11 +38,14 @@ class BlockingDurableSubscription(Generic[T]):
 
     def __init__(self, subscription: DurableSubscription[T], threads: WorkerThreads) -> None:
         self._subscription = subscription
+        # resolved when the subscription has ended, so that other threads can wait for that
         self._ended: concurrent.futures.Future[Any] = concurrent.futures.Future()
         self._watching = as_future(subscription._ended.wait())
         self._watching.add_done_callback(lambda _: threads.end())
         self._watching.add_done_callback(self._ended.set_result)
 
+    # The attributes annotated above are read from the subscription. Type checkers must not see this, or they would
+    # accept any name.
     if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> Any:
@@ -162,6 +165,7 @@ class _ThreadedPort(ClientPort):
         self._threads = threads
 
     async def send(self, name: str, payload: Any, timeout_s: float | None = None) -> Any:
+        # `steps` describes the request, and `_run_steps` carries it out. That blocks, so it runs on a thread.
         steps = self.client._operations.request_if_open(name, payload, timeout_s)
         return await on_thread(self._threads, self.client._run_steps, steps)
 

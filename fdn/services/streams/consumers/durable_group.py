@@ -32,9 +32,11 @@ class UnackedEvent(msgspec.Struct, array_like=True, eq=False, gc=False):
     key: bytes  # a digest of the ordering key; empty for an unordered event
     size: int
     is_revived: bool = False  # whether an operator has retried its dead letter, which holds the payload
+    # `attempts` counts the deliveries, and `failures` those that have used up a retry.
     attempts: int = 0
     failures: int = 0
     crashes: int = 0  # consumers that vanished while they held it
+    # The id of the consumer that holds the event, or empty. `due_at` is the loop time at which its backoff ends.
     holder: str = ""
     pull: int = 0  # the number of the holder's request that took the event
     due_at: float | None = None
@@ -57,6 +59,7 @@ class GroupPosition(msgspec.Struct):
     expired: int = 0  # events that retention removed before the group had finished them
 
 
+# a stored shard: the loop time at which it was saved, and its events
 _SHARD: Final = msgspec.msgpack.Decoder(tuple[float, list[UnackedEvent]])
 
 
@@ -74,6 +77,7 @@ class DurableGroup:
         self.size = 0
         self._chains: dict[bytes | int, list[UnackedEvent]] = {}
         self._held_counts: dict[bytes | int, int] = {}  # the number of held events in each chain
+        # by consumer and sequence number
         self._held: dict[str, dict[int, UnackedEvent]] = {}
         # Heaps of the chains' first events. Their readers skip outdated entries.
         self._ready: list[int] = []
@@ -146,6 +150,7 @@ class DurableGroup:
             run: list[UnackedEvent] = []
             for event in chain:
                 is_suspect = event.crashes >= _CRASHES_TO_ISOLATE
+                # A suspect or oversized event is delivered only as the first event of a pull.
                 is_excess = is_suspect or event.size > bytes_max
                 if count <= 0 or (event.due_at is not None and event.due_at > now) or (is_excess and (run or runs)):
                     break

@@ -122,12 +122,15 @@ class GroupFeed:
             pass
 
     async def _pull_forever(self) -> None:
+        # The first reply brings the heartbeat interval. `transit_s` is the age above which a reply must be confirmed.
         heartbeat_s, number, transit_s = 0.0, 1, _TRANSIT_S
         while True:
             # A retry has the same number, so it gets the events of a late or lost reply.
             pull = functools.partial(self._pull, number, heartbeat_s)
             sent_at, reply = await with_retries(pull, _RETRY_BACKOFF_S, on_retry=self._on_retry)
             heartbeat_s = reply["beat_s"]
+            # The round trip without the leader's wait. If the reply does not state that wait, the longest one is
+            # assumed.
             age_s = loop_time() - sent_at - reply.get("waited_s", min(POLL_S, 2 * heartbeat_s))
             # adapt the threshold, so that a slow leader does not starve the group
             is_old, transit_s = age_s > transit_s, max(_TRANSIT_S, 2 * age_s)
@@ -135,6 +138,7 @@ class GroupFeed:
                 if is_old:  # the events may be reassigned; pulling the same number again returns those that are not
                     continue
                 self._holding[number], take = len(events), iter(events).__next__
+                # The events come as one flat list, and `reply["runs"]` has the attempt numbers of each run.
                 runs = ([(take(), attempt) for attempt in run][::-1] for run in reply["runs"])
                 self._on_runs(
                     [EventRun(self, number, run, loop_time() + min(UNSTARTED_S, 2 * heartbeat_s)) for run in runs]
@@ -155,12 +159,14 @@ class GroupFeed:
         return loop_time(), await self._send_request(pull, POLL_S)
 
     async def _report_forever(self) -> None:
+        # `wait` always returns True, so this runs until it is cancelled.
         while await self._has_outcomes.wait():
             if not await self._settle(leave=False):
                 self._has_outcomes.clear()
 
     async def _settle(self, *, leave: bool) -> bool:
         """Send one batch of outcomes. Returns whether another request is needed."""
+        # An outcome's size is about that of its error and its traceback, and 16 for the rest.
         sizes = itertools.accumulate(16 + len(each[3]) + len(each[4]) for each in self._outcomes)
         # The sum counts the leading outcomes that fit into one request.
         batch = self._outcomes[: sum(size <= _REPORT_CHARACTERS_MAX for size in sizes)]
@@ -169,6 +175,7 @@ class GroupFeed:
         await with_retries(lambda: self._send_request(report), _RETRY_BACKOFF_S, on_retry=self._on_retry)
         del self._outcomes[: len(batch)]
         for outcome in batch:
+            # `outcome[1]` is the pull, which is forgotten with its last event.
             if left := self._holding.pop(outcome[1]) - 1:
                 self._holding[outcome[1]] = left
         return bool(self._outcomes)

@@ -173,6 +173,7 @@ class GroupCoordinator:
         waited_s = self._loop.time() - began
         if runs:
             await self._load([event for run in runs for event in run])
+            # A suspected poison message is always delivered alone, so only the first event can be one.
             suspect = self.group.holding(pull.consumer, runs[0][0].sequence, pull.number)
             if suspect is not None and suspect.crashes >= self._settings.crashes_max:
                 self.group.give_back(suspect)
@@ -221,6 +222,7 @@ class GroupCoordinator:
         """Release the events of consumers that are silent, or whose member has died or restarted."""
         members = self._kernel.view().members
         for name, consumer in list(self._consumers.items()):
+            # A client's id has an empty generation. The appended string covers an id without any slash.
             node, generation, *_ = *name.split("/"), ""
             member = members.get(node) if generation.isdecimal() else None
             # A member that is wrongly declared dead goes on, so its next pull makes it a consumer again.
@@ -288,6 +290,7 @@ class GroupCoordinator:
             if retry:
                 letter = self._store.letter(self.name, sequence)
                 key = letter.key if letter.event is None else order_key(letter.event, self.position.ordered_by)
+                # True is `is_revived`.
                 self.group.admit(UnackedEvent(sequence, key, letter.size, True, letter.attempts))
             else:
                 self._store.drop_letter(self.name, sequence)
@@ -310,6 +313,7 @@ class GroupCoordinator:
         self._drop_removed()
         position, unacked = self.position, self.group.unacked
         row = self._leader.replica.metadata
+        # The events after the cursor that retention has already removed.
         skipped = max(0, row.count(position.cursor, self._leader.first - 1))
         lag = len(unacked) + row.count(position.cursor, self._leader.last) - skipped
         age_s = self._kernel.wall() - self._oldest_event[1] if self._oldest_event else 0.0
@@ -380,11 +384,13 @@ class GroupCoordinator:
                     await self._scan(count)
                 except Exception as error:
                     while self._waiting:
+                        # This is the future of a waiting pull.
                         self._waiting.popitem()[1][1].set_exception(error)
             else:
                 self._is_caught_up = self.position.cursor >= self._leader.last
                 cancel(self._backoff_timer)
                 if group.due_at < math.inf:
+                    # The extra millisecond makes sure that the backoff has ended when the timer fires.
                     self._backoff_timer = self._loop.call_at(group.due_at + 1e-3, self.wake)
                 return
 
@@ -429,6 +435,7 @@ class GroupCoordinator:
                     self._cache_event(found)
             self._check_open()
             if event.sequence not in self._events and unacked.get(event.sequence) is event:
+                # The event is committed and retained, but the leader's own disk does not hold it yet.
                 if page.first <= event.sequence <= page.last:
                     raise Unreachable(f"the leader of stream {self._leader.name} waits for its disk", hint="try again")
                 self._remove(event)
@@ -459,6 +466,7 @@ class GroupCoordinator:
     def _dead_letter(self, event: UnackedEvent, error: str, traceback: str) -> None:
         """Turn an event into a dead letter. If the dead letters are at their limit, retry the event later instead."""
         stored = self._events[event.sequence]
+        # The letter's `at`, `attempts`, `consumer`, `error` and `traceback`.
         history = self._kernel.wall(), event.attempts, _name_of(event.holder), error, traceback
         letter = DeadLetter(event.sequence, stored.subject, *history, event.key, event.size, stored)
         self._are_dead_letters_full = not self._store.add_letter(self.name, letter)
@@ -504,6 +512,7 @@ class GroupCoordinator:
         return self._store.save(self.name, self.group, self._loop.time())
 
     def _check_open(self) -> None:
+        # A coordinator that is closed while its leadership lasts belongs to a removed group.
         if self._is_closed and not self._leader.ended:
             raise NotFound(f"group {self.name} of stream {self._leader.name} was removed")
 

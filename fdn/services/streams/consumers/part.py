@@ -67,6 +67,7 @@ class ConsumersPart(Part):
         super().__init__(kernel, declared)
         self.port: Port = _OwnPort(self)
         self._groups_by_leader: dict[StreamLeader, StreamGroups] = {}
+        # a dict as an ordered set
         self._subscriptions: dict[DurableSubscription[Any], None] = {}
         self._by_pattern: PatternTrie[DurableSubscription[Any]] = PatternTrie()
         self._unstarted: list[DurableSubscription[Any]] = []
@@ -155,6 +156,8 @@ class ConsumersPart(Part):
         return ConsumerStats(len(self._subscriptions), self._stopped, rows)
 
     def problems(self) -> Iterable[Problem]:
+        # A stopped subscription is reported until the program has seen its error. One that an app declares stays
+        # reported.
         failed = (each for each in self._failed.values() if each._is_declared or not each._is_noticed)
         found = (_problem_of(each, self.kernel.identity.name) for each in (*failed, *self._subscriptions))
         return [
@@ -197,6 +200,7 @@ class ConsumersPart(Part):
     async def handle_stream_request(self, leader: "StreamLeader", sender: str, request: str, body: msgspec.Raw) -> Any:
         """Reply to a member's request for a stream that this node leads. A duplicate gets the stored first reply."""
         name, payload = request.replace(_AT_LEADER, _PREFIX, 1), msgspec.msgpack.decode(body)
+        # `found[1]` is the request's class.
         found = typed_request(name)
         if found is None or not issubclass(found[1], LeaderQuery):
             raise NotFound(f"a stream's leader does not answer {request[:200]!r}")
@@ -234,6 +238,8 @@ class ConsumersPart(Part):
         kernel, checked = self.kernel, durable_options(pattern, handler, **options)
         kernel.events.check_may_subscribe(pattern, len(self._subscriptions))
         kernel.recorder.tables["event.in"].declare(pattern)
+        # The handler takes the stored event (`takes_stored`), a `DurableEvent` (`takes_event`), or else only the
+        # payload.
         if takes_stored:
             handler = stored_handler(handler, kernel)
         elif handler is not None:
@@ -242,6 +248,7 @@ class ConsumersPart(Part):
             )
         consumer = f"{kernel.identity.node}/{kernel.identity.generation}/{kernel.rng.getrandbits(40):x}"
         subscription = DurableSubscription[Any](
+            # The last three arguments are `siblings`, `is_declared` and `is_on_member`.
             self.port, checked, consumer, handler, payload, self._on_closed, self._subscriptions, is_declared, True
         )
         self._by_pattern.add(subscription.pattern, subscription)

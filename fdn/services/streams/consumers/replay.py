@@ -53,7 +53,9 @@ class ReplayCursor:
         self.end: int | None = None
         self._port = port
         self._next = start  # 0 is the oldest retained event
+        # `about` selects the events that mention one of these keys or trace ids.
         self._query = ReadEvents(stream, pattern, since=since, about=list(about))
+        # the stream's uid as of the first page; None before it
         self._uid: str | None = None
 
     async def fill(self, *, wait: bool = False, outage_s: float = _OUTAGE_S) -> bool:
@@ -144,9 +146,11 @@ async def replay(
         raise BadRequest(f"from_sequence is ambiguous: {pattern!r} spans {len(names)} streams", hint="pass stream=")
     cursors = [ReplayCursor(port, name, pattern, from_sequence or 0, since_at) for name in names]
     outage_s, origin = math.inf if follow else _OUTAGE_S, None
+    # Events carry the cluster's time, so `until` is compared with this clock plus the difference.
     skew_s = await port.cluster_time() - port.wall() if follow and until is not None else 0.0
     while True:
         is_last = not follow or port.wall() + skew_s > until_at
+        # A heap of each cursor's next event: its time, and the cursor's index.
         heads = [
             (cursor.events[0].time, place)
             for place, cursor in enumerate(cursors)

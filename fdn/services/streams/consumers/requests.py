@@ -39,9 +39,11 @@ PULL_EVENTS_MAX: Final = 4096
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 _Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
 _Name = Annotated[str, msgspec.Meta(max_length=256)]
+# the description of a group or of dead letters, as the commands print it
 _Row = dict[str, Any]
 # The leader checks the permissions of the requesting member, so a node's own port needs no further check.
 _reader = functools.partial(request, permission=Permission("subscribe", "{pattern}"), trusts_own_node=True)
+# These two decorators declare a request: for anyone who may subscribe to its pattern, and for administrators.
 _operator = functools.partial(request, permission=ADMIN, trusts_own_node=True)
 
 

@@ -128,6 +128,7 @@ class StreamGroups:
         coordinator = self.coordinators.get(request.group)
         if coordinator is None or coordinator.position.id != request.id:
             raise NotFound(f"group {request.group[:200]} of stream {self._leader.name} was removed")
+        # After a change of the pattern, a consumer with the former one may still report its outcomes.
         is_last_report = isinstance(request, SettleEvents) and request.pattern == coordinator.former_pattern
         if coordinator.position.pattern != request.pattern and not is_last_report:
             conflict = self._conflict(coordinator, request.pattern[:300], coordinator.position.ordered_by)
@@ -163,6 +164,7 @@ class StreamGroups:
         pattern, words = valid_pattern(query.pattern), set(query.about)
         page = await self._leader.read(query.start, since=query.since, pattern=pattern, wait_s=POLL_S * query.wait)
         found = [it for it in page.events if mentions(it, words)] if words else page.events
+        # Halve the page until it fits into a reply. The reader continues at `next`.
         while len(events := msgspec.msgpack.encode(found)) > reply_bytes_max(self._kernel) and len(found) > 1:
             found = found[: len(found) // 2]
             page.next = found[-1].sequence + 1
@@ -175,6 +177,7 @@ class StreamGroups:
         if not name:
             raise BadRequest("the group has no name", hint="pass `group`")
         cursor = leader.last if join.since is None else leader.first - 1
+        # `since` is None for the stream's end, 0 for its beginning, and otherwise a time.
         if join.since and name not in self.coordinators:
             page = await leader.read(1, since=join.since, limit=1)
             cursor = (page.events[0].sequence if page.events else page.next) - 1
@@ -185,6 +188,7 @@ class StreamGroups:
                     f"stream {leader.name} has {len(self.coordinators)} groups (consumers.groups_max)", hint=hint
                 )
             position = GroupPosition(
+                # The random number is the group's id.
                 valid_pattern(join.pattern), join.ordered_by, self._kernel.rng.getrandbits(52), cursor
             )
             group = DurableGroup(position, (), 0.0)
@@ -230,6 +234,7 @@ class StreamGroups:
             if sequences := _dead_sequences(coordinator, query):
                 coordinator.resolve(sequences, retry=isinstance(query, RetryDeadLetters))
         self._store_reply(query.order, count)
+        # An empty write waits until the changes above are committed.
         await self._leader.write({})
         return count
 

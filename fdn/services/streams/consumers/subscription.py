@@ -57,6 +57,7 @@ _DECAY: Final = 0.9  # the weight of the old value in the moving average of the 
 _YIELD_INTERVAL_S: Final = 0.005  # how long handlers that never wait may run before they yield to the event loop
 _LEAVE_S: Final = 3.0
 _REJOIN_S: Final = 0.5  # between the attempts to join of a subscription that has no stream, or is refused
+# the subscription whose handler runs in this context
 _handling: contextvars.ContextVar[object] = contextvars.ContextVar("fdn_durable", default=None)
 
 
@@ -107,6 +108,7 @@ class DurableSubscription(Generic[T]):
         self._context = contextvars.copy_context()
         self._context.run(scope_var.set, None)
         self._failures = FailureLog(self._loop, f"%d event(s) failed in group {self.durable}, the last of %s: %s")
+        # `options.since` as a time, with 0 for the beginning; None until the first join resolves it
         self._since: float | None = None
         self._problem = ""
         self._is_declared = is_declared  # declared by an app, so no caller could handle a refusal
@@ -117,9 +119,11 @@ class DurableSubscription(Generic[T]):
         self._is_paused = False
         self._watchers = 0  # tasks in `wait_closed`
         self._joins = itertools.count()
+        # wakes `_join_forever`; `ConsumersPart` also sets it when a stream begins to store matching subjects
         self._rejoin = asyncio.Event()
         self._feeds: dict[str, GroupFeed] = {}
         self._runs: collections.deque[EventRun] = collections.deque()
+        # the events that wait in runs, and those that a handler or a reader has
         self._unstarted = self._running = 0
         # the number of events to fetch ahead, and the moving average of the handler time
         self._prefetch, self._mean_s = 0, 0.0
@@ -131,6 +135,7 @@ class DurableSubscription(Generic[T]):
         self._workers: set[asyncio.Task[None]] = set()
         self._closing: asyncio.Task[None] | None = None
         self._ended = asyncio.Event()
+        # Detects a long handler run for which the group's other events wait.
         self._holdups = ConsumerHoldups(access, self.durable, self._feeds.keys)
         self._may_watch = handler is not None and may_list_groups
 
@@ -330,12 +335,14 @@ class DurableSubscription(Generic[T]):
 
     async def _join(self, timeout_s: float | None = None) -> None:
         """Join the group in each matching stream that has no feed yet, and start its feed."""
+        # Only the first join starts at the end for `now`. A later stream is read from that moment on.
         options, from_end = self._options, self._since is None and self._options.since == "now"
         if self._since is None:
             self._since = 0.0 if options.since is None else await resolve_moment("since", options.since, self._port)
         for stream in await find_streams(self._port, self.pattern, timeout_s):
             if stream not in self._feeds:
                 since = None if from_end else self._since
+                # The last field is `adapt`: only an app's declaration may change an existing group.
                 join = JoinGroup(stream, self.pattern, self.durable, options.ordered_by, since, self._is_declared)
                 uid = await self._uid_of(stream, timeout_s)
                 group_id = await self._port.send_request(join, timeout_s)
@@ -388,6 +395,7 @@ class DurableSubscription(Generic[T]):
         try:
             await feed.run()
         except Error as error:
+            # `changed` marks a group with a new pattern. Otherwise the group was removed, or its whole stream was.
             if isinstance(error, NotFound) and not error.facts.get("changed"):
                 if await self._exists(feed.stream, uid):
                     raise
@@ -420,6 +428,7 @@ class DurableSubscription(Generic[T]):
     def _pull_count(self) -> int:
         """Return the number of events to pull: one for each idle worker or reader, plus the missing prefetch."""
         ahead = self._prefetch - self._unstarted
+        # While no worker is idle, pull only once half of the prefetch is used up.
         if self.closed or self._is_paused or (ahead < self._prefetch / 2 and not self._idle):
             return 0
         return min(len(self._idle) + max(0, ahead), PULL_EVENTS_MAX)
@@ -479,11 +488,15 @@ class DurableSubscription(Generic[T]):
         return None
 
     def _end(self, started: _Started, kind: str, error: BaseException | None = None) -> None:
-        """Report an event's outcome, adapt the prefetch count, and continue or give back the rest of its run."""
+        """Report an event's outcome, adapt the prefetch count, and continue or give back the rest of its run.
+
+        `kind` is one of `EventOutcome.kind`.
+        """
         run, event, _, began = started
         self._running -= 1
         seconds, options = self._loop.time() - began, self._options
         self._mean_s = seconds + _DECAY * (self._mean_s - seconds) if self._prefetch else seconds
+        # The number of events that the workers finish in `_PREFETCH_S`.
         in_time = int(options.concurrency * _PREFETCH_S / (self._mean_s + 1e-9))
         share = _NODE_PREFETCH_MAX // (len(self._siblings) or 1)
         self._prefetch = min(self._prefetch + _PREFETCH_STEP, in_time, share, options.prefetch_max)

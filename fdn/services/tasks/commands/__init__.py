@@ -53,6 +53,7 @@ _CHANGEABLE: Final = {"retry": ("failed", "cancelled", "scheduled"), "cancel": (
 
 def time_text(at: float) -> str:
     """Format a time for a table cell. The time 0 becomes a dash."""
+    # The slice drops the milliseconds.
     return format_clock(at)[:-4] if at else "-"
 
 
@@ -189,6 +190,7 @@ def _other_queues(client: "Client", name: str) -> list[str]:
     """Return the names of a Django task's other queues, to which a retry or a cancellation also applies."""
     with contextlib.suppress(Denied):
         # `queue_of` is the Django task to which a queue belongs.
+        # `takes` is None while the function's parameters are unknown.
         if name and all(it.queue_of or it.takes is None for it in client.tasks.counts(name)):
             return [it.name for it in client.tasks.counts() if it.queue_of == name != it.name]
     return []
@@ -300,6 +302,7 @@ def _timeline(steps: Sequence[StepInfo], end: float) -> list[str]:
         text = ", ".join(map(str, filter(None, [*notes, it.error and _first_line(it.error)])))
         label = it.kind if it.name == it.kind else f"{it.kind} {it.name}"
         lines.append(f"{label:<{width}}  |{' ' * left + bar:<{_BAR_WIDTH}.{_BAR_WIDTH}}|  {text}")
+        # A result of None takes one byte, so a larger one was left out of the reply.
         is_large = it.result is None and it.result_bytes > 1
         details = {
             "arguments": ", ".join(f"{name}={_text(value)}" for name, value in it.arguments.items()),
@@ -313,6 +316,7 @@ def _timeline(steps: Sequence[StepInfo], end: float) -> list[str]:
 def _detail_fields(task: TaskInfo) -> dict[str, str]:
     """Return the text of each field that `fdn task show` prints, by label."""
     arguments = [*map(_text, task.args), *(f"{name}={_text(value)}" for name, value in task.kwargs.items())]
+    # A result of None takes one byte, so a larger one was left out of the reply.
     is_large = task.result is None and task.result_bytes > 1
     result = f"{format_size(task.result_bytes)}; `fdn task result` prints it" if is_large else _text(task.result)
     return {
@@ -415,6 +419,7 @@ def parse_arguments(
 
     `first` holds the positional arguments that precede the words.
     """
+    # A word that looks like a number or a boolean stays text for a `str` parameter. Only then is the lookup needed.
     texts = text_parameters(client, name) if any(_is_scalar(it.rpartition("=")[2]) for it in words) else {}
     args, fields = list(first), []
     for word in words:
@@ -440,6 +445,7 @@ def _is_scalar(word: str) -> bool:
 def parse_argument(word: str, on_note: Callable[[str], None] = note) -> Any:
     """Parse a positional argument as JSON, or else as text. `on_note` gets a note if parsing rewrites a number."""
     try:
+        # `NaN` and `Infinity` stay text.
         value = json.loads(word, parse_constant=str)
     except (ValueError, RecursionError) as error:
         if word.startswith(("{", "[")):
@@ -538,9 +544,11 @@ def _change(
                 tasks = [client.tasks.get(each, options["name"]) for each in dict.fromkeys(ids)]
                 invocation.emit(plain([task for task in tasks if task.state in possible]), *_TASKS)
                 return
+            # `known` stays empty if the caller may change the tasks, but not read them.
             known = {task.id: task for task in read_tasks(client, ids, options["name"]) or ()}
             runs = [client.tasks.run(options["name"] or known[each].name, each) for each in known or dict.fromkeys(ids)]
             given_step = {"step": step} if step else {}
+            # `retry` and `cancel` return whether they have changed the task.
             unchanged = [run.id for run in runs if not getattr(run, verb)(**given_step)]
             refused = [f"{each} is {known[each].state}" if known else each for each in unchanged]
             count = len(runs) - len(refused)
@@ -568,6 +576,7 @@ def _sample(client: "Client", name: str, filters: dict[str, Any]) -> tuple[list[
     """Return the newest tasks that a bulk change would affect, and the number that its time filter skips."""
     time_filter = TaskTimeFilter(filters.get("since", 0.0), filters.get("until", 0.0), time.time())
     may_skip = (time_filter.since or time_filter.until) and "scheduled" in filters["state"]
+    # One more than `_SAMPLE_MAX` shows that there are more. Counting the skipped tasks needs the whole list.
     limit = None if may_skip else _SAMPLE_MAX + 1
     queues = [name, *_other_queues(client, name)]
     listed = [it for each in queues for it in client.tasks.list(limit=limit, **filters | {"name": each})]
