@@ -32,6 +32,7 @@ from fdn.consensus.raft.interface import RaftRole, RaftStatus
 
 __all__ = ("Autopilot", "AutopilotSettings", "Candidate", "MembershipPlan", "choose_extra_voters")
 
+# After a longer gap between two calls of `decide`, the time that each member has been dead counts from zero again.
 _CHECK_GAP_MAX_S: Final = 3.0
 
 
@@ -114,6 +115,7 @@ def choose_extra_voters(
     stored = [node for node in eligible if not candidates[node].is_volatile]
     missing = count - len(voters)
     added = _spread_over_zones(
+        # Volatile members qualify only if all voters are volatile, and too few members have a disk.
         eligible if is_volatile and len(stored) < missing else stored, voters, missing, candidates
     )
     return frozenset(added if len(added) == missing else ())
@@ -140,6 +142,7 @@ class Autopilot:
         self._settings = settings
         self._healthy_since: dict[NodeId, float] = {}
         self._dead_since: dict[NodeId, float] = {}
+        # The Raft term at the last call of `decide`; -1 before the first call.
         self._term = -1
         self._checked_at = -math.inf
 
@@ -273,6 +276,7 @@ class _MembershipPlanner:
         surplus_count = len(self._voters) - max(self._settings.voters_min, 1)
         dead = dead[: len(replacements) + max(0, surplus_count)]
         # Five voters and four voters both need three to agree. Removal gains nothing, and the dead voter may return.
+        # Voters that are replaced or have left go in any case; one further voter stays if the group would become even.
         certain_count = max(len(replacements), sum(map(self._has_left, dead)))
         if len(dead) > certain_count and (len(self._voters) + len(replacements) - len(dead)) % 2 == 0:
             dead.pop()
@@ -298,6 +302,7 @@ class _MembershipPlanner:
         added = frozenset(self._ready_learners(self._voters, missing - len(witness)))
         if len(self._voters | added) < self._settings.voters_min:
             added = choose_extra_voters(self._voters, self._candidates, self._settings.voters_min) or added
+            # The witness joins only if the added voters leave a vote free below `voters_target`.
             witness = witness if len(added) < missing else frozenset()
         if not witness:
             added -= self._surplus_volatile(self._voters | added, added)
@@ -372,6 +377,7 @@ class _MembershipPlanner:
 
     def _has_healthy_majority(self, voters: frozenset[NodeId]) -> bool:
         """Return whether a majority of `voters` is healthy now."""
+        # `healthy_for` is -1 for a member that is not healthy.
         healthy = sum(self._autopilot.healthy_for(node, self._now) >= 0 for node in voters)
         return 2 * healthy > len(voters)
 

@@ -80,8 +80,10 @@ class LogSummary(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     def holds(self, term: int, index: int) -> bool:
         """Whether the log includes this entry, as far as term and index can tell."""
         if not self.lineage or index > self.last_entry[1]:
+            # Every log holds index 0, the position before the first entry.
             return not index
         tenure = self.tenure_at(index)
+        # Before the oldest known tenure, the term is unknown, so any term up to that tenure's may be right.
         return term == tenure.term if tenure.index <= index else term <= tenure.term
 
 
@@ -115,6 +117,7 @@ def fork_index(one: LogSummary, other: LogSummary) -> int:
         by_term = {it.term: it for it in other.lineage}
         # Raft has one leader per term, and one committed entry per index. Every later leader holds that entry.
         if (
+            # A term that `other` lacks is compared with itself, which is no reuse.
             any(_reuses_term(it, by_term.get(it.term, it)) for it in one.lineage)
             or min(one.committed, other.committed) >= index
             or (one.committed >= index and other.last_entry[0] >= one.term)
@@ -132,6 +135,7 @@ def _hidden_fork(old: LogSummary, new: LogSummary) -> int:
     if old.has_followed or not old.lineage or old.lineage[0].nonce != UNKNOWN:
         return 0
     covered, acknowledged = old.lineage[0].index, new.acknowledged.get(old.node, NO_ENTRY)
+    # A nonce above 0 is a leader's stamp; 0 means a tenure without a stamp, and `UNKNOWN` is -1.
     if any(it.nonce > 0 for it in old.lineage) or (acknowledged == NO_ENTRY and covered <= new.last_entry[1]):
         return 0
     missed = (it.index for it in new.lineage if it.nonce > 0 and acknowledged < (it.term, it.index))
@@ -147,6 +151,7 @@ def refuses_candidate(mine: LogSummary, candidate: LogSummary, everyone: Collect
     index = first_difference(mine, candidate)
     if not index or candidate.leader or candidate.last_entry < mine.last_entry or mine.lineage[-1].index < index:
         return False
+    # Only members whose logs contradict this one are known to lack the tail; all other voters may hold it.
     lacking = {it.node for it in everyone if first_difference(mine, it)}
     is_later = _may_be_later(mine, candidate, index, _CLOCK_SLACK_MS)
     return is_later and mine.is_majority(mine.voters - lacking)
@@ -212,6 +217,7 @@ def newest_log(logs: Collection[LogSummary]) -> LogSummary:
             return refuses_candidate(by, log, logs)
         return must_discard_log(log, by) or (not must_discard_log(by, log) and _began_later(by, log))
 
+    # Prefer a log that no other supersedes, then the highest last entry. The node id breaks ties.
     return max(logs, key=lambda log: (not any(is_superseded(log, it) for it in logs), log.last_entry, log.node))
 
 
@@ -223,6 +229,7 @@ def last_resort_candidates(logs: Collection[LogSummary]) -> tuple[str, ...]:
     """
     named = newest_log([it for it in logs if it.halves])
     voters = [it for it in logs if it.node in named.voters]
+    # The group needs several voters, and a summary from each of them.
     if not 1 < len(voters) == len(named.voters):
         return ()
     best = newest_log(voters)

@@ -28,6 +28,7 @@ def dataclass(
         cls.__doc__ = cls.__doc__ or cls.__name__  # else `dataclasses` derives one from the signature, slowly
         cls = dataclasses.dataclass(cls, init=False, repr=False, eq=False, slots=True, kw_only=kw_only)
         options = cls.__dataclass_params__
+        # The call above generated no methods. Record the real options, which subclasses and `_make_init` read.
         options.init, options.repr, options.eq, options.frozen = True, True, eq, frozen
         methods: dict[str, object] = {"__init__": _LazyMethod(cls, _make_init), "__repr__": _repr}
         if eq:
@@ -86,6 +87,7 @@ class _FactoryDefault:
 def _make_init(cls: Any) -> Any:
     fields = dataclasses.fields(cls)
     scope: dict[str, Any] = {}
+    # Source text: the two lists of parameters, and the statements of `__init__`.
     positional, keywords, body = ["self"], ["*"], []
     for field in fields:
         name = value = field.name
@@ -101,12 +103,14 @@ def _make_init(cls: Any) -> Any:
         if field.init:
             (keywords if field.kw_only else positional).append(f"{name}={default}" if default in scope else name)
         if cls.__dataclass_params__.frozen:
+            # The slot's descriptor sets the field without the frozen class's `__setattr__`.
             scope[f"_set_{name}"] = getattr(cls, name).__set__
             body.append(f"_set_{name}(self, {value})")
         else:
             body.append(f"self.{name} = {value}")
     if hasattr(cls, "__post_init__"):
         body.append("self.__post_init__()")
+    # A bare `*` without a keyword parameter after it is a syntax error.
     parameters = positional + keywords if len(keywords) > 1 else positional
     init = _compile(cls, "__init__", ", ".join(parameters), "; ".join(body) or "pass", scope)
     init.__annotations__ = {field.name: field.type for field in fields if field.init} | {"return": None}
@@ -114,6 +118,7 @@ def _make_init(cls: Any) -> Any:
 
 
 def _make_eq(cls: Any) -> Any:
+    # A template such as `{0}.a,{0}.b,`, which is filled in with `self` and with `other`.
     values = "".join(f"{{0}}.{field.name}," for field in dataclasses.fields(cls) if field.compare)
     equal = f"({values.format('self')}) == ({values.format('other')})"
     body = f"return {equal} if other.__class__ is self.__class__ else NotImplemented"
@@ -157,6 +162,7 @@ def _set_state(self: Any, state: list[object]) -> None:
         object.__setattr__(self, field.name, value)
 
 
+# Pickle and `copy` need the state methods, because `__setattr__` refuses.
 _FROZEN_METHODS: Final = {
     "__setattr__": _refuse_assignment,
     "__delattr__": _refuse_deletion,

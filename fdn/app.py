@@ -35,6 +35,7 @@ from fdn.settings.streams import checked_stream
 from fdn.system_requests.api_variants import add_decorators
 from fdn.values.durations import Duration, to_seconds
 
+# `AppDecorators` only types the methods that `add_decorators` attaches at the end of this module.
 if TYPE_CHECKING:
     from fdn.face_types import AppDecorators
     from fdn.node import Node
@@ -154,14 +155,18 @@ class App(AppContents, AppDecorators):
                 pool,
             )
             service = dataclasses.replace(service, timeout_s=limit_s)
+            # `AppContents._check_unused` raises if a node already runs with this app. Its second argument is for the
+            # hint.
             self._check_unused(f"the service {name!r}", f"serve it with node.serve({name!r}, ...)")
             check_service(service)
+            # Drop the older definition that a notebook cell replaces; any other service of this name is a duplicate.
             others = [it for it in self.services if it.name != name or not is_redefinition(it.target, target)]
             if any(it.name == name for it in others):
                 raise ConfigError(
                     f"the app {self.name!r} declares the service {name!r} twice", hint="give each service its own name"
                 )
             self.services[:] = [*others, service]
+            # This notes the name on a function, so that `node.map` and executors can send the name.
             mark_service(target, name)
             return target
 
@@ -198,6 +203,7 @@ class App(AppContents, AppDecorators):
             raise missing_name_error("subscribe", "orders.*", pattern)
         valid_pattern(pattern)
         valid_queue(queue)
+        # Called only to raise `ConfigError` for an unknown policy.
         policy_of(policy)
 
         def declare(handler: H) -> H:
@@ -207,7 +213,9 @@ class App(AppContents, AppDecorators):
             pool = subscription_pool_limits(
                 pattern, handler, processes, threads, handler_timeout, memory, recycle_after
             )
+            # With a pool, the default concurrency of 1 becomes the pool's size.
             effective_concurrency = pool.size if pool and concurrency == 1 else concurrency
+            # Without a pool, a wrapper enforces `handler_timeout`.
             run = handler if pool else limited_handler(pattern, handler, handler_timeout)
             subscription = DeclaredSubscription(
                 pattern, run, queue, policy, queue_max, effective_concurrency, ordered_by, retry_count, durability, pool
@@ -255,6 +263,7 @@ class App(AppContents, AppDecorators):
         self._check_unused(f"the stream {name}", "call node.streams.create")
         if self.streams.setdefault(name, stream) != stream:
             raise ConfigError(f"the app {self.name!r} declares the stream {name} twice", hint="keep one declaration")
+        # Remember the caller's file name, and which options the declaration has stated.
         file = PurePath(sys._getframe(1).f_globals.get("__file__") or "a session").name
         self._stream_origins[name] = file, tuple(stated)
 
@@ -290,6 +299,7 @@ class App(AppContents, AppDecorators):
         """
         if singleton and at_once:
             raise ConfigError("at_once=True with singleton=True: no node leads at the start", hint="leave out at_once")
+        # True if both are given, or neither.
         if (period is None) == (not cron):
             raise ConfigError(
                 f"every(period={period!r}, cron={cron!r}): expected one of the two", hint='such as @app.every("30s")'
@@ -367,8 +377,10 @@ class App(AppContents, AppDecorators):
         """
         from fdn.hosting.node_main import run  # imported lazily, so that declaring an app does not import the node
 
+        # This does nothing unless the program has set Django up.
         import_web_modules()
         run(self, **settings)
 
 
+# Attach the methods that the parts declare in `PartOf.decorators`. Each is imported at its first use.
 add_decorators(App)

@@ -108,12 +108,14 @@ class ClaimTable:
                 token becomes invalid in either case.
             index: The log index of the command that is being applied.
         """
+        # For each affected queue, the numbers of the claims that were removed or entered their lock delay.
         settled: dict[tuple[ClaimKind, str], list[int]] = {}
         for session, successor in successors.items():
             for number, queue in self._owned.pop(session, {}).items():
                 claim = queue.find(number)
                 assert claim is not None
                 settled.setdefault((queue.kind, queue.name), []).append(number)
+                # A nonzero token means held. The negated token keeps the claim in place, but no longer passes `holds`.
                 if successor and claim.token and queue.kind in _LOCK_DELAY_KINDS:
                     queue.replace(msgspec.structs.replace(claim, session=successor, token=-abs(claim.token)))
                     self._owned.setdefault(successor, {})[number] = queue
@@ -157,6 +159,7 @@ class ClaimTable:
         if request.again and (duplicate := self._find_duplicate(request, session)):
             return duplicate
         queue = self._queue_for(request)
+        # The claim's number is the log index, and its token is 0 until it is admitted.
         claim = Claim(
             index,
             session,
@@ -186,6 +189,7 @@ class ClaimTable:
         assert found is not None
         # A token of 0 means that the claim was not admitted.
         if not found.token and not request.waits:
+            # The first `index` is the claim's number, and False is `done`.
             self._remove_claim(request.kind, request.name, index, False, index)
             return None
         if found.item is not None and found.value == UNSEEN:  # the reply carries the item to a worker that is awake
@@ -268,6 +272,7 @@ class ClaimTable:
             raise ClaimRefused(f"a semaphore cannot have {resize.size} permits")
         queue = self._queues.get((ClaimKind.SEMAPHORE, resize.name)) or ClaimQueue(ClaimKind.SEMAPHORE, resize.name)
         self._check_limits(queue, b"", 0)
+        # A size of 0 lifts the fixed size: the size that the latest claim stated applies, or else the current one.
         size = resize.size or queue.said or queue.size
         wanted = max((claim.permits for claim in queue.waiting), default=0)
         if size < wanted:
@@ -296,6 +301,7 @@ class ClaimTable:
     def _remove(self, queue: ClaimQueue, claim: Claim, *, done: bool = False, unseen: bool = False) -> None:
         queue.remove(claim, done=done, unseen=unseen)
         self._bytes -= _size_of(claim)
+        # An unfinished item returns to the queue, but its size was just subtracted as part of the claim's.
         if claim.item is not None and not done:
             self._bytes += _size_of(claim.item)
 

@@ -322,6 +322,7 @@ class KeyValue(Subscriptable, frozen=True, array_like=True):
     version: int
     session: int = 0
 
+    # The fields that a printed table of rows shows.
     _columns = ("key", "value", "created", "modified", "version")
 
 

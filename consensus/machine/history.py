@@ -66,6 +66,7 @@ class _SizeClass:
 
     def __init__(self) -> None:
         self.changes: collections.deque[_KeptChange] = collections.deque()
+        # The sum of `replaced_bytes` over `changes`.
         self.size = 0
 
     def pop(self) -> _KeptChange:
@@ -114,6 +115,7 @@ class History:
     def reset(self, revision: int) -> None:
         """Clear the history, because a snapshot at `revision` has replaced the state."""
         self._changes: collections.deque[_KeptChange] = collections.deque()
+        # Each key's newest change, from which `earlier` links lead to its older ones.
         self._latest: dict[str, _KeptChange] = {}
         self._classes = [_SizeClass() for _ in range(len(_CLASS_BOUNDS) + 1)]
         self._oldest = revision + 1
@@ -157,6 +159,7 @@ class History:
 
     def _forget(self, kept: _KeptChange) -> None:
         size_class, key = self._class_of(kept), kept.change.key
+        # The byte limit may have removed this change from its size class already.
         if size_class.changes and size_class.changes[0] is kept:
             size_class.pop()
         if self._latest[key] is kept:
@@ -165,6 +168,7 @@ class History:
         kept.change, kept.earlier = _FORGOTTEN, None
 
 
+# Replaces a forgotten change, so that a remaining link to it keeps no value in memory.
 _FORGOTTEN: Final = KeyChange(0, "", None, None)
 
 

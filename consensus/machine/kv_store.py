@@ -132,6 +132,7 @@ class KeyValueStore:
             return () if entry is None else (entry,)
         limit = min(wanted.limit or self._limits.rows_max, self._limits.rows_max)
         first = bisect.bisect_left(self._keys, max(wanted.key, wanted.start))
+        # Keys cut to the prefix's length are still sorted, so this finds the end of the prefix's range.
         end = bisect.bisect_right(self._keys, wanted.key, first, key=lambda key: key[: len(wanted.key)])
         found = tuple(self._entries[self._keys[at]] for at in range(first, min(first + limit, end)))
         return TruncatedEntries.of(found, end - first)
@@ -167,6 +168,7 @@ class KeyValueStore:
             if change.now is not None:
                 self._set(change.now)
             elif change.key in self._entries:
+                # The empty list discards the change that `_remove` records.
                 self._remove(change.key, change.revision, [])
 
     # -- one entry
@@ -175,6 +177,7 @@ class KeyValueStore:
         before = self._entries.get(put.key)
         owner = session if put.ephemeral else 0
         if before is None:
+            # The numbers are `created`, `modified`, `version` and `session`.
             now = KeyValue(put.key, put.value, revision, revision, 1, owner)
         else:
             now = KeyValue(put.key, put.value, before.created, revision, before.version + 1, owner)
@@ -261,4 +264,5 @@ def _merged(changes: list[KeyChange]) -> list[KeyChange]:
     for change in changes:
         first = merged.get(change.key)
         merged[change.key] = change if first is None else msgspec.structs.replace(change, before=first.before)
+    # A key that the transaction both created and deleted has no change.
     return [change for change in merged.values() if change.now is not None or change.before is not None]

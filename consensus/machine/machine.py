@@ -34,6 +34,7 @@ from fdn.consensus.raft.messages import Entry, EntryKind
 
 __all__ = ("Machine", "MachineState", "read_state")
 
+# The version of the snapshot format. `read_state` refuses any other.
 _FORMAT: Final = 1
 _REVISION_MAX: Final = 2**52 - 2**48  # the highest target of `SkipRevisions`; session handles begin at 2**52
 _CHUNK_BYTES: Final = 64 * 1024
@@ -61,6 +62,7 @@ class _RestoredHead(_Head, frozen=True):
     skipped: int = 0  # written only after a restore, so that all versions make equal snapshots before one
 
 
+# This also decodes a plain `_Head`, with `skipped` as 0.
 _heads = msgspec.msgpack.Decoder(_RestoredHead)
 _sessions = msgspec.msgpack.Decoder(MachineSession)
 _rows = msgspec.msgpack.Decoder(KeyValue)
@@ -179,6 +181,7 @@ class Machine:
                 result, changes = self._apply_once(command)
             case OpenSession():
                 result = self._sessions.open(self.index, command)
+                # A new session's number is this index. A refused or retried command has opened none.
                 if self.index in self._sessions:
                     self._on_session(self.index, command.ttl_s)
             case CloseSession(session=handle):
@@ -233,6 +236,7 @@ class Machine:
                 owner = self._sessions.by_handle(operation.session)
                 if owner is None:
                     return Failure(FailureCode.FENCED, "the session of the claim has ended, or never existed"), []
+                # The request names the owner by its secret handle, but the claim table stores public session numbers.
                 operation = msgspec.structs.replace(operation, session=owner.number)
             if not isinstance(operation, Txn):
                 if isinstance(operation, SkipRevisions):
@@ -245,6 +249,7 @@ class Machine:
             return Failure(FailureCode.TOO_MUCH, str(error)), []
         except ClaimRefused as error:
             return Failure(FailureCode.TOO_MUCH if error.is_limit else FailureCode.CONFLICT, str(error)), []
+        # Only a `Txn` gets this far.
         for guard in operation.guards:
             if not self.wait_queues.holds(guard.kind, guard.name, guard.token):
                 return Failure(
@@ -273,6 +278,7 @@ class Machine:
             longest = max(session.delay_s for session in delayed)
             self._sessions.open_placeholder(self.index, delayed[0].owner, longest)
             self._on_session(self.index, longest)
+        # `self.index` is the placeholder session's number; 0 releases the claims at once.
         successors: dict[int, int] = {session.number: self.index if session in delayed else 0 for session in ended}
         self.wait_queues.end_sessions(successors, self.index)
         return changes

@@ -97,6 +97,7 @@ class MachineSessions:
     def _add(self, session: MachineSession) -> None:
         self._open[session.number] = session
         if session.handle != _NO_HANDLE:
+            # A session that was opened with handle 0 uses its number as its handle.
             self._by_handle[session.handle or session.number] = session
 
     def close(self, number: LogIndex) -> MachineSession | None:
@@ -142,6 +143,7 @@ class MachineSessions:
         """Cache the result of a request that `admit` has admitted."""
         size = _result_bytes(result)
         if size > _SHORT_BYTES and self._cached_bytes + size > self._limits.answers_bytes_max:
+            # Only a retry gets this failure; the caller still returns the full result to the first request.
             result, size = Failure(FailureCode.ANSWERED, f"it was carried out; {size} bytes were not kept"), 0
         session.answers[sequence] = result
         self._cached_bytes += size

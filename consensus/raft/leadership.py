@@ -103,6 +103,7 @@ class Leadership:
                 state.refuse(it.request, Refusal.TRANSFERRING, f"to {self._transfer.target}; try again")
             return
         index = state.log.last_index
+        # An entry counts towards `uncommitted_bytes_max` until it is both committed and on our own disk.
         safe = min(state.commit_index, state.durability.stable_index)
         uncommitted_bytes = state.log.bytes_between(LogIndex(safe + 1), index)
         entries = []
@@ -130,6 +131,7 @@ class Leadership:
             return
         state.commit(index)
         self._replication.on_committed(index)
+        # A membership change takes its next step only when the newest configuration is committed.
         if state.log.configuration_index > index:
             return
         if state.log.configuration.outgoing:
@@ -158,6 +160,7 @@ class Leadership:
                 if self._replication.on_reply(sender, message) and self._change is not None:
                     self._on_match(sender, progress.match_index)
             case HeartbeatReply():
+                # The `min` keeps a reply from confirming a round that has not begun.
                 self._replication.on_heartbeat_reply(sender, min(message.round, self._rounds.newest), message.priority)
             case InstallSnapshotReply():
                 self._replication.on_snapshot_reply(sender, message)
@@ -199,6 +202,7 @@ class Leadership:
         self._rounds.void()
 
     def _quorum_round(self) -> int:
+        """Return the newest heartbeat round that a majority has confirmed."""
         return quorum_value(self._state.configuration, self._round_of)
 
     def _round_of(self, node: NodeId) -> int:
@@ -209,6 +213,7 @@ class Leadership:
         if read.origin is None:
             self._state.complete_when_applied(index, read.number)
         else:
+            # The follower must apply `index` before it reads, so its entries must not wait.
             self._replication.cancel_deferral(read.origin)
             self._state.send(read.origin, ReadIndexReply(self._state.term, read.number, index))
 
@@ -237,7 +242,9 @@ class Leadership:
         if not lease_s:
             self._rounds.void()
         ranks = self._replication.ranks()
+        # The rank is a follower's turn to campaign if this leader falls silent; -1 if it may not lead.
         self._replication.broadcast_heartbeat(number, lambda node: ranks.get(node, -1), lease_s)
+        # Every round, also one begun for a read, postpones the next periodic heartbeat.
         self._heartbeat_at = state.now + state.settings.heartbeat_interval_s
 
     # -- membership changes
@@ -393,12 +400,14 @@ class Leadership:
             self._state.refuse(change.wanted.request, Refusal.NOT_CAUGHT_UP, detail)
 
     def _quorum_deadline(self) -> float:
+        """Return when this leader must step down, unless it hears from a majority again."""
         return self._quorum_heard_at() + self._state.settings.election_timeout_s + self._state.extra_timeout_s
 
     def _quorum_heard_at(self) -> float:
         return quorum_value(self._state.configuration, self._heard_at)
 
     def _heard_at(self, node: NodeId) -> float:
+        # The leader always counts as having just heard itself.
         return math.inf if node == self._state.me else self._replication.followers[node].heard_at
 
     def _silent_voters(self) -> list[NodeId]:
@@ -449,6 +458,7 @@ class Leadership:
         for read in self._reads.take_all():
             if read.origin is None:
                 state.refuse(read.number, Refusal.NOT_LEADER)
+        # The next leader may commit or overwrite an uncommitted proposal. A committed one still completes by `Apply`.
         for index in [index for index in state.requests if index > state.commit_index]:
             state.complete(
                 RequestResult(state.requests.pop(index), RequestOutcome.UNKNOWN, Refusal.NOT_LEADER, state.leader)

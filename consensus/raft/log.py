@@ -47,9 +47,11 @@ class Log:
         self.base_term = snapshot.term
         self._entries: list[Entry] = []
         self._cumulative_bytes = [0]  # running total of bytes: at the base, then after each entry
+        # Each configuration with the index from which it is in force, oldest first. The list is never empty.
         self._configurations = [(snapshot.index, snapshot.configuration)]
         self.last_index = snapshot.index
         self.configuration_index, self.configuration = self._configurations[-1]
+        # A snapshot without a lineage gives only the term at its index. Index 0 is an empty log, without a tenure.
         unknown = [Tenure(snapshot.term, snapshot.index, UNKNOWN)] if snapshot.index else []
         self._set_tenures(list(snapshot.lineage) or unknown)
 
@@ -73,11 +75,13 @@ class Log:
         """Describe a snapshot at an index that is not compacted away."""
         term, lineage = self.term_at(index), self.lineage(index)
         assert term is not None, (index, self.base_index)
+        # A lineage in which no leader left a stamp is omitted.
         is_stamped = any(it.nonce > 0 for it in lineage)
         return Snapshot(index, term, self.configuration_at(index), size, digest, lineage if is_stamped else ())
 
     def holds(self, term: int, index: int) -> bool:
         """Whether the log or its snapshot includes this committed entry."""
+        # `term_at` is None for a compacted entry, whose term cannot be compared.
         return index <= self.last_index and term <= self.last_term and self.term_at(LogIndex(index)) in (None, term)
 
     @property
@@ -107,6 +111,7 @@ class Log:
         """Return the entries from `first` to `last` that fit both limits; at least one, unless the range is empty."""
         position = first - self.base_index - 1
         end = last - self.base_index
+        # `position` and `end` are slice bounds in `_entries`. `fitting` is the last bound within `bytes_max`.
         if end > position + 1:
             fitting = (
                 bisect.bisect_right(
@@ -174,6 +179,7 @@ class Log:
         self.snapshot = snapshot
         end = self._cumulative_bytes[max(0, snapshot.index - self.base_index)]
         fitting = self.base_index + bisect.bisect_left(self._cumulative_bytes, end - trailing_bytes)
+        # The new base. Each limit gives a lowest base, and the higher one satisfies both.
         upto = LogIndex(max(fitting, snapshot.index - trailing_count))
         term = self.term_at(upto)
         assert term is not None, (upto, self.base_index, self.last_index)

@@ -133,7 +133,10 @@ class AppendEntries(_RaftMessage, frozen=True, tag="AppendEntries/1"):
 
 
 class AppendEntriesReply(_RaftMessage, frozen=True, tag="AppendEntriesReply/1"):
-    """The index up to which the follower's log on disk matches the leader's, or a rejection with a hint."""
+    """The index up to which the follower's log on disk matches the leader's, or a rejection with a hint.
+
+    `priority` is the follower's `RaftSettings.priority`, by which the leader ranks its successors.
+    """
 
     term: Term
     match_index: LogIndex  # if accepted: the last matching index
@@ -155,7 +158,10 @@ class Heartbeat(_RaftMessage, frozen=True, tag="Heartbeat/1"):
 
 
 class HeartbeatReply(_RaftMessage, frozen=True, tag="HeartbeatReply/1"):
-    """A follower's reply to a heartbeat: it is alive, and knows no later leader."""
+    """A follower's reply to a heartbeat: it is alive, and knows no later leader.
+
+    `round` echoes the heartbeat's. `priority` is the follower's `RaftSettings.priority`.
+    """
 
     term: Term
     round: int
@@ -289,6 +295,7 @@ def _append_validation_error(message: AppendEntries) -> str | None:
         return f"{len(message.entries)} entries are more than {ENTRIES_MAX}"
     index, term = message.prev_index, message.prev_term
     for entry in message.entries:
+        # Indexes must be consecutive, and terms must neither fall nor exceed the leader's.
         if entry.index != index + 1 or not term <= entry.term <= message.term:
             return f"entry ({entry.index}, {entry.term}) follows ({index}, {term}) in an append of term {message.term}"
         index, term = entry.index, entry.term

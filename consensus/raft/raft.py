@@ -126,6 +126,7 @@ class Raft:
         self._leadership: Leadership | None = None
         self._forwarded = ForwardedReads(settings.election_timeout_s, rng)
         self._follower = Follower(self._state)
+        # The replies in the current PreVote or election: whether each voter has granted its vote.
         self._votes: dict[NodeId, bool] = {}
         self._unreachable: set[NodeId] = set()  # peers whose connection ended, with no message since
         # the last leader that disconnected, and its term
@@ -133,10 +134,12 @@ class Raft:
         self._refused_pre_votes: dict[NodeId, PreVote] = {}  # PreVotes refused since the leader's last message
         # We may have granted a lease just before we stopped. Term 0 never had a leader.
         self._promised_until = now + settings.lease_s if durable.term else now
+        # The request and target of a transfer that outlived our leadership. `_set_leader` completes it.
         self._pending_transfer: tuple[int, NodeId] | None = None
         self._acknowledged: dict[NodeId, tuple[Term, LogIndex]] = {}  # as of the end of our last leadership
         self._elections = 0
         self._ignored = 0
+        # The default, `bytes`, returns an empty stamp.
         self.new_stamp: Callable[[], bytes] = bytes
 
     # -- what the driver calls
@@ -304,6 +307,7 @@ class Raft:
 
     def _on_persisted(self, token: int) -> None:
         self._state.on_persisted(token)
+        # A candidate's own vote counts only once it is on disk.
         if self._state.role is RaftRole.CANDIDATE and self._state.is_vote_stable:
             self._on_vote(self._state.me, True)
 
@@ -334,6 +338,7 @@ class Raft:
             self._leadership.on_connection_lost(item.peer)
         elif item.peer == state.leader:
             if state.is_behind:  # as after a restart: as leader, we would stall every request while catching up
+                # A rank behind every other voter's: we campaign last.
                 self._timer.rank = len(state.configuration.voters)
             self._timer.on_connection_lost(state.now)
             self._lost_leader = (item.peer, state.term)
@@ -440,6 +445,7 @@ class Raft:
         state = self._state
         match message:
             case AppendEntries() | Heartbeat() | InstallSnapshot():
+                # Only the term matters here; round 0 confirms no heartbeat.
                 state.send(sender, HeartbeatReply(state.term, 0, state.settings.priority))
             case RequestVote():
                 state.send(sender, RequestVoteReply(state.term, False))
@@ -471,6 +477,7 @@ class Raft:
         if granted and self._leadership is None:
             ours = (state.log.last_term, state.log.last_index, state.me)
             has_sent_pre_vote = state.role is RaftRole.PRE_CANDIDATE
+            # Of two rival pre-candidates, the one with the lesser (last term, last index, node id) yields.
             if not has_sent_pre_vote or (message.last_term, message.last_index, sender) > ours:
                 self._timer.yield_to_other(state.now, has_sent_pre_vote=has_sent_pre_vote)
         state.send(sender, PreVoteReply(message.term if granted else state.term, granted))
@@ -509,6 +516,7 @@ class Raft:
     def _pre_campaign(self) -> None:
         state = self._state
         if state.role is not RaftRole.PRE_CANDIDATE:
+            # The cause is only reported: if a lost connection made us forget the leader, name that and not the timeout.
             is_lost = state.history[-1].cause is Cause.CONNECTION_LOST
             cause = Cause.CONNECTION_LOST if is_lost else Cause.ELECTION_TIMEOUT
             self._votes = {state.me: True}
@@ -551,12 +559,14 @@ class Raft:
         if result is VoteResult.WON:
             if state.role is RaftRole.CANDIDATE:
                 self._become_leader()
+            # A won PreVote starts no campaign while we yield to another candidate.
             elif state.now >= self._timer.yields_until:
                 self._campaign(Cause.PRE_VOTE_WON)
         elif state.role is RaftRole.CANDIDATE:
             # Disconnected voters are unlikely to reply. If we cannot win without them, do not wait for the timeout.
             silent = {node: False for node in self._unreachable if node not in self._votes}
             if vote_result(state.configuration, {**self._votes, **silent}) is VoteResult.LOST:
+                # The last role change began this campaign, so the difference is the campaign's duration.
                 self._timer.on_split(state.now, state.now - state.history[-1].at)
                 self._become_follower(state.term, None, Cause.ELECTION_LOST, None, self._describe_votes())
 
@@ -642,6 +652,8 @@ class Raft:
         state = self._state
         if state.role is RaftRole.LEADER or state.leader not in (None, sender):
             return False  # Raft never has two leaders in one term
+        # Follow the sender, unless it is the leader that was just lost. Its message may then predate the loss, and is
+        # only handled.
         if state.now >= self._timer.stale_messages_until or (sender, state.term) != self._lost_leader:
             if state.role is not RaftRole.FOLLOWER or state.leader is None:
                 self._become_follower(state.term, sender, Cause.LEADER_HEARD, sender)
@@ -664,6 +676,7 @@ class Raft:
         return True
 
 
+# These need the checks in `_on_message` even when they carry the current term.
 _ELECTION_MESSAGES = (PreVote, PreVoteReply, RequestVote)
 _TO_LEADER = (AppendEntriesReply, HeartbeatReply, InstallSnapshotReply, ReadIndex)
 _FROM_LEADER = (AppendEntries, Heartbeat, InstallSnapshot)

@@ -43,7 +43,9 @@ class HeartbeatRounds:
 
     def __init__(self) -> None:
         self.newest = 0
+        # Rounds up to this number grant no lease.
         self._void_upto = 0
+        # The number and start time of each round, oldest first.
         self._begun: collections.deque[tuple[int, float]] = collections.deque()
 
     def begin(self, now: float) -> int:
@@ -73,6 +75,7 @@ class LeaderReads:
 
     def __init__(self) -> None:
         self._waiting: list[PendingRead] = []
+        # For each unconfirmed round that has reads: its number, their read index, and the reads.
         self._in_flight: collections.deque[tuple[int, LogIndex, list[PendingRead]]] = collections.deque()
         self._count = 0
 
@@ -122,6 +125,7 @@ class ForwardedReads:
         self._timeout_s = timeout_s
         # Start at random, so that a reply from before a restart matches no request after it.
         self._context = rng.getrandbits(48)
+        # Request numbers: the reads that the `ReadIndex` in flight serves, and those that wait for the next one.
         self._in_flight: list[int] = []
         self._waiting: list[int] = []
         self._lease = True  # whether all waiting reads accept a lease

@@ -38,6 +38,7 @@ from fdn.consensus.raft.state import RaftState
 
 __all__ = ("Replication",)
 
+# The digest of the empty snapshot that a witness installs.
 _NO_DATA: Final = blake3.blake3().digest()
 _REPLICATE: Final = ProgressState.REPLICATE
 _DEFERRED_ENTRIES_MAX: Final = 32  # a batch of this size is worth a message
@@ -109,6 +110,7 @@ class Replication:
         now, settings = self._state.now, self._state.settings
         gap_s = now - self._committed_at
         if gap_s < settings.defer_s:
+            # The cap bounds how many slow commits it takes to stop deferring.
             self._streak = min(self._streak + 1, 2 * settings.defer_after_commits)
         else:  # one slow commit does not end the streak: a busy machine delays some, and needs the saving most
             self._streak = max(0, self._streak - 1) if gap_s < _STREAK_GAP_FACTOR * settings.defer_s else 0
@@ -129,6 +131,7 @@ class Replication:
             is_urgent = progress.is_needed or last_index - progress.next_index >= _DEFERRED_ENTRIES_MAX
             due_at = now if is_urgent else progress.sent_at + settings.defer_s
         elif progress.commit_sent < state.commit_index:
+            # Only the commit index is new. During a streak it waits up to `defer_s` for an append to carry it.
             is_lone = self._streak < settings.defer_after_commits
             due_at = now if is_lone else min(progress.due_at, now + settings.defer_s)
         else:
@@ -138,6 +141,7 @@ class Replication:
             if due_at < self.due_at:
                 self.due_at = due_at
             return
+        # `_append` does the work: it sends one batch, and advances `next_index`.
         while not progress.is_full(settings) and self._append(node, progress) and progress.next_index <= last_index:
             pass
 
@@ -153,6 +157,7 @@ class Replication:
         commit_index = self._state.commit_index
         self._state.send(node, AppendEntries(self._state.term, prev_index, prev_term, commit_index, entries))
         progress.commit_sent = commit_index
+        # If a later heartbeat round is answered before a probe, the probe counts as lost.
         progress.paused_in = self._round
         progress.due_at = math.inf
         if entries:
@@ -182,6 +187,7 @@ class Replication:
         if progress.is_paused or progress.is_leaving or self._has_data_majority():
             return
         configuration, last_index = state.configuration, state.log.last_index
+        # The index that a majority would hold if the witness acknowledged the whole log.
         index = quorum_value(
             configuration, lambda it: last_index if it in configuration.witnesses else self.match_index(it)
         )
@@ -252,6 +258,7 @@ class Replication:
         """Return the order in which voters should campaign if this leader falls silent. See `ElectionTimer`."""
         commit_index = self._state.commit_index
         voters = [(node, it) for node, it in self.followers.items() if self._state.configuration.may_lead(node)]
+        # Voters with all committed entries come first; then higher priority, longer log, and node id decide.
         voters.sort(key=lambda it: (it[1].match_index < commit_index, -it[1].priority, -it[1].match_index, it[0]))
         return {node: rank for rank, (node, _) in enumerate(voters)}
 
@@ -286,6 +293,8 @@ class Replication:
         transfer = progress.transfer
         assert transfer is not None
         transfer.deadline = self._state.now + self._state.settings.snapshot_chunk_timeout_s
+        # `reading` is the offset of the chunk last requested from the driver. Clearing it lets that offset be requested
+        # again.
         transfer.reading = None
         self._state.send(node, InstallSnapshot(self._state.term, transfer.snapshot))
 
@@ -319,6 +328,7 @@ class Replication:
             )
         ):
             return
+        # The snapshot no longer exists on our disk.
         if not chunk.data:
             self._abort_snapshot(progress)
             return

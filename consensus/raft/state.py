@@ -73,8 +73,10 @@ class RaftState:
         self._effects: list[Effect] = []
         # Each message of this input, and whether it must wait for the log to be on disk.
         self._outgoing: list[tuple[Send, bool]] = []
-        self._reads: list[tuple[LogIndex, int]] = []  # a heap: reads that wait until their index is applied
+        # a heap of (index, request): reads that wait until their index is applied
+        self._reads: list[tuple[LogIndex, int]] = []
         self._vote_is_dirty = False
+        # When the disk last finished a write, or was given one while idle.
         self._disk_heard_at = now
         self._pending_snapshot_index = LogIndex(0)  # the index of the snapshot being taken, or 0
         self._loading_index = LogIndex(0)  # the index of the snapshot that the state machine has yet to load, or 0
@@ -154,6 +156,8 @@ class RaftState:
     # -- state changes
 
     def set_term(self, term: Term, voted_for: NodeId | None) -> None:
+        # Terms never fall, and a vote never changes within a term. Only a node that lost log entries overrides its
+        # vote.
         assert (term > self.term) or (term == self.term and self.voted_for in (None, voted_for)) or self.is_impaired
         self.term, self.voted_for = term, voted_for
         self._vote_is_dirty = True
@@ -178,6 +182,7 @@ class RaftState:
 
     def restore(self, snapshot: Snapshot) -> None:
         """Restart the log at a received snapshot. No entry is applied until the state machine has loaded it."""
+        # Uncommitted entries may differ from the snapshot's, so they no longer count as being on disk.
         self.durability.on_truncate(LogIndex(self.commit_index + 1))
         self.log.restore(snapshot)
         self.commit_index = self.applied_index = self._loading_index = snapshot.index
@@ -244,6 +249,7 @@ class RaftState:
             self._persist()
         if self._outgoing:
             for send, log in self._outgoing:
+                # `hold` returns True if it keeps the message back; `on_persisted` then releases it.
                 if not self.durability.hold(send, log=log):
                     self._effects.append(send)
             self._outgoing.clear()
@@ -275,6 +281,7 @@ class RaftState:
         upto = self.commit_index
         if self.applied_index < upto:
             # Apply one bounded batch, however far we are behind: a vote request may arrive meanwhile.
+            # The second `upto` is `entries_max`, and never binds: only the bytes limit a batch.
             entries = self.log.batch(LogIndex(self.applied_index + 1), upto, self.settings.apply_bytes_max, upto)
             requests = {}
             if self.requests:

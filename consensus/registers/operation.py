@@ -85,6 +85,8 @@ class QuorumOperation:
         self._needs_write_quorum = new is not None or (quorum.is_strict and stand_ins is None)
         self._stand_in_of: dict[str, str] = {}  # the stand-in of each replica
         self._reported: dict[str, Stamp] = {}  # the stamp that each replica has reported
+        # The newest register seen; in a write's second phase, the new one. `NEVER` is a register that was never
+        # written.
         self._latest = NEVER
         self._up_to_date: set[str] | None = None  # the replicas that hold `_latest`; None during the first phase
 
@@ -103,6 +105,7 @@ class QuorumOperation:
         self._reported[request.replica] = register.stamp  # too late for the quorum, but the replica may need a repair
         if register.stamp == self._latest.stamp:
             self._up_to_date.add(request.replica)
+        # Only a read repairs here: a write has sent its register to every replica already.
         elif register.stamp < self._latest.stamp and self._new is None:
             return [self._store_at(request.replica)]
         return []
@@ -114,6 +117,7 @@ class QuorumOperation:
 
     def failed(self, request: ReplicaRequest) -> ReplicaRequest | None:
         """Record that a node did not reply. Return the request for a stand-in, or None to retry the same node."""
+        # The second test skips a failure of a node that a stand-in has replaced already.
         if not self._stand_ins or self._stand_in_of.get(request.replica, request.replica) != request.node:
             return None
         self._stand_in_of[request.replica] = node = self._stand_ins.pop(0)
@@ -150,6 +154,7 @@ class QuorumOperation:
     def _decide(self) -> list[ReplicaRequest]:
         """End the first phase: choose the register, and return the requests that store it."""
         if self._new is not None:
+            # A stamp is (counter, unique).
             counter = max(self._latest.stamp[0] + 1, self._counter_min)
             self._latest = Register((counter, self._unique), self._new[0])
             self._up_to_date = set()

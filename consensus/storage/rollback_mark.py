@@ -75,13 +75,14 @@ class _Slots(Generic[_M]):
         """Return the newest intact value, or the zero value."""
         slots = os.pread(self._descriptor, 2 * _SLOT_BYTES, 0)
         first, second = self._unpack(slots[:_SLOT_BYTES]), self._unpack(slots[_SLOT_BYTES:])
-        # The slot with the older value is written next.
+        # Values compare field by field, so the greater one is the newer. The slot with the older value is written next.
         self._slot = int(first > second)
         return first if self._slot else second
 
     def put(self, value: _M) -> None:
         """Replace the older value, without a sync."""
         packed = _encode(value)
+        # A slot is one length byte, the value, its checksum, and padding. So a value may have at most 255 bytes.
         slot = (bytes((len(packed),)) + packed + checksum_of(packed)).ljust(_SLOT_BYTES, b"\0")
         if os.pwrite(self._descriptor, slot, _SLOT_BYTES * self._slot) != _SLOT_BYTES:
             raise OSError("the mark was written in part only")
@@ -146,6 +147,7 @@ class ProgressMark:
             progress: A value that no commit lowers.
         """
         last = self._last
+        # A `number` of 0 means that the file holds no intact mark.
         if last.number and last.store == store:
             is_copy = last.origin != self._origin
             # `Trust(True)` is COPIED, and `Trust(False)` is CURRENT.

@@ -31,6 +31,7 @@ class SnapshotFiles:
         self._path = directory.path
         # open descriptors, so that a transfer can finish after its file is deleted
         self._open_files: dict[Path, int] = {}
+        # The files that `read_chunk` has read since the last `keep_only`.
         self._read_lately: set[Path] = set()
 
     def save(self, index: LogIndex, term: Term, configuration: Configuration, chunks: Iterable[bytes]) -> Snapshot:
@@ -65,6 +66,7 @@ class SnapshotFiles:
         if not snapshot.size:
             self.store_chunk(0, b"")  # a witness receives no chunks
         with open(received, "rb", opener=open_with_retry) as file:
+            # Reading to the end verifies the file.
             for _ in _verified_chunks(file.fileno(), snapshot, received):
                 pass
             sync(file.fileno())

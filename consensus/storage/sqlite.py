@@ -102,6 +102,7 @@ class SqliteStorage:
         progress: Callable[[], tuple[tuple[int, int], int]] = lambda: ((0, 0), 0),
     ) -> None:
         self._progress = progress
+        # When a mark last recorded a new end of the log, in Unix milliseconds; 0 if unknown.
         self._written_ms = 0
         self._path = path
         self._node = node
@@ -110,12 +111,15 @@ class SqliteStorage:
         self._database: sqlite3.Connection | None = None
         self._mark: MarkFile | None = None
         self._files: SnapshotFiles
+        # The metadata in force. It differs from `_stored_metadata` while a change of the floor awaits the next write.
         self._metadata: _RaftMetadata
         self._stored_metadata: _RaftMetadata  # the metadata as it is in the database
         self._last = Mark()  # the current end of the log
+        # The value of `_last` at the last write of the mark file.
         self._marked = Mark()
         self._has_old_snapshots = False
         self._is_oversized = False  # the last compaction found the file far larger than the full log
+        # The text of the first write error. Once it is set, `_usable` refuses all further writes.
         self._failure = ""
         self._is_preallocated = False
         self._wal_bytes = 0  # estimated bytes in the write-ahead log since the last checkpoint
@@ -283,6 +287,7 @@ class SqliteStorage:
         alone = Entry(index, term, EntryKind.CONFIGURATION, encode(Configuration((self._node,))))
         # No other member is left to restore what the disk has lost, so do not wait for it.
         self._metadata = msgspec.structs.replace(self._metadata, floor=_NO_FLOOR)
+        # The storage ignores the token, 0. None means no vote in the new term.
         self.write([Persist(0, term, None, (alone,))])
         return before
 
@@ -293,6 +298,7 @@ class SqliteStorage:
             StorageFailed: As `write`.
         """
         self._metadata = msgspec.structs.replace(self._metadata, floor=_NO_FLOOR)
+        # Restoring an empty snapshot at index 0 deletes the log. The storage ignores the token, 0.
         self.write([Restore(0, Snapshot(LogIndex(0), Term(0), digest=blake3.blake3().digest()), term, voted_for)])
 
     def close(self) -> None:
@@ -316,6 +322,7 @@ class SqliteStorage:
         self._mark = MarkFile(self._path / _MARK)
         is_new = not (self._path / _DATABASE).exists()
         mark = self._mark.read()
+        # A `sequence` of 0 means that no mark was ever written.
         if is_new and mark.sequence:
             raise LogCorrupted(f"{self._path / _DATABASE} is missing, but existed before: {_describe_mark(mark)}")
         database = self._database = open_database(self._path / _DATABASE, *_PRAGMAS)
@@ -343,6 +350,7 @@ class SqliteStorage:
 
     def _initialize(self, database: sqlite3.Connection, directory: LockedDirectory) -> None:
         """Create the schema, the first metadata and the first mark of a new storage."""
+        # Sequence 1, term 0 and no vote. `START` is the first link of the hash chain.
         self._metadata = self._stored_metadata = metadata = _RaftMetadata(
             _FORMAT, self._node, 1, Term(0), None, self._initial_snapshot, START
         )
@@ -412,6 +420,7 @@ class SqliteStorage:
             return metadata, last
         first = entries[0].index
         before = last.link
+        # Replacing entries raises `sequence`, so that a restart does not take the changed log for damage.
         if first <= last.last_index:
             before = self._link_at(database, metadata, first - 1)
             database.execute("DELETE FROM log WHERE position >= ?", (first,))

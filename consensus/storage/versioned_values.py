@@ -23,6 +23,7 @@ from fdn.consensus.storage.rollback_mark import ProgressMark, Trust
 __all__ = ("Copy", "CopyStorage", "Forget")
 
 _KEYED: Final = "PRIMARY KEY (space, key)) WITHOUT ROWID"
+# The shared end of both triggers: delete the checksum of the affected value.
 _UNCHECK: Final = "ON copies BEGIN DELETE FROM checks WHERE space = old.space AND key = old.key; END"
 _SCHEMA: Final = (
     f"TABLE IF NOT EXISTS copies (space TEXT, key BLOB, high INTEGER, low INTEGER, value BLOB, {_KEYED}",
@@ -101,7 +102,10 @@ class CopyStorage:
         try:
             with transaction(database):
                 self._apply(database, writes)
+            # A mark's progress is a pair, and this file needs only its first number.
             mark.note((self._commits, 0))
+            # Every `Trust` but CURRENT is true. The owner's first write has stored the verdict, so the mark can drop
+            # it.
             if mark.trust:
                 mark.set_trust(Trust.CURRENT)
         except (OSError, sqlite3.Error) as error:
@@ -132,6 +136,7 @@ class CopyStorage:
         if is_mostly_free(database):
             rebuild(database)
         self._commits = int(dict(database.execute("SELECT * FROM facts")).get("commits", 0))
+        # This database has no id, hence the empty string.
         self.trust = mark.check("", (self._commits, 0))
         checks = {(space, key): crc for space, key, crc in database.execute("SELECT * FROM checks")}
         intact, unchecked = [], []
@@ -152,6 +157,7 @@ class CopyStorage:
                 database.execute("DELETE FROM copies")
                 self._apply(database, intact)
             return intact
+        # An older version of fdn wrote these values. Writing them again adds their checksums.
         if unchecked:
             with transaction(database):
                 self._apply(database, unchecked)
@@ -161,6 +167,7 @@ class CopyStorage:
         for write in writes:
             if isinstance(write, Forget):
                 database.execute(_FORGET, (write.space, write.key, *write.version))
+            # `rowcount` is 0 if a higher version is stored, which keeps its own checksum.
             elif database.execute(_PUT, (write.space, write.key, *write.version, write.value)).rowcount:
                 database.execute("REPLACE INTO checks VALUES (?, ?, ?)", (write.space, write.key, _crc(write)))
         self._commits += 1

@@ -138,6 +138,7 @@ class AccessControl:
         control.requests.handlers |= {"fdn.keys.get": key_sync.get, "fdn.keys.put": key_sync.put}
         control.requests.authorise = self._authorise
         control.requests.authorise_reply = self._authorise_reply
+        # `checker_for_member` gives the permission check for one member.
         consensus.restrict = self.permissions.checker_for_member
 
         def detach() -> None:
@@ -164,6 +165,7 @@ class AccessControl:
                 hint = "nothing was changed; use a key or prefix that does not cover fdn/"
             self.audit("request denied", session.peer, f"{request}: {reason}")
             return Denied(reason, hint=hint)
+        # `MEMBERS` marks a request that only members may send, whatever the rules allow.
         if permission_of(request) == MEMBERS and not self.keyring.may_change(session.key):
             reason = f"the key of {session.peer} is a client's: only members send {request}"
             self.audit("request denied", session.peer, reason)
@@ -199,6 +201,7 @@ class AccessControl:
     def _on_connection_refused(self, peer: str, reason: str) -> None:
         """Audit a connection that the keyring has refused, and publish a fact. Either plane's loop calls it."""
         self.audit("connection refused", peer, reason)
+        # Posting the fact raises `RuntimeError` if the user's loop is closed; it is dropped then.
         fact = HandshakeRefused(self._loop.time(), peer, RefusedCode.DENIED, reason, inbound=True)
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._publish, fact)

@@ -147,6 +147,7 @@ class Assembly:
         # With several lanes, even a message without options needs an options object, so that it gets a lane.
         self._no_options = NO_OPTIONS if settings.data.parallelism > 1 else None
         self._guard = ForkGuard("this node")
+        # `fdn.node` moves this through "starting", "running", "stopping" and "stopped".
         self._state = "new"
         # the id of the user's loop's thread; comparing it is cheaper than asking asyncio for the running loop
         self._thread = 0
@@ -157,6 +158,7 @@ class Assembly:
         self._directory = RegistryDirectory()
         self._registry: Registry | None = None  # None before the start
         self._identity: NodeIdentity | None = None
+        # The node's endpoints by channel name; empty before the start.
         self._endpoints: dict[str, str] = {}
         self._draining = False
         self._announcer = RecordAnnouncer(
@@ -196,11 +198,14 @@ class Assembly:
 
         settings = self.settings
         contextvars.Context().run(self._attach_opentelemetry)  # the node's tasks must not adopt the current span
+        # The pair is the incarnation: the generation of this boot, and a counter within it.
         identity = Identity(node_identity.node, node_identity.name, (node_identity.generation, 0))
         settings_digest = fingerprint(
             {"cluster": settings.cluster, "pace": settings.pace, "body_bytes_max": settings.data.body_bytes_max}
         )
         limits = data_limits(settings)
+        # `_host` reaches the control plane's loop: `run` takes a coroutine, `call` a plain function, and `post` does
+        # not wait.
         self._host: PlaneHost = (
             InlinePlane(self._loop) if self._inline else PlaneThread(f"fdn-control-{node_identity.name}")
         )
@@ -217,8 +222,10 @@ class Assembly:
         self._loop_lag = data_side.lag
         metrics = settings.section("metrics")
         self._recorder = Recorder(
+            # The limit on recorded targets is 0 while message metrics are off.
             self._loop, metrics.targets_max if metrics.messages else 0, self._span_ring(), self._warnings
         )
+        # These three are shared by all nodes of the process.
         warning_logs.add(self._warnings)
         LOG_RING.start(settings.section("debug").log_lines_max)
         GC.start()
@@ -360,6 +367,7 @@ class Assembly:
         for kind, act in ((Kind.CALL, "call"), (Kind.CAST, "call"), (Kind.EVENT, "publish")):
             handlers[kind] = guard.wrap(act, handlers[kind])
         handlers[Kind.RUN] = by_channel(
+            # `by_channel` picks its first handler for the `data` channel, and its second for `events`.
             guard.wrap("call", self._dispatcher.on_run), guard.wrap("publish", self._event_gateway.on_run)
         )
         self._late_subscribers.subscribe = by_channel(
@@ -488,6 +496,7 @@ class Assembly:
 
     def _build_blobs(self, node_identity: NodeIdentity) -> None:
         """Build the blob store, and serve its requests."""
+        # A download retries by itself, and fails over between holders.
         caller, no_retry = self._caller, Retry(0)
         self._blobs = NodeBlobStore(
             node_identity.node,
@@ -544,6 +553,8 @@ class Assembly:
         self._events.on_acked_event = self._dispatcher.on_numbered = self._acked_delivery.intake.on_message
 
         def on_ack(origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+            # With this ACK, a serving client announces that a handler has begun. Every other ACK is for acknowledged
+            # delivery.
             if envelope.to == BEGUN:
                 self._client_services.on_begun(origin, envelope)
             else:
@@ -772,6 +783,7 @@ class Assembly:
             view = msgspec.structs.replace(view, offers={**view.offers, self.id: self._announcer.encoded})
         self._view = view = view.after(self._view)
         if self._identity is not None and (me := view.members.get(self.id)) is not None:
+            # The members know a higher generation if the data directory is an old copy. The next boot must exceed it.
             self._identity.catch_up(me.incarnation[0])
         self._load_balancer.on_view(view)
         self._on_instances(self._directory.on_view(view))

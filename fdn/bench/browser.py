@@ -63,6 +63,7 @@ class Browser:
         self._timeout_s = timeout_s
         self._ids = itertools.count(1)
         self._buffer = b""
+        # The tab's `sessionId`, which `send` adds to commands; empty until the tab is attached.
         self._session: dict[str, str] = {}
 
     def __enter__(self) -> Self:
@@ -79,6 +80,7 @@ class Browser:
                 self.send(f"{domain}.enable")
             self.send("Emulation.setFocusEmulationEnabled", enabled=True)
             self.emulate()
+            # The start has succeeded, so `__exit__` takes over the clean-up.
             self._stack = stack.pop_all()
         return self
 
@@ -91,6 +93,7 @@ class Browser:
         number, ends_at = next(self._ids), time.monotonic() + self._timeout_s
         session = {} if method.startswith(("Browser.", "SystemInfo.")) else self._session
         command = json.dumps({"id": number, "method": method, "params": params, **session})
+        # On the DevTools pipe, a zero byte ends each message.
         self._process.stdin.write(command.encode() + b"\0")
         self._process.stdin.flush()
         while (message := self._receive(method, ends_at)).get("id") != number:
@@ -109,7 +112,9 @@ class Browser:
         """Load `url` as a new document, even if only its fragment differs."""
         known = len(self.errors)
         for _ in range(_LOADS_MAX):
+            # Forget the errors of an aborted attempt.
             del self.errors[known:]
+            # `_load` returns an error text, or "" on success. The blank page in between forces a new document.
             failure = self._load("about:blank") or self._load(url)
             if "ERR_NETWORK_CHANGED" not in f"{failure} {self.errors[known:]}":
                 break

@@ -68,6 +68,7 @@ def measure_config(
         result: dict[str, Any] = {"nodes": nodes, "changes": changes}
         result |= {f"spread_p{q}_ms": round(spreads_ms[math.ceil(q * changes / 100) - 1], 2) for q in (50, 99)}
         result |= members[0].request("read", _REPLY_TIMEOUT_S)
+        # The condition covers the whole union: without trials, `result` is returned alone.
         return result | _trials(members, trials, watch_s, on_progress) if trials else result
 
 
@@ -78,6 +79,7 @@ def _trials(
         each.request("load", _REPLY_TIMEOUT_S)
     harmful, harmless = [], []
     for number in range(trials):
+        # The two kinds of harm take turns. A harmless trial changes only `mark`, which no call reads.
         harm = {"work_s": 2 * _WORK_S} if number % 2 else {"failing": 0.05}
         harmful.append(members[0].request("trial", watch_s + _REPLY_TIMEOUT_S, values=harm, watch_s=watch_s))
         harmless.append(
@@ -110,6 +112,7 @@ class _Commands:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._config = node.config(_BenchConfig)
+        # The monotonic time at which this node saw each `mark`.
         self._seen: dict[int, float] = {}
         self._tasks = [asyncio.create_task(self._follow())]
         node.serve("work", self._work, concurrency=64)
@@ -140,6 +143,7 @@ class _Commands:
         return {}
 
     async def trial(self, values: dict[str, Any], watch_s: float) -> dict[str, Any]:
+        # `first` is the share of the nodes that try the values.
         began, release = time.monotonic(), await self._config.set(values, first=0.2, watch=watch_s)
         while release.state == "trial":
             await asyncio.sleep(0.1)

@@ -52,13 +52,16 @@ class SimulatedMembers:
             name, node = f"n{number + 1}", f"n{number + 1}-{number:016x}"
             endpoints, tags = {"coordination": f"memory://host{number // 8}:7400"}, {"zone": "abc"[number % 3]}
             self._members[node] = Member(node, name, "alive", (1, 0), endpoints, tags, reachable=True, me=not number)
+            # The shift gives each member a second, different service.
             self._services[node] = [f"service{(number + shift) % _SERVICES}" for shift in (0, 7)]
         self._offers = {
             node: encode_offers(Offers(tuple(Offer(name, version="1.0") for name in names)))
             for node, names in self._services.items()
         }
+        # Samples pick from these prepared figures.
         self._traffic = [_traffic(rng) for _ in range(64)]
         self._view = View(self._members, self._offers)
+        # `_dead` is the name of the member that is dead now; empty before the first death.
         self._churned_at, self._dead = time.monotonic(), ""
         self.collector = OverviewCollector(self, "simulated", time.time, DashboardSettings())
         self.reply_bytes = 0
@@ -94,6 +97,7 @@ class SimulatedMembers:
             self.reply_bytes += len(body)
             return msgspec.Raw(body)
 
+        # Stand-ins for the few attributes of the control plane that `AskAll` uses.
         requests = types.SimpleNamespace(request_encoded=reply, is_closed=False)
         control: Any = types.SimpleNamespace(last_view=self._view, requests=requests)
         host = InlinePlane(asyncio.get_running_loop())
@@ -112,8 +116,10 @@ class SimulatedMembers:
 
     def _sample(self, node: str, query: SampleQuery) -> NodeSample:
         rng, now, cursor, step_s = self._rng, time.time(), query.cursors[node], query.step_s
+        # The start times of the periods from the member's cursor on. A query without `step_s` gets one period, under 0.
         starts = range(max(cursor, int(now - query.last_s) // step_s * step_s), int(now), step_s) if step_s else [0]
         steps = {
+            # The last two arguments are CPU cores and resident bytes.
             at: NodeUsage({name: rng.choice(self._traffic) for name in self._services[node]}, rng.random(), 6e7)
             for at in starts
         }
@@ -133,6 +139,8 @@ class SimulatedMembers:
 
 
 def _traffic(rng: random.Random) -> ServiceTraffic:
-    rate, median = rng.uniform(50, 500), rng.uniform(-150, -130)  # 1.5 to 3.6 ms
+    # `median` is a histogram bucket in units of `BUCKETS_JOINED`: 1.5 to 3.6 ms
+    rate, median = rng.uniform(50, 500), rng.uniform(-150, -130)
     buckets = collections.Counter(BUCKETS_JOINED * round(rng.gauss(median, 8)) for _ in range(300))
+    # Per second: handled, handled and failed, sent, sent and failed. The durations follow.
     return ServiceTraffic(rate, rate * rng.uniform(0, 0.004), rate, 0.0, dict(buckets))

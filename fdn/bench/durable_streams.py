@@ -20,6 +20,7 @@ __all__ = ("DurablePlan", "measure_scale", "measure_streams", "ratios")
 _ENDPOINT: Final = "tcp://127.0.0.1:0"
 _ROUNDS: Final = 5
 _REPLY_TIMEOUT_S: Final = 900.0
+# The events that one command stores, and the streams that one command creates. Progress is reported in between.
 _FILL_STEP: Final = 1_000_000
 _CREATE_STEP: Final = 200
 _BURST_EVENTS: Final = 50  # events for each stream in the burst
@@ -66,6 +67,7 @@ def measure_streams(plan: DurablePlan) -> dict[str, Any]:
 
     In the report, `r1` and `r3` are streams with one and three replicas, and `alone` means one publish in flight.
     """
+    # The Python interpreter for JetStream's publisher, and the server program; None if they are missing.
     peer = jetstream.find() if plan.peer else None
     with contextlib.ExitStack() as stack:
         ours = _Processes(stack, plan)
@@ -85,6 +87,7 @@ def measure_streams(plan: DurablePlan) -> dict[str, Any]:
             **ratios(figures["fdn"], figures.get("jetstream")),
             "client_ratio_r3": ratios(figures["fdn_client"], figures.get("jetstream"))["ratio_r3"],
             **_long_stream(plan, ours),
+            # `figures` overrides this if JetStream was measured.
             "jetstream": None,
             **figures,
             "jetstream_version": worker.ready["version"] if peer else None,
@@ -109,6 +112,7 @@ def _publish_rounds(plan: DurablePlan, sides: Mapping[str, tuple[BenchProcess, s
     for number in range(_ROUNDS):
         plan.say(f"round {number + 1} of {_ROUNDS}")
         for key in ("r1", "r3", "alone_r1", "alone_r3"):
+            # A key ends in the name of its stream, `r1` or `r3`.
             load = {"subject": key[-2:], "size": plan.size, "in_flight": 1 if "alone" in key else plan.in_flight}
             # Reverse the order in every second round, so that no contestant always runs first.
             for side, (worker, command) in list(sides.items())[:: -1 if number % 2 else 1]:
@@ -129,6 +133,7 @@ def _long_stream(plan: DurablePlan, ours: _Processes) -> dict[str, Any]:
     ours.nodes[number].close(at_once=True)
     started = time.perf_counter()
     restarted = ours.start(number, ours.publisher.ready["endpoint"])
+    # The restart ends when one more event is stored. The count below leaves that event out.
     ours.request("burst", names=["long"], each=1, size=plan.size)
     restart_s = time.perf_counter() - started
     if (found := ours.request("info", name="long")["events"] - 1) != plan.events:
@@ -173,4 +178,5 @@ def _rss_mib(process: BenchProcess) -> float:
 
 
 def _cpu_s(processes: list[BenchProcess]) -> float:
+    # User plus system seconds, averaged over the processes.
     return statistics.fmean(sum(psutil.Process(each.pid).cpu_times()[:2]) for each in processes)

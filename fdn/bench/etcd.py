@@ -26,6 +26,7 @@ _START_TIMEOUT_S: Final = 30.0
 _POLL_S: Final = 0.05
 _PUT: Final = "/etcdserverpb.KV/Put"
 _STATUS: Final = "/etcdserverpb.Maintenance/Status"
+# HTTP/2 frame types, and below them frame flags (RFC 9113, section 6).
 _DATA, _HEADERS, _RESET, _SETTINGS, _PING, _GOAWAY, _WINDOW = 0, 1, 3, 4, 6, 7, 8
 _END_STREAM, _END_HEADERS, _ACK = 1, 4, 1
 _WINDOW_BYTES: Final = 1 << 20
@@ -44,6 +45,7 @@ def cluster(folder: Path, members: int) -> Iterator[int]:
         Error: The cluster elects no leader in time. The message has the end of the first member's log.
     """
     with contextlib.ExitStack() as stack:
+        # Two ports for each member: the even index is for peers, and the odd one for clients.
         ports = [free_port() for _ in range(2 * members)]
         peers = {f"m{number}": f"http://{_HOST}:{ports[2 * number]}" for number in range(members)}
         initial_cluster = ",".join(f"{name}={url}" for name, url in peers.items())
@@ -84,12 +86,15 @@ class GrpcConnection:
         self._socket = socket.create_connection((_HOST, port), 5.0)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._received = bytearray()
+        # The last stream id used; the first call makes it 1.
         self._stream = -1
         self._consumed = 0
         self._authority = f"{_HOST}:{port}"
+        # The encoded headers, by path.
         self._headers: dict[str, bytes] = {}
         self._messages: dict[int, bytes] = {}  # the reply bytes so far of each unfinished call, by stream id
         # Send the connection preface, and enlarge the flow-control windows of each stream and of the connection.
+        # Setting 4 is SETTINGS_INITIAL_WINDOW_SIZE.
         settings = struct.pack(">HI", 4, _WINDOW_BYTES)
         grant = struct.pack(">I", _WINDOW_BYTES)
         self._socket.sendall(
@@ -142,6 +147,7 @@ class GrpcConnection:
         headers = self._headers.get(path)
         if headers is None:
             headers = self._headers[path] = _headers(path, self._authority)
+        # gRPC's prefix: 0 for no compression, and four bytes of length.
         body = b"\0" + struct.pack(">I", len(message)) + message
         self._socket.sendall(
             _frame(_HEADERS, _END_HEADERS, self._stream, headers) + _frame(_DATA, _END_STREAM, self._stream, body)
@@ -155,6 +161,7 @@ class GrpcConnection:
             if kind == _DATA:
                 self._messages[stream] = self._messages.get(stream, b"") + payload
                 self._consumed += len(payload)
+                # `_consumed` counts the bytes not yet returned to the connection's flow-control window.
                 if self._consumed > _WINDOW_BYTES // 2:
                     self._socket.sendall(_frame(_WINDOW, 0, 0, struct.pack(">I", self._consumed)))
                     self._consumed = 0
@@ -169,6 +176,7 @@ class GrpcConnection:
                 return stream, self._messages.pop(stream, b"")[5:]
 
     def _read_frame(self) -> tuple[int, int, int, bytes]:
+        # A frame header: three bytes of length, the type, the flags, and four bytes of stream id.
         head = self._read_exactly(9)
         length, kind, flags = int.from_bytes(head[:3], "big"), head[3], head[4]
         return kind, flags, int.from_bytes(head[5:9], "big"), self._read_exactly(length)
@@ -230,6 +238,7 @@ def decode_fields(message: bytes) -> dict[int, Any]:
 
     while at < len(message):
         tag = number()
+        # A tag's low three bits are the wire type, of which 2 is length-delimited. The other bits are the field number.
         if tag & 7 == 2:
             length = number()
             found[tag >> 3] = message[at : at + length]

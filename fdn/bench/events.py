@@ -77,6 +77,7 @@ def contestant(
     """Start fdn's publisher and subscribers, each a node or client in its own process. Stop them on exit."""
     subscribers = {f"subscriber{number}": "event-subscriber" for number in range(processes)}
     roles = {"publisher": "event-publisher", **subscribers}
+    # The names of the processes that run as clients.
     names = {"none": [], "sender": ["publisher"], "both": [*roles]}[clients]
     with contextlib.ExitStack() as stack:
         started = start_cluster(stack, transport, roles, names, has_keys=has_keys)
@@ -90,6 +91,7 @@ def measure_events(plan: EventPlan) -> dict[str, Any]:
     with contextlib.ExitStack() as stack:
         sides = [
             stack.enter_context(contestant(plan.transport, plan.processes, plan.clients, has_keys=has_keys))
+            # The first side has no keys. A second side with keys follows only if `plan.keys` is set.
             for has_keys in sorted({False, plan.keys})
         ]
         figures: list[dict[tuple[int, str], list[EventRound]]] = [{case: [] for case in cases} for _ in sides]
@@ -115,8 +117,10 @@ def one_round(side: EventContestant, n: int, form: str, workload: dict[str, Any]
         worker.request("subscribe", REPLY_TIMEOUT_S, form=form, count=share)
     published: dict[str, Any] = {"sent": 0, "used_s": 0.0}
     limit = workload.get("count") or sys.maxsize
+    # Each pass publishes one burst and waits for its tally. Without `side.burst`, one pass is the whole round.
     while True:
         if side.burst:
+            # `side.burst` counts deliveries, and each event is delivered `n` times.
             workload = workload | {"count": min(side.burst // n, limit - published["sent"])}
         burst = side.publisher.request("publish", REPLY_TIMEOUT_S, **workload)
         # Sum the counts over all bursts, and keep `started_at` of the first burst.

@@ -131,6 +131,8 @@ class _Cluster:
         known_at = self._known_at(others, leader, since)
         time.sleep(_OBSERVE_AFTER_S)
         gap = self._writer.request("gap", REPLY_TIMEOUT_S, since=since)
+        # Poll until the writer reports a gap that has ended, at most `_OBSERVE_AFTER_S` before a majority knew the
+        # leader.
         while gap["ended_at"] is None or gap["ended_at"] < known_at - _OBSERVE_AFTER_S:
             if time.monotonic() > since + _FAILOVER_TIMEOUT_S:
                 raise Error(f"nothing was written within {_FAILOVER_TIMEOUT_S:g} s of a {fault}")
@@ -142,6 +144,7 @@ class _Cluster:
         elif fault == "sigstop":
             lost.signal(signal.SIGCONT)
         else:
+            # This is the reply to the `shut` that was sent above.
             lost.read_reply(REPLY_TIMEOUT_S)
             lost.request("shut", REPLY_TIMEOUT_S, shut=False)
         return {
@@ -158,6 +161,7 @@ class _Cluster:
             for _ in range(os.cpu_count() or 1):
                 spinning.enter_context(launch([sys.executable, "-c", _SPIN]))
             time.sleep(seconds)
+        # Each term in which a voter has learned of a leader counts as one change.
         terms = {
             term
             for voter in self._voters.values()
@@ -183,6 +187,7 @@ class _Cluster:
                         learned_at.setdefault(term, []).append(at)
             for _, times in sorted(learned_at.items(), reverse=True):
                 if 2 * len(times) > self._count:
+                    # The time of the voter that completed the majority.
                     return sorted(times)[self._count // 2]
             time.sleep(_POLL_S)
         raise Error(f"no leader was elected within {_FAILOVER_TIMEOUT_S:g} s")

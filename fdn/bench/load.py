@@ -115,6 +115,7 @@ class LoadRun:
         sustained = rates[0]
         for rate in rates:
             one = self.calls("quiet", rate, seconds)
+            # `in_time` counts the calls that had their reply when the step ended.
             if one["in_time"] < _SUSTAINED_SHARE * one["outcomes"].total():
                 break
             sustained = rate
@@ -160,6 +161,7 @@ class LoadRun:
             "durations_s": sorted(us / 1e6 for one in replies for us in one["durations_us"]),
             "in_time": sum(one["in_time"] for one in replies),
             "offered_per_s": outcomes.total() / seconds,
+            # The members' share of the machine's CPU time, from 0 to 1.
             "busy": sum(one["cpu_s"] / one["elapsed_s"] for one in replies) / _processors(),
             "bulk_mb_s": sum(one["bulk_bytes"] for one in replies) / seconds / 1e6,
         }

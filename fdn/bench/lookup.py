@@ -68,6 +68,7 @@ class _Cluster:
         node = self._rng.choice(self._claims).subject
         offers = self._offers[node]
         which = self._rng.randrange(len(offers))
+        # The step only has to make the load differ from the previous one.
         offers[which] = msgspec.structs.replace(offers[which], load=(offers[which].load + 3) % 10, revision=number)
         self._records[node] = self._record(node, number)
 
@@ -127,12 +128,14 @@ async def _measure(plan: LookupPlan) -> dict[str, Any]:
 
     cluster = _Cluster(plan)
     apply_view(cluster.view())
+    # The first view loads all instances, so its figures are discarded.
     for took_so_far in (apply_times_s, *fresh.values()):
         took_so_far.clear()
     changed = 0
     ended = threading.Event()
 
     def feed() -> None:
+        # `number` is the record version, and every record begins at version 1. It also paces the changes.
         began, number = time.perf_counter(), 1
         while not ended.wait(max(0.0, began + number / plan.changes_per_s - time.perf_counter())):
             number += 1
@@ -142,6 +145,7 @@ async def _measure(plan: LookupPlan) -> dict[str, Any]:
     rng = random.Random(2)
     names = [_name(rng.randrange(plan.services)) for _ in range(_LOOKUP_BATCH)]
     capabilities = [f"can-{rng.randrange(_CAPABILITIES)}" for _ in range(_LOOKUP_BATCH)]
+    # For each kind: the look-up function, its arguments, and the measured seconds.
     kinds: dict[str, tuple[Callable[[str], object], list[str], list[float]]] = {
         "name": (directory.index.instances, names, []),
         "capability": (queries.find, capabilities, []),

@@ -138,6 +138,7 @@ def _report(
     rounds: dict[str, list[dict[str, Any]]], scenarios: dict[str, dict[str, Any]], pauses: Sequence[Pause]
 ) -> dict[str, Any]:
     report: dict[str, Any] = {state: _tail_of(of) for state, of in rounds.items()}
+    # `incidents` adds its margin of 10 ms to this baseline.
     limit_us = report["idle"]["p99_us"]
     saturated = rounds["saturated"]
     return report | {
@@ -167,6 +168,7 @@ def _durations_s(result: dict[str, Any]) -> list[float]:
 
 
 def _incidents(results: Sequence[dict[str, Any]], limit_us: float, pauses: Sequence[Pause]) -> dict[str, int]:
+    """Count the slow round trips: `incidents` are slow without the machine's pauses, and `excused` only with them."""
     round_trips = [each for result in results for each in result["round_trips"]]
     own = incidents(
         (took_s - paused_seconds(pauses, due_at, due_at + took_s) for due_at, took_s in round_trips), limit_us
@@ -208,6 +210,7 @@ def _b0() -> Iterator[Contestant]:
     ):
 
         def run(command: str, **arguments: Any) -> dict[str, Any]:
+            # B0's receiver serves one round for each command, and replies when the round has ended.
             receiver.send("serve")
             result = sender.request(command, REPLY_TIMEOUT_S, **arguments)
             receiver.read_reply(REPLY_TIMEOUT_S)
@@ -222,6 +225,7 @@ def _erlang() -> Iterator[Contestant]:
     with erlang.pair() as (receiver, sender):
 
         def run(command: str, **arguments: Any) -> dict[str, Any]:
+            # `tally` waits for `expected` objects in total, so 0 returns the totals at once.
             before = receiver.request("tally", REPLY_TIMEOUT_S, expected=0)
             result = sender.request(command, REPLY_TIMEOUT_S, **arguments)
             after = receiver.request("tally", REPLY_TIMEOUT_S, expected=before["received"] + result["sent"])

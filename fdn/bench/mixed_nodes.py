@@ -82,6 +82,7 @@ class _Source:
 
     def __init__(self, node: Node) -> None:
         self._node = node
+        # Each load is called with the round's end time, the number of senders and the object size.
         self._loads: dict[str, Callable[..., Awaitable[dict[str, Any]]]] = {
             "idle": self._idle,
             "saturated": self._saturated,
@@ -113,6 +114,7 @@ class _Source:
         return {}
 
     async def _saturated(self, ends_at: float, senders: int, size: int) -> dict[str, Any]:
+        # Expecting 0 objects returns the current totals at once.
         before, bytes_before, started_at = await self._tally(0)
         sent = await self._casts("bench.bulk@receiver", bytes(size), ends_at, senders)
         count, bytes_, ended_at = await self._tally(before + sent)
@@ -156,6 +158,7 @@ class _Source:
     async def _cast_until_blocked(self, target: str, payload: Any, ends_at: float, senders: int) -> dict[str, Any]:
         """Cast to a receiver that has stopped reading, and report whether back-pressure blocked the senders."""
         try:
+            # Unblocked senders return at `ends_at`, so a timeout shows that a cast still waits.
             async with asyncio.timeout_at(ends_at + _POLL_S):
                 await self._casts(target, payload, ends_at, senders)
         except TimeoutError:
@@ -185,6 +188,7 @@ async def _round_trips(node: Node, peer: str, metronome: Metronome) -> dict[str,
 
     def on_ticks() -> None:
         ticks = metronome.read()
+        # None means that the metronome has ended. Otherwise each tick is the time at which a ping is due.
         if ticks is None:
             loop.remove_reader(metronome.fileno())
             ended.set()

@@ -100,6 +100,7 @@ async def hub(endpoint: str, key_file: str = "") -> None:
     app = App("hub")
     app.service("bench.hub-cpu")(lambda: time.process_time())
     async with node_or_client("hub", endpoint, "", key_file, app) as node:
+        # Report the endpoint as ready, and block until stdin closes.
         await asyncio.to_thread(reply_and_receive, {"endpoint": node.endpoint})
 
 
@@ -115,6 +116,7 @@ async def receiver(endpoint: str, latency: str = "sleep", key_file: str = "", jo
 async def sender(endpoint: str, join: str, latency: str = "sleep", key_file: str = "") -> None:
     """Join the receiver's cluster, and cast or call on the controller's commands."""
     async with node_or_client("sender", endpoint, join, key_file, None, latency) as side:
+        # An empty endpoint makes the sender a client.
         work = _COMMANDS if endpoint else {**_COMMANDS, "cast": _cast_in_bursts}
         # The key "order" holds the name of the command; the other keys are its arguments.
         await serve_commands_async({}, lambda command: work[command.pop("order")](side, **command))
@@ -123,14 +125,17 @@ async def sender(endpoint: str, join: str, latency: str = "sleep", key_file: str
 async def _cast(node: Node, handler: str, size: int, seconds: float, count: int | None) -> dict[str, Any]:
     """Cast for one round, and return the counts, the elapsed time, both processes' CPU time and the bytes sent."""
     data = bytes(size)
+    # `number` is the index of the last message sent; -1 while there is none.
     cast, number = node.cast, -1
     # The kind `many` sends to the `def` handler.
     is_bulk, handler = handler == "many", handler.replace("many", "def")
+    # Expecting 0 casts returns the current totals at once.
     before, _, receiver_cpu_s = await node.call("bench.tally", {"handler": handler, "expected": 0})
     bytes_before = await _bytes_sent(node)
     started, sender_cpu_s = time.perf_counter(), time.process_time()
     if is_bulk:
         limit, number = count or sys.maxsize, -1
+        # `-(-a // b)` rounds up. The last argument of `timed_range` is the number of iterations per clock reading.
         for batch in timed_range(-(-limit // _BULK), seconds, 1):
             number = min(limit, (batch + 1) * _BULK) - 1
             await node.cast_many("bench.take", [data] * (number + 1 - batch * _BULK))
@@ -169,6 +174,7 @@ async def _cast_in_bursts(client: Client, handler: str, size: int, seconds: floa
         sent += burst
         wanted = {"handler": handler, "expected": total + burst}
         total, idle_s, _ = await client.call("bench.tally", wanted, timeout=_TALLY_TIMEOUT_S)
+        # The wait for lost casts does not count as elapsed time.
         started += idle_s
     elapsed_s = time.perf_counter() - started
     return {"sent": sent, "received": total - before, "elapsed_s": elapsed_s, "cpu_s": cpu_s + await _cpu_s(client)}

@@ -33,6 +33,7 @@ def receiver(endpoint: str) -> None:
 
     def serve(command: dict[str, Any]) -> dict[str, Any]:
         bytes_ = count = 0
+        # Whether the consumer has blocked in this round. Only the first message blocks it, for the seconds in its body.
         begun = False
         while True:
             batch, *attachments = dealer.recv_multipart(copy=False)
@@ -86,11 +87,14 @@ class _Round:
     ) -> None:
         self._dealer = dealer
         self._metronome = metronome
+        # The target of the objects; empty in an idle round, which sends none.
         self._to = {"saturated": _BULK, "reader_stopped": _STUCK, "loop_blocked": _BLOCK}.get(order, "")
         self._seconds = seconds
         self._window = 1 if order == "loop_blocked" else senders
         self._data = bytes(size)
+        # The due time of each unanswered ping, by request id.
         self._due: dict[int, float] = {}
+        # The due time and the latency of each ping, in seconds.
         self._round_trips: list[tuple[float, float]] = []
         self._sent = self._acknowledged = 0
         self._first_id = self._next_id = time.monotonic_ns()  # late replies from an earlier round then match no request
@@ -107,6 +111,7 @@ class _Round:
         while (ticking or self._due or self._acknowledged < self._sent) and time.monotonic() < give_up_at:
             while self._to and self._sent - self._acknowledged < self._window and self._should_send(ends_at):
                 self._send_object(max(0.0, ends_at - time.monotonic()))
+            # The timeout, in milliseconds, lets the loop notice `give_up_at`.
             ready = dict(poller.poll(100))
             if self._metronome.fileno() in ready:
                 ticking = self._on_ticks()
@@ -117,6 +122,7 @@ class _Round:
                 last_at = time.monotonic()
         self._dealer.send(encode_batch([Envelope(Kind.CAST, _END)]))
         unanswered = len(self._due)
+        # An unanswered ping counts with the time that it has waited so far.
         self._round_trips += [(due_at, time.monotonic() - due_at) for due_at in self._due.values()]
         result: dict[str, Any] = {"round_trips": self._round_trips, "unanswered": unanswered, "sent": self._sent}
         if self._to == _BULK:
@@ -150,6 +156,7 @@ class _Round:
                     due_at = self._due.pop(envelope.id, None)
                     if due_at is not None:
                         self._round_trips.append((due_at, time.monotonic() - due_at))
+                # An ACK of an object of this round.
                 elif envelope.id >= self._first_id:
                     self._acknowledged += 1
 

@@ -117,6 +117,7 @@ def _measure(handler: str, plan: OverloadPlan, server: BenchProcess, clients: Se
         cast_at = time.monotonic()
         # Run twice as long, and report memory for the second half only: by then every queue on the path is full.
         outcomes = _outcomes(run.request_all("casts", rate=rate / len(clients), seconds=2 * plan.duration_s))
+    # For a cast, "answered" means that fdn accepted it.
     accepted = outcomes.get("answered", 0)
     handled = run.executed(before + accepted) - before
     report["casts"] = {
@@ -165,8 +166,10 @@ class _Run:
         durations_s = [duration_s for one in replies for duration_s in one["durations_s"]]
         return {
             "capacity_per_s": capacity,
+            # The outcomes include the round's unmeasured first `deadline_s`.
             "offered_per_s": sum(outcomes.values()) / (plan.deadline_s + seconds),
             "goodput_per_s": sum(duration_s <= plan.deadline_s for duration_s in durations_s) / seconds,
+            # The closed loop's replies count too, because `wasted` compares this with all executed requests.
             "answered": replied + outcomes.get("answered", 0),
             "outcomes": outcomes,
             "durations_s": durations_s,

@@ -74,6 +74,7 @@ class Plan:
         """Return the workload of one of `rounds` rounds, as arguments of a worker command."""
         if self.count is None:
             return {"size": self.size, "seconds": self.duration_s / rounds, "count": None}
+        # The count, rounded up, ends the round. `seconds` only keeps a slow round within the reply timeout.
         return {"size": self.size, "seconds": REPLY_TIMEOUT_S / 2, "count": -(-self.count // rounds)}
 
     def warm_up(self) -> dict[str, Any]:
@@ -137,6 +138,7 @@ def pairs(plan: Plan) -> Iterator[Mapping[str, Pair]]:
 
 def start_raw_pair(stack: contextlib.ExitStack, endpoint: str) -> Pair:
     """Start two connected processes of bare pyzmq."""
+    # ZeroMQ writes "any free port" as `*`.
     receiver = stack.enter_context(BenchProcess("raw-receiver", endpoint=endpoint.replace(":0", ":*")))
     return Pair(receiver, stack.enter_context(BenchProcess("raw-sender", **receiver.ready)))
 
@@ -167,6 +169,7 @@ def start_cluster(
     if has_keys:
         folder = KeyFolder(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-bench-"))) / "keys")
         folder.init()
+        # Let every client do everything: `>` matches all names.
         folder.set_rule(Rule("allow", "@client", EVERYTHING, ">"))
         for name in roles:
             public, secret = new_keypair()
@@ -176,6 +179,7 @@ def start_cluster(
     join: dict[str, Any] = {}
     for name, role in roles.items():
         started[name] = stack.enter_context(BenchProcess(role, **(join | options[name])))
+        # The first process starts without `join`, and gives its endpoint to all later ones.
         join = join or {"join": started[name].ready["endpoint"]}
     return started
 

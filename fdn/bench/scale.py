@@ -90,6 +90,7 @@ def soak(plan: SoakPlan) -> dict[str, Any]:
         ConfigError: The machine's limits are too low for the plan. The hint says what to change.
         Error: A host process exited unexpectedly.
     """
+    # Index 1 is the hard limit.
     needed = processes_needed(plan, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
     processes = plan.processes or min(plan.nodes, max(4, needed))
     if processes < needed:
@@ -117,6 +118,7 @@ class _Run:
     def __init__(self, plan: SoakPlan, hosts: Sequence[BenchProcess], folder: str) -> None:
         self._plan = plan
         self._hosts = list(hosts)
+        # For each host, the bind endpoints of its nodes by node name.
         self._binds: list[dict[str, str]] = [{} for _ in hosts]
         for number in range(plan.nodes):
             bind = "tcp://127.0.0.1:0" if plan.transport == "tcp" else f"ipc://{folder}/n{number}"
@@ -133,6 +135,7 @@ class _Run:
             "load_average": psutil.getloadavg()[0],
             **self._form(),
         }
+        # The cluster did not form within `timeout_s`.
         if result["formation_s"] is None:
             return result
         result |= self._idle()
@@ -168,6 +171,7 @@ class _Run:
         for index in indexes:
             binds = dict(list(self._binds[index].items())[:1] if first else list(self._binds[index].items())[1:])
             if binds:
+                # The seeds: the host's own first node if it runs already, then those of the first hosts.
                 nearest = [*join[index : index + 1], *join[: _SEEDS - 1]]
                 self._hosts[index].send("start", binds=binds, join=list(dict.fromkeys(nearest)))
                 starting.append(self._hosts[index])
@@ -268,4 +272,5 @@ class _Run:
 
 
 def _cpu_s(processes: Sequence[psutil.Process]) -> float:
+    # User plus system seconds.
     return sum(sum(process.cpu_times()[:2]) for process in processes)

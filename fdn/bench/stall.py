@@ -125,6 +125,7 @@ async def measure(folder: Path, names: Sequence[str], on_progress: Callable[[str
         names: The scenarios to run, out of `SCENARIOS`.
         on_progress: Called with a progress message when a scenario begins.
     """
+    # The child nodes import this module for its `app`.
     cluster = LocalCluster(ClusterPlan(folder, cluster="fdn-stall", base_port=0, apps=("fdn.bench.stall:app",)))
     try:
         await cluster.start(2)
@@ -144,6 +145,7 @@ async def _run(driver: Node, method: str, argument: float) -> ScenarioResult:
     call_s: list[float] = []
     ping_s: list[float] = []
     async with asyncio.TaskGroup() as group:
+        # These tasks measure until they are cancelled below.
         side = [
             group.create_task(_call(driver, outcome, call_s)),
             group.create_task(_ping(driver, ping_s)),

@@ -50,6 +50,7 @@ class SequenceChecker:
     """
 
     def __init__(self) -> None:
+        # By route: one above the highest number that has arrived, and the lower numbers that have not.
         self._next: dict[tuple[str, ...], int] = {}
         self._missing: dict[tuple[str, ...], set[int]] = {}
         self.received = self.duplicated = self.reordered = 0
@@ -94,6 +95,7 @@ class _Traffic:
                 await node.cast(f"{_SINK}@{other}", [node.name, count])
                 self.sent[route] = count + 1
                 await node.publish(_SUBJECT, [node.name, number])
+                # An event goes to every other node, so it counts on each of their routes.
                 for each in others:
                     self.sent["event", node.name, each] = number + 1
             except fdn.Error as error:
@@ -103,6 +105,7 @@ class _Traffic:
     async def wait_until_idle(self) -> None:
         """Wait until no message has arrived for `_IDLE_TIMEOUT_S`."""
         loop = asyncio.get_running_loop()
+        # The count of arrivals, and when it last changed. No count is -1, so the first pass records it.
         seen, since = -1, loop.time()
         while seen != self.ledger.received or loop.time() - since < _IDLE_TIMEOUT_S:
             if seen != self.ledger.received:

@@ -143,6 +143,7 @@ class BenchProcess:
     def close(self, at_once: bool = False) -> None:
         """Stop the worker. Unless `at_once` is set, first close its stdin and let it exit by itself. Idempotent."""
         assert self._process.stdin is not None
+        # Leaving the `with` block stops the process if it still runs.
         with self._process, contextlib.suppress(BrokenPipeError, subprocess.TimeoutExpired):
             if not at_once:
                 self._process.stdin.close()
@@ -212,6 +213,7 @@ def run_loop(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
 def main() -> None:
     """Run the role that the command line names, with its JSON arguments. An `async def` role gets an event loop."""
     module, _, function = ROLES[sys.argv[1]].partition(":")
+    # A plain function runs to its end in this call. An `async def` only returns its coroutine.
     work = getattr(importlib.import_module(module), function)(**json.loads(sys.argv[2]))
     if isinstance(work, Coroutine):
         run_loop(lambda: work)

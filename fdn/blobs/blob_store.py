@@ -90,6 +90,7 @@ class NodeBlobStore:
         self._holdings = HeldBlobs(settings.held_max, settings.memory_bytes_max)
         self._fetcher = BlobFetcher(send_request, others, settings, loop, rng, sleep)
         self.service = BlobService(self._holdings, name, self._threads)
+        # A `Blob` that arrives in a message finds its store in this list of the loop's stores.
         backends_of(loop).append(self)
 
     async def make(self, source: BlobSource) -> Blob:
@@ -108,6 +109,7 @@ class NodeBlobStore:
             raise BadRequest(f"cannot create a blob: {error}", hint="raise blobs.piece_bytes") from error
         self._holdings.add(outline, content)
         reference = Reference(outline.id, outline.size, outline.chunk_bytes, outline.digest, (self._node,))
+        # `times` is the number of holds that this `Blob` owns, and releases.
         return Blob(reference, self, times=1)
 
     def knows_holder(self, reference: Reference) -> bool:
@@ -147,6 +149,7 @@ class NodeBlobStore:
             self._holdings.check_capacity()
         transfer = BlobFetch(self._fetcher, reference)
         outline = await transfer.outline()
+        # `part` keeps the valid chunks of an earlier attempt, and the download resumes after those `part.chunks`.
         part = await self._threads.run(PartFile, path, outline)
         try:
             if progress is not None:
@@ -198,6 +201,7 @@ class NodeBlobStore:
                 f"cannot create a blob from a {type(source).__name__}: {error}",
                 hint="expected a path, a contiguous buffer, or an iterable of buffers",
             ) from error
+        # `memory.memory` is the number of bytes that the content keeps in memory.
         self._holdings.check_capacity(memory.memory)
         return memory, await self._threads.run(memory.outline, chunk_bytes)
 

@@ -105,8 +105,11 @@ class BlobFetch:
     def __init__(self, fetcher: BlobFetcher, reference: Reference) -> None:
         self._fetcher = fetcher
         self._reference = reference
+        # In order of preference: every request goes to the first.
         self._holders = list(reference.holders)
+        # Holders that have failed for good. A search does not add them again.
         self._excluded: set[str] = set()
+        # The loop time of the last search. The initial value allows a search at once.
         self._searched_at = -_SEARCH_INTERVAL_S
         # one search at a time, because all requests in flight lose a holder together
         self._search_lock = asyncio.Lock()
@@ -148,6 +151,7 @@ class BlobFetch:
                 while next_index < outline.count and len(in_flight) < window:
                     in_flight.append(start_task(self._fetch_chunk(outline, next_index), self._fetcher.loop))
                     next_index += 1
+                # The task stays in the queue while it is awaited, so that `finally` cancels it too.
                 chunk = await in_flight[0]
                 in_flight.popleft()
                 self._fetcher.chunks += 1
@@ -185,13 +189,16 @@ class BlobFetch:
             except Error:
                 now = fetcher.loop.time()
                 scope = scope_var.get()
+                # A `deadline_at` of 0 means no deadline.
                 late = scope is not None and scope.deadline_at and now >= scope.deadline_at
+                # `_received_at` is the download's start or its last reply, from any holder.
                 if late or now - self._received_at >= settings.patience_s:
                     raise
                 failures += 1
                 fetcher.retried += 1
                 self._demote(holder)
                 holders = len(self._holders) or 1  # the list is empty while another request searches for a new holder
+                # Every holder has failed once more, so search for others and back off.
                 if failures % holders == 0:
                     await self._search_holders()
                     await fetcher.sleep(_BACKOFF.delay_s(failures // holders + 1, fetcher.rng.random()))

@@ -106,6 +106,7 @@ class HeldBlobs:
     def __init__(self, held_max: int, memory_bytes_max: int) -> None:
         self._held_max = held_max
         self._memory_bytes_max = memory_bytes_max
+        # By blob id. `_memory` is the bytes that these blobs keep in memory.
         self._held: dict[bytes, HeldBlob] = {}
         self._memory = 0
         self.reads = self.bytes_read = 0
@@ -212,6 +213,7 @@ class BlobService:
             )
         held.readers += 1
         try:
+            # `blocks` says that a read may block, as that of a file does.
             if held.content.blocks:
                 data = await self._threads.run(held.content.read, offset, length)
             else:

@@ -85,6 +85,7 @@ class BodyFormat:
         if type(payload) is bytes and not self.has_maps:
             return [payload]
         is_list = type(payload) is list and not self.has_maps
+        # A list of buffers becomes one frame each, which inverts `read`.
         if is_list and payload and all(isinstance(it, _BINARY) for it in payload):
             return [*map(bytes, payload)]
         try:
@@ -110,6 +111,7 @@ class BodyFormat:
 
 
 def _listed(array: Any) -> Any:
+    """Encode an array, such as NumPy's, as a list. This is the encoders' hook for unknown types."""
     return array.tolist()
 
 
@@ -206,6 +208,7 @@ def pattern_of(prefix: bytes, scope: str) -> str:
     # the messages of a single subject may lack a topic, and so begin with any bytes
     if not {"*", ">"} & {*scope.split(".")}:
         return scope
+    # The prefix's complete tokens. The last one may be cut short, so it is dropped.
     whole = subject_of(prefix[:_TOPIC_BYTES_MAX].partition(b" ")[0]).split(".")[:-1]
     allowed = scope.split(".")
     for token, limit in zip(whole, allowed, strict=False):
@@ -213,4 +216,5 @@ def pattern_of(prefix: bytes, scope: str) -> str:
             return ".".join([*whole, ">"])
         if limit not in ("*", token):
             return ""
+    # The scope supplies the remaining tokens. If it has none left, the prefix is longer than its subjects.
     return ".".join(whole + allowed[len(whole) :]) if len(allowed) > len(whole) else ""

@@ -55,6 +55,7 @@ class BridgeEnd:
         self._warned_at: dict[str, float] = {}  # by template
 
     def __str__(self) -> str:
+        # `kind` is the type of the program's socket, such as `req`, or `tunnel`.
         return f"{self.options.kind} {self.address}"
 
     @property
@@ -86,6 +87,7 @@ class BridgeEnd:
 
     def warn(self, template: str, *values: object) -> None:
         """Log a warning, unless a warning with this template is recent."""
+        # The default lets a template's first warning through at any loop time.
         if self.loop.time() >= self._warned_at.get(template, -_QUIET_S) + _QUIET_S:
             self._warned_at[template] = self.loop.time()
             _log.warning("%s: %s", self, template % values)
@@ -101,11 +103,13 @@ class BridgeEnd:
     async def run_while(self, work: Coroutine[Any, Any, None], holds: Callable[[], object]) -> None:
         """Run `work`, and cancel it when `holds` returns false, or the bridge stops."""
         task = start_task(work, self.loop)
+        # `until` checks its condition only when `changed` is set.
         task.add_done_callback(lambda _: self.changed.set())
         try:
             await self.until(lambda: task.done() or not holds())
         finally:
             await cancel_all(task)
+        # Raise the error of `work`, if it had one.
         if not task.cancelled():
             task.result()
 
@@ -143,6 +147,7 @@ def is_taken(path: str) -> bool:
     """Return whether a path holds a file or a live socket. A new listener would delete either."""
     with socket.socket(socket.AF_UNIX) as probe:
         probe.settimeout(_RETRY_S)
+        # `connect_ex` returns 0 if a listener accepts.
         return os.path.isfile(path) or probe.connect_ex(path) == 0
 
 

@@ -66,6 +66,7 @@ class _Callers:
         self._state = StateRequests(socket, client)
         self._free_slots = socket.options.concurrency or _CONCURRENCY
         self._is_sequential = self._free_slots == 1
+        # The sum of `ahead_bytes` over all requests whose replies are unsent.
         self._ahead_bytes = 0
         self._running_bytes = 0  # the bytes of the running large requests
         # With heartbeats, a waiting request may be refused. So only `concurrency`, and no byte limit, makes it wait.
@@ -91,8 +92,12 @@ class _Callers:
                 start = frames.index(b"") + 1 if has_envelopes and b"" in frames[:-1] else 1
                 request = _Request(tuple(frames[:start]), frames[start:])
                 self._open[request.envelope].append(request)
+                # A slice is a plain list. Keep the `Oversized` object itself, so that `within_size_limit` refuses it
+                # later.
                 if type(frames) is Oversized:
                     request.body = frames
+                # A socket without a fixed `call=` name takes the target from each request, and also serves `fdn.*`
+                # requests.
                 elif not socket.options.name and frames[start].startswith(b"fdn."):
                     request.requester = ProgramConnection(frames[0], socket.source())
                     request.needs_slot = not frames[start].startswith(_SLOTLESS)
@@ -116,6 +121,7 @@ class _Callers:
 
     def _can_start(self, request: _Request) -> bool:
         """Return whether a request may start. A program with too many bytes of unread replies waits."""
+        # The envelope's first frame is the program's routing id.
         if not self._free_slots or request.envelope[0] in self._socket.overfull:
             return False
         return not request.large_bytes or self._running_bytes < self._running_bytes_max
@@ -146,6 +152,7 @@ class _Callers:
                 if routing_id in self._busy or (requests[0].needs_slot and not self._can_start(requests[0])):
                     continue
                 has_started = True
+                # Deleting and inserting again moves this program to the end of the turn order.
                 del self._waiting[routing_id]
                 self._start(requests.popleft())
                 if requests:
@@ -219,12 +226,14 @@ class _Callers:
 
     def _refuse(self, request: _Request, error: Error) -> None:
         """Reply with an error to a request that has not started."""
+        # The request has taken no slot and no running bytes, so its reply must free none.
         request.needs_slot = False
         request.large_bytes = 0
         self._set_error(request, error)
         self._on_replied(request)
 
     def _set_error(self, request: _Request, error: Error) -> None:
+        # An `fdn.*` request gets its error as plain words, whatever the socket's `body`.
         request.reply = (BODIES["raw"] if request.requester else self._socket.body).write_error(error)
         request.is_refused = True
 
@@ -238,10 +247,13 @@ class _Callers:
     def _send_replies(self) -> None:
         """Send the replies of one loop iteration together, so that ZeroMQ's I/O thread wakes once for many."""
         socket = self._socket
+        # Nonzero if requests count in the read-ahead queue, and so may wait for the slots and bytes that are freed
+        # below.
         was_ahead = self._ahead_bytes
         while self._replied:
             envelope = self._replied.pop()
             requests = self._open[envelope]
+            # Stop at the first unfinished request, so that the replies of one envelope stay in order.
             while requests and (reply := requests[0].reply):
                 request = requests.popleft()
                 send_errno = socket.send([*envelope, *reply])

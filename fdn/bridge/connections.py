@@ -118,6 +118,7 @@ class ProgramConnections(dict[int, float]):
         poll = select.poll()
         for descriptor in self:
             poll.register(descriptor, select.POLLOUT)
+        # A connection with an error or a hang-up reports further bits, and so counts as congested too.
         return self.keys() - {descriptor for descriptor, events in poll.poll(0) if events == select.POLLOUT}
 
     def send_states(self) -> dict[int, SendState]:
@@ -126,6 +127,7 @@ class ProgramConnections(dict[int, float]):
         found = {}
         for descriptor in self:
             with contextlib.suppress(OSError), borrowed(descriptor) as connection:
+                # TIOCOUTQ gives the bytes still in the kernel's send queue: unread for ipc, unacknowledged for TCP.
                 unread = int.from_bytes(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
                 if connection.family == socket.AF_UNIX:
                     found[descriptor] = SendState(True, not unread, unread)
@@ -154,6 +156,7 @@ class ProgramConnections(dict[int, float]):
             timer.cancel()
 
     def _on_event(self, event: int, value: int) -> None:
+        """Handle one monitor event. For a connection's start or end, `value` is its descriptor."""
         if event in (zmq.EVENT_ACCEPTED, zmq.EVENT_CONNECTED):
             self[value] = self._end.loop.time()
             if event == zmq.EVENT_CONNECTED:
@@ -169,6 +172,7 @@ class ProgramConnections(dict[int, float]):
         elif event == zmq.EVENT_DISCONNECTED and value in self:
             self._on_disconnected(value)
         elif event == zmq.EVENT_CONNECT_RETRIED:
+            # libzmq retries this address by itself, so the bridge need not.
             for address in self._dialled() & self._redials.keys():
                 self._redials.pop(address).cancel()
         self._end.changed.set()
@@ -191,6 +195,10 @@ class ProgramConnections(dict[int, float]):
             callback(descriptor, opened_at)
 
     def _report_handshake(self) -> None:
+        """Warn of a suspected handshake failure, unless a late success has cleared it.
+
+        `_cause` is libzmq's reason, if any.
+        """
         if self._suspected and not self._watched.closed:
             self._suspected -= 1
             kind = self._end.options.kind
@@ -205,6 +213,7 @@ class ProgramConnections(dict[int, float]):
         reported = self._monitor.endpoint.decode(errors="replace")
         if reported in self._end.addresses:
             return {reported}
+        # Fall back to the addresses with the same port.
         return {it for it in self._end.addresses if it.rpartition(":")[2] == reported.rpartition(":")[2]}
 
     def _redial(self, address: str, has_failed_handshake: bool) -> None:
@@ -212,7 +221,8 @@ class ProgramConnections(dict[int, float]):
         self.catch_up()
         if self._redials.pop(address, None) is None:
             return
-        if not self and self._watched.poll(0):  # a disconnection would discard the unread messages
+        # No connection is left, but messages are unread. A disconnection would discard them, so wait.
+        if not self and self._watched.poll(0):
             self._redials[address] = self._end.loop.call_later(
                 _HANDSHAKE_EVENT_WAIT_S, self._redial, address, has_failed_handshake
             )

@@ -70,6 +70,7 @@ class EventHandover:
         self._barrier = socket.new_barrier() if self._needs_proof else None
         self._numbers = itertools.count()
         self._unsent: collections.deque[_PendingEvent] = collections.deque()
+        # The events whose buffers ZeroMQ has released, and that wait for `_prove`.
         self._released: list[_PendingEvent] = []
         self._stalls: dict[int, _Stall] = {}  # by descriptor
         self._is_filling = False  # whether a connection is neither clear nor blocked
@@ -102,6 +103,8 @@ class EventHandover:
                 self._woken.clear()
                 self._round += 1
                 sent = self._send_round()
+                # After progress of either kind, the next round follows at once. Only a socket that needs proof has a
+                # barrier.
                 if (self._barrier and await self._prove(self._barrier, sent)) or sent:
                     backoff_s = 0.0
                     await asyncio.sleep(0)
@@ -124,6 +127,7 @@ class EventHandover:
         sent = 0
         while self._unsent and sent < events_max:
             event = self._unsent[0]
+            # Send only an event that is still awaited. One whose future is done just leaves the queue.
             if not event.safe.done():
                 on_released = functools.partial(self._on_released, event) if event.is_watched else None
                 # Both methods return 0 on success, and an errno otherwise. A failed event stays queued for the next
@@ -143,6 +147,7 @@ class EventHandover:
         if event.safe.done():
             return
         self._socket.connections.catch_up()  # libzmq reports a disconnection before it discards the queue
+        # A connection has ended since the send, so the release may mean that the event was discarded.
         if event.disconnects != self._disconnects:
             self._resend([event])
         elif self._needs_proof:
@@ -159,6 +164,7 @@ class EventHandover:
         connections = self._socket.connections
         if sent:
             await barrier.cross()
+        # Only the events released by now are judged by the states that are read below.
         released = set(self._released)
         disconnects = self._disconnects
         before = connections.send_states()
@@ -179,6 +185,7 @@ class EventHandover:
             event.suspects -= clear
         count = len(self._released)
         for event in self._released:
+            # None means not checked yet, so `not event.suspects` would be wrong.
             if event.suspects == set():
                 settle(event.safe)
         self._released = [event for event in self._released if not event.safe.done()]

@@ -31,6 +31,7 @@ from fdn.values.backoff import Backoff
 
 __all__ = ("forward", "submit")
 
+# How long the storing of a task or durable event is retried, unless `timeout=` is set.
 _STORE_S: Final = 60.0
 # concurrent task submissions; events are stored one at a time by default, which keeps their order
 _SUBMISSIONS: Final = 64
@@ -64,11 +65,13 @@ def _read(socket: BridgeSocket, frames: MessageParts) -> tuple[str, Any, dict[st
     """Return a message's name in the cluster, its payload, and the headers that record its framing."""
     if name := socket.options.name:
         return name, socket.body.read(within_size_limit(frames)), _shape_of(socket)
+    # The exact type test excludes `Oversized`, a subclass of `list`.
     is_pair = len(frames) == 2 and type(frames) is list
     if is_pair and len(frames[0]) <= _SHORT_TOPIC_BYTES and socket.options.body == "raw":  # the usual message
         return subject_of(frames[0]), frames[1], None
     topic, body = split_head(within_size_limit(frames))
     subject, is_complete = truncated_subject(topic)
+    # The subject cannot restore a truncated topic, so the payload keeps the whole message.
     if not is_complete:
         return subject, socket.body.read(frames), {WHOLE: subject}
     return subject, socket.body.read(body), {ONE_FRAME: subject} if len(frames) == 1 else None
@@ -82,10 +85,13 @@ class _Sender:
         self._client = client
         self._is_cast = socket.options.use == "cast"
         self._receivers = ReceiverCounts(client, "call" if self._is_cast else "publish", socket.options.name)
+        # The messages given to the client that no confirmation has counted yet.
         self._unconfirmed = 0
         self._connections = client.connections  # the client's connection count at the last confirmation
         self._confirming = asyncio.Lock()
         self._has_no_receiver = False  # whether the wait for a receiver has timed out
+        # The bytes left in a PUSH's window. At 0 or below, or after `_window_ends_at`, the next message opens a new
+        # one.
         self._window_bytes = 0
         self._window_ends_at = 0.0
 
@@ -96,6 +102,7 @@ class _Sender:
         now = socket.loop.time
         fixed = socket.options.name
         # The usual message needs no conversion: one raw frame under a fixed name, or a topic and one raw frame.
+        # No message has 0 frames, so with another `body` none is usual.
         usual_frames = 0 if socket.options.body != "raw" else 1 if fixed else 2
         shape = _shape_of(socket)
         confirming = start_task(self._confirm_regularly())
@@ -145,6 +152,7 @@ class _Sender:
                 self._has_no_receiver, last_seen_at = False, polled_at
                 if polled_at - begun_at >= _FULL_S:
                     socket.warn("the PUSH waits, because each PULL of a group for %s is full", name)
+            # Stop waiting. The messages sent from now on count as dropped or unknown, so count the earlier ones first.
             elif self._has_no_receiver or polled_at - last_seen_at >= self._client.timeout:
                 await self._confirm()
                 self._has_no_receiver = True
@@ -182,6 +190,7 @@ class _Sender:
             else:
                 if not has_no_receiver:
                     socket.sent += count
+                # An empty dict means that there is still no receiver; None means unknown.
                 elif await self._receivers.fetch() == {}:
                     socket.drop(f"{socket.options.name} has had no receiver within timeout=", count)
                 else:

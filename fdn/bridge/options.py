@@ -45,6 +45,7 @@ KINDS: Final[Mapping[str, Mapping[str, str]]] = {
 }
 _WORD: Final = re.compile(r"""#.*|(?:"[^"]*"|'[^']*'|\s*=\s*|[^\s,;])+""")  # a comment, or a word with quoted parts
 _ADDRESSES: Final = ("bind", "connect")  # each may repeat, or have a list
+# A word that continues a list of addresses: a port, or text with a colon and no `=`.
 _FURTHER_ADDRESS: Final = re.compile(r"\d+|[^=]*:[^=]*")
 _SWITCHES: Final = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
 _COUNT_MAX: Final = 1_000_000
@@ -126,6 +127,7 @@ def _values(words: list[str]) -> dict[str, Any]:
             raise ValueError(f"{key!r} is not an option; {advice}")
         if key in values and key not in _ADDRESSES:
             raise ValueError(f"{key}= appears twice")
+        # Only a switch may stand without `=VALUE`, and it then means true.
         if not unquote(text) and (equals or _READERS[key] is not _switch):
             raise ValueError(f"{key}= needs a value")
         try:
@@ -140,6 +142,7 @@ def _checked(kind: str, values: dict[str, Any]) -> BridgeOptions:
     """Check that the options suit each other and the socket's type, and return them. Raise `ValueError` if not."""
     uses = KINDS[kind]
     use = next((it for it in uses if it in values), "")
+    # No use was given, and this type of socket has no default use.
     if use not in uses:
         raise ValueError(f"a {kind.upper()} needs {'= or '.join(uses)}=")
     allowed = f"{use} {uses[use]} {'' if kind == 'tunnel' else _TYPED}".split()
@@ -152,6 +155,7 @@ def _checked(kind: str, values: dict[str, Any]) -> BridgeOptions:
     for number, endpoint in enumerate(options.endpoints):
         if not binds:
             endpoint.check_dialable()
+        # TCP port 0 may repeat, because each bind then gets another free port.
         if endpoint in options.endpoints[:number] and (endpoint.port or endpoint.scheme != "tcp"):
             raise ValueError(f"{endpoint} appears twice")
     if kind == "pull" and not options.queue:
@@ -165,6 +169,7 @@ def _checked(kind: str, values: dict[str, Any]) -> BridgeOptions:
         )
     if "concurrency" in values and "durable" in allowed and not options.durable:
         raise ValueError("concurrency= needs durable=true")
+    # Without `envelope=`, the socket's type decides: a REP echoes ids by itself, and a ROUTER does not.
     if use in _REPLIER and options.concurrency > 1 and (options.envelope or kind) not in ("id", "rep"):
         raise ValueError("concurrency= needs envelope=id, which matches replies with their requests")
     # With `secret`, exactly one of `keys` and `server` must be given; without it, neither.

@@ -62,6 +62,7 @@ class _Member:
             tasks = [start_task(self._send_all(events)), start_task(self._control_membership(events))]
             try:
                 done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+                # Raise the finished task's error, if it had one.
                 done.pop().result()
             finally:
                 await cancel_all(*tasks)
@@ -85,6 +86,7 @@ class _Member:
                         await socket.until(lambda: socket.is_writable, outlasts_stop=True)
                     socket.queued += 1
                     frames = None
+                # `steps` yields 0 once in `_STEP` events. The sleep lets `_control_membership` react.
                 if not next(steps) and events.pending >= _BACKLOG_MAX:
                     self._set_full(True)
                     await asyncio.sleep(0)
@@ -116,6 +118,8 @@ class _Member:
             async with await self._join_full_group():
                 if has_left := await self._wait_until_leaving():
                     await events.drain()
+        # Go on while a PULL is connected, or reconnects within the timeout. `feed` cancels this when all events are
+        # sent.
         while await done_within(self._client.timeout, socket.until(lambda: socket.connections)) and socket.connections:
             await self._hold_back_if_alone()
 
@@ -128,6 +132,7 @@ class _Member:
             # The group has more members than full members, so another member has capacity.
             if counts.get(self._group, 0) > counts.get(full_group(self._group), 0):
                 return True
+            # `needed_at` is the last time at which this member had a PULL to feed.
             if not self._must_leave():
                 needed_at = socket.loop.time()
             elif socket.loop.time() - needed_at >= _LINGER_S:
@@ -153,6 +158,7 @@ class _Member:
         """Subscribe in the full group. A failure must not end the membership, whose events would be lost."""
 
         def attempt() -> Awaitable[ClientSubscription]:
+            # Only the membership matters, so the handler discards the events.
             return self._client.subscribe(self._socket.options.name, lambda _: None, queue=full_group(self._group))
 
         def report(error: Error) -> None:

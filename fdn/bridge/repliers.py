@@ -72,6 +72,7 @@ class _Repliers:
         self._open: dict[bytes, _OpenRequest] = {}  # by id
         # one timer, for the oldest request; a timer for each would cost more
         self._timer: asyncio.TimerHandle | None = None
+        # The loop time of the last reply from any program.
         self._replied_at = 0.0
         self._shedder = LoadShedder()
         # Without ids, only a ROUTER's first request uses the socket's own connection. Each later one gets a new
@@ -121,6 +122,7 @@ class _Repliers:
     def _on_reply(self, number: bytes, frames: MessageParts) -> None:
         socket = self._socket
         self._replied_at = socket.loop.time()
+        # Remove the empty frame that ends the envelope.
         if self._envelope != "none" and frames and not frames[0]:
             del frames[0]
         if request := self._open.get(number):
@@ -147,6 +149,7 @@ class _Repliers:
         async def run(*args: Any, **kwargs: Any) -> Any:
             if args and kwargs:
                 return await self._send_request({"args": args, "kwargs": kwargs})
+            # The payload is the only argument, or else the list of arguments, the keywords, or None.
             return await self._send_request(args[0] if len(args) == 1 else [*args] or kwargs or None)
 
         return await self._client.work(run)
@@ -172,6 +175,7 @@ class _Repliers:
             body = socket.body.write(payload)
             await self._slots.acquire()
             request = self._open[number] = _OpenRequest(socket.loop.create_future(), socket.loop.time())
+            # No timer runs, so this starts one.
             if self._timer is None:
                 self._check_timeouts()
             if not self._send(number, body):
@@ -202,6 +206,7 @@ class _Repliers:
     def _on_disconnect(self, descriptor: int, opened_at: float) -> None:
         self._connections.discard_unused()
         for number, request in self._open.items():
+            # A request sent before this connection opened went to another one, unless none is left.
             if request.sent_at >= opened_at or not self._socket.connections:
                 self._socket.loop.call_later(_GRACE_S, self._fail, number, "has disconnected before the reply")
                 # a late reply would be matched with the next request
@@ -211,8 +216,10 @@ class _Repliers:
     def _check_timeouts(self) -> None:
         loop = self._socket.loop
         self._timer = None
+        # `_open` is in order of sending, so the first request that is not due sets the timer.
         for number, request in list(self._open.items()):
             if loop.time() < (due_at := request.sent_at + self._timeout_s):
+                # An empty context keeps the timer from holding on to the current call's scope.
                 self._timer = loop.call_at(due_at, self._check_timeouts, context=contextvars.Context())
                 return
             if not request.is_overdue:

@@ -49,6 +49,7 @@ _SHARED_FACTOR: Final = 4  # for a queue that several programs share
 _RECEIVING_HWMS: Final = {"push": 32, "pub": 256, "dealer": 128}
 _AHEAD_S: Final = 0.02  # the interval of the check whether the bridge is busy, and should read ahead
 _REFILL_S: Final = 0.001  # the time in which ZeroMQ's thread refills its queue
+# Values of `options.kind`: the programs that send requests, and all programs that send unprompted.
 _CALLERS: Final = ("req", "dealer")
 _SENDERS: Final = (*_CALLERS, "pub", "push")
 _ALL_PROGRAMS: Final = b""  # stands in for a routing id
@@ -72,6 +73,7 @@ _DEALER: Final = zmq.DEALER, {zmq.IMMEDIATE: 1}
 # A heartbeat waits behind the data. On a one-way socket, it would therefore end each connection whose queue is full.
 _ONE_WAY: Final = {zmq.HEARTBEAT_IVL: 0}
 _Counterpart: TypeAlias = tuple[int, dict[zmq.SocketOption, Any]]  # a socket type with its own options
+# By `options.kind`, which is the type of the *program's* socket: the socket that the bridge opens for it.
 _COUNTERPARTS: Final[dict[str, _Counterpart]] = {
     "req": _ROUTER,
     "dealer": _ROUTER,
@@ -122,7 +124,9 @@ class BridgeSocket(BridgeEnd):
         self._unsent_bytes = collections.Counter[bytes]()
         self._releases = FrameReleases(self.loop, self._refresh)
         self._stack = stack
+        # The last frame received, whose metadata `source` and `source_type` read.
         self._last_frame = zmq.Frame()
+        # The descriptors that were congested at the last `_settle`.
         self._congested: set[int] = set()
         self._aged = 0  # the part of `queued` that is older than `_SETTLE_S` at the next check
         self._settling: asyncio.TimerHandle | None = None
@@ -181,6 +185,7 @@ class BridgeSocket(BridgeEnd):
         """The limit in bytes of each of this socket's queues."""
         kind = self.options.kind
         is_shared = kind == "sub" or (kind == "pull" and len(self.connections) > 1)
+        # A `limit` above 1,000 raises the bytes in proportion; a lower one does not reduce them.
         return _QUEUE_BYTES * max(self.options.limit, 1000) // 1000 * (_SHARED_FACTOR if is_shared else 1)
 
     # -- messages
@@ -188,6 +193,7 @@ class BridgeSocket(BridgeEnd):
     async def messages(self, *, outlasts_stop: bool = False) -> AsyncIterator[MessageParts]:
         """Yield the programs' messages, until the bridge stops and no message waits."""
         ahead = self._ahead
+        # ZeroMQ holds fewer messages than `limit` promises, so the read-ahead buffer holds the rest.
         reads_ahead = self.receiving_hwm < self.options.limit
         while self._is_readable or outlasts_stop or not self.is_stopping:
             if not self._is_readable:
@@ -215,7 +221,10 @@ class BridgeSocket(BridgeEnd):
             self._refresh()
 
     def receive(self, recv: Callable[[int, bool], Any]) -> MessageParts | None:
-        """Read one message with a socket's `recv`, or return None. An oversized message is not copied."""
+        """Read one message with a socket's `recv`, or return None. An oversized message is not copied.
+
+        `recv` is called with the flags and `copy=False`, both by position.
+        """
         try:
             frame = recv(_NOW, False)
         except zmq.Again:
@@ -249,12 +258,14 @@ class BridgeSocket(BridgeEnd):
         self.last_bytes = size
         if size <= MESSAGE_BYTES_MAX:
             return [*parts, *(it.bytes for it in frames)]
+        # The `?` frame stands for the discarded frames, so that a body always follows the envelope.
         return Oversized([*parts, *(bytes(it.buffer[:_ENVELOPE_BYTES_MAX]) for it in frames), b"?"])
 
     def send(self, frames: MessageParts) -> int:
         """Queue a message. Return 0, `EAGAIN` for a full queue, or `EHOSTUNREACH` for a caller that is gone."""
+        # Large requests to a `serve` or `work` program skip the byte accounting, because `concurrency` bounds them.
         if (size := sum(map(len, frames))) > LARGE_BYTES and self.options.use not in ("serve", "work"):
-            return self._send_large(frames, size)  # `concurrency` bounds the requests of the other uses
+            return self._send_large(frames, size)
         return self._queue(frames)
 
     def _queue(self, frames: Sequence[Any]) -> int:
@@ -301,6 +312,7 @@ class BridgeSocket(BridgeEnd):
             del self._unsent_bytes[program]
         if unsent >= self.queue_bytes_max:
             self.overfull.add(program)
+        # Hysteresis: a program stays overfull until it is below half of the limit.
         elif program in self.overfull and 2 * unsent < self.queue_bytes_max:
             self.overfull.remove(program)
             self.on_capacity()
@@ -335,6 +347,7 @@ class BridgeSocket(BridgeEnd):
             self.connections.catch_up()
             for descriptor in self.connections:
                 self.connections.set_send_buffer(descriptor, _LAST_BUFFER_BYTES)
+        # Even after the grace period, leave `_settle` the time to count the last queued messages as sent.
         ends_at = max(ends_at, self.loop.time() + 3 * _SETTLE_S)
         while self.queued and self.loop.time() < ends_at:  # noqa: ASYNC110  # ZeroMQ has no signal for an empty queue
             await asyncio.sleep(_SETTLE_S / 5)
@@ -399,6 +412,7 @@ class BridgeSocket(BridgeEnd):
         self._count_queue_unknown(f"{STOPPING} while ZeroMQ's queue held messages")
         if self.options.kind in _SENDERS:
             unread = sum(not frame.more for frame in self._ahead.frames)
+            # Count the unread messages as dropped. The bound ends the loop even if a program keeps sending.
             unread_max = unread + self.options.limit * (len(self.connections) + 1)
             while unread < unread_max and self.receive(self._recv):
                 unread += 1

@@ -40,6 +40,7 @@ REQUESTS: Final = {
     "fdn.task.submit": "NAME BODY",
     "fdn.stream.publish": "TOPIC BODY",
 }
+# The parameters that stay bytes, and those that become integers. All others are decoded as text.
 _BINARY: Final = ("VALUE", "BODY", "TOPIC")
 _NUMBERS: Final = ("REVISION", "TOKEN", "PARTIES")
 
@@ -67,6 +68,7 @@ class StateRequests:
         self._socket = socket
         self._client = client
         self._locks: dict[tuple[str, int], _ProgramLock] = {}  # by name and token
+        # The tasks that wait for a lock or a barrier, with their programs.
         self._waits: dict[asyncio.Task[Any], ProgramConnection] = {}
         socket.connections.on_disconnect.append(lambda descriptor, opened_at: self.on_gone(descriptor))
 
@@ -82,6 +84,7 @@ class StateRequests:
         A dead program's descriptor may be reused before its last request is read. The failed send of the reply then
         reveals the death, by routing id.
         """
+        # `in` tests both fields of the `ProgramConnection` tuple.
         for task in [task for task, requester in self._waits.items() if connection in requester]:
             del self._waits[task]
             task.cancel()
@@ -110,6 +113,7 @@ class StateRequests:
             case "fdn.lock.put", name, token, key, value:
                 return [await client.kv.put(key, value, guard=self._renewed(requester, name, token))]
             case "fdn.lock.release", name, token:
+                # Called for its check: it raises unless this connection holds the lock.
                 self._renewed(requester, name, token)
                 if not await self._forget((name, token)).release():
                     raise Conflict(f"lock {name!r} was lost meanwhile", hint="another holder may have acquired it")
@@ -201,6 +205,7 @@ def _parsed(request: MessageParts) -> list[Any]:
     parameters = REQUESTS[name].split()
     if len(request) == 1 and words:
         takes_rest = parameters[-1] in _BINARY
+        # `words[0]` is the rest of the single frame. A C program may end it with a zero byte.
         words = words[0].split(b" ", len(parameters) - 1) if takes_rest else words[0].removesuffix(b"\0").split()
     try:
         return [name, *(_argument(*pair) for pair in zip(parameters, words, strict=True))]

@@ -26,6 +26,7 @@ _log = logging.getLogger("fdn.bridge.one_way")
 _BACKOFFS_S: Final = (0.001, 0.003, 0.01, 0.03, 0.05)
 # events that may wait for a full SUB; a longer backlog would overflow, and lose events of the other SUBs too
 _BACKLOG_MAX: Final = 2048
+# The first byte of an XPUB's message; the prefix follows it.
 _SUBSCRIBE: Final = b"\1"
 _UNSUBSCRIBE: Final = b"\0"
 
@@ -81,6 +82,7 @@ class _Subs:
 
     def _add(self, pattern: str, prefix: bytes) -> None:
         socket = self._socket
+        # An empty pattern means that the prefix lies outside `subscribe=`.
         if pattern and pattern not in self._feeds and len(self._feeds) < socket.options.limit:
             self._feeds[pattern] = socket.spawn(socket.run_until_stopped(functools.partial(self._feed, pattern)))
         if pattern in self._feeds:
@@ -127,6 +129,7 @@ class _Subs:
                         else:
                             socket.queued += 1
             finally:
+                # A newer feed may have taken this pattern since this one was cancelled.
                 if self._ages.get(pattern) == age:
                     self._forget(pattern)
                 if socket.is_stopping:

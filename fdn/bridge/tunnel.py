@@ -53,6 +53,7 @@ class Tunnel(BridgeEnd):
         super().__init__(options)
         self._listeners: list[socket.socket] = []
         self._open: dict[socket.socket, int] = {}  # the bytes that each connection has sent into the cluster
+        # The address at which the last dial began. It rotates, to spread connections over the addresses.
         self._address_index = 0
         self._is_reachable = True
         stack.callback(self.drops.flush)
@@ -62,6 +63,7 @@ class Tunnel(BridgeEnd):
     async def run(self, client: Client) -> None:
         """Carry connections until the bridge stops."""
         if self.options.binds:
+            # The condition is always true, so only the bridge's stop ends `run_while`.
             await asyncio.gather(*(self.run_while(self._accept(it, client), lambda: True) for it in self._listeners))
             for listener in self._listeners:
                 listener.close()
@@ -94,6 +96,7 @@ class Tunnel(BridgeEnd):
                 listener.listen(socket.SOMAXCONN)
             else:
                 family = socket.AF_INET6 if endpoint.is_ipv6 else socket.AF_INET
+                # ZeroMQ's `*` for all interfaces is the empty host in Python.
                 place = endpoint.host.replace("*", ""), endpoint.port
                 listener = stack.enter_context(socket.create_server(place, family=family, backlog=socket.SOMAXCONN))
                 endpoint = Endpoint("tcp", *listener.getsockname()[:2])
@@ -167,11 +170,13 @@ class Tunnel(BridgeEnd):
     async def _offer(self, client: Client) -> None:
         """Offer the name until the program refuses a connection. Other instances then get the next connections."""
         if not self._is_reachable:
+            # Probe until the program accepts a connection, or the bridge stops.
             await self.run_while(with_retries(self._probe, _PAUSE_S), lambda: True)
         if self.is_stopping:
             return
         async with await client.serve(self.options.name, self._serve, concurrency=self.options.limit) as service:
             _log.info("%s offers %s", self, self.options.name)
+            # A failed dial clears `_is_reachable`. The offer still lasts while connections are open.
             await self.run_while(service.wait(), lambda: self._is_reachable or self._open)
             if self.is_stopping:
                 await self._end_connections()
@@ -262,6 +267,7 @@ class Tunnel(BridgeEnd):
     async def _read(self, connection: socket.socket) -> AsyncIterator[bytes]:
         """Yield the program's bytes, and then the mark for its end of file."""
         with contextlib.suppress(OSError):  # a reset follows the last byte, as an end of file does
+            # A chunk counts as unknown during the `yield`, and stays so if the consumer never resumes this generator.
             while chunk := await self.loop.sock_recv(connection, _CHUNK_BYTES):
                 self.received += len(chunk)
                 self.unknown += len(chunk)
@@ -274,7 +280,8 @@ class Tunnel(BridgeEnd):
     async def _write(self, connection: socket.socket, chunks: AsyncIterator[bytes]) -> None:
         """Write the remote program's bytes to the local program.
 
-        If the local program has left, discard the bytes until the remote program leaves.
+        If the local program has left, discard the bytes until the remote program leaves. A chunk counts as unknown
+        while it is written, and stays so if the write is cancelled. An empty chunk is the end of file.
         """
         async for chunk in chunks:
             if not isinstance(chunk, bytes):

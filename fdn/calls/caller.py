@@ -129,6 +129,8 @@ class Caller(PendingCalls):
         self.allowances = self._connector.allowances
         self.limited = self.allowances.by_node
         self.service_of = directory.service_of
+        # `_samples` inspects payloads for warnings. `_backlogs` sheds calls early, and is empty unless a node refuses
+        # calls.
         self._samples = PayloadSamples()
         self._backlogs = CallBacklogs()
         self._directory = directory
@@ -145,6 +147,7 @@ class Caller(PendingCalls):
         self._timeout_s = settings.calls.timeout_s
         self._retries = RetryDecider(Retry(settings.calls.retries), loop.time())
         self._body_bytes_max = settings.data.body_bytes_max
+        # A body above `_large_bytes` leaves the hot path of `cast`, and one above `_small_bytes` that of `call`.
         self._large_bytes = min(settings.data.chunk_bytes, self._body_bytes_max)
         self._small_bytes = min(_SMALL_BYTES, self._large_bytes)
         self._chunk_bytes = data_limits(settings).chunk_bytes
@@ -152,6 +155,7 @@ class Caller(PendingCalls):
         self._unchunked_bytes_max = min(self._large_bytes, self._chunk_bytes)
         self.sends_per_pass_max = settings.data.sends_per_pass_max
         self._yield_at = self.sends_per_pass_max  # the cast count at which the sender yields to the loop
+        # `cast` returns this finished future for every cast that needs no wait.
         self._sent = completed_future(None, loop)
         self._run = CLOSED_RUN  # the open run to which the last casts were appended
         self._run_route: Route | None = None  # the route of the casts that may be appended to it
@@ -191,6 +195,7 @@ class Caller(PendingCalls):
                 run.bodies.append(body)
                 return self._sent
         if type(body) is Parcel and body is not payload and has_borrowed(body):
+            # A `Parcel` is a body with attached buffers, and these still belong to the sender.
             return send_borrowed(self.cast, target, body, self._large_bytes)
         node = route.only or route.next()
         if body is not None and len(body) > self._large_bytes:
@@ -206,11 +211,14 @@ class Caller(PendingCalls):
         self._n_casts = casts = self._n_casts + 1
         (self._cast_meters.known.get(target) or self._cast_meters[target]).untimed += 1
         if scope is not None:
+            # An envelope's fields are kind, to, id, deadline_ms, meta and body. A cast has the id 0.
             connection.send(Envelope(_CAST, route.to, 0, 0, inherited_meta(scope), body), expiry_of(scope))
         else:
             run = connection.send_cast(route.to, body)
+            # Only a route with one node may keep appending: with several, each cast must be balanced.
             if run.free_bytes and route.only:
                 self._run, self._run_route, self._run_counted = run, route, len(run.bodies)
+                # The hot path never yields, so end the run before the cast at which the sender must yield.
                 run.messages_max = min(run.messages_max, self._run_counted + self._yield_at - casts - 1)
         if casts < self._yield_at:
             return self._sent
@@ -222,6 +230,7 @@ class Caller(PendingCalls):
     ) -> None:
         """Append payloads to the open run of `target`. A payload that cannot be appended is sent through `cast`."""
         run, longest = CLOSED_RUN, None
+        # If all payloads are `bytes`, their greatest length lets `run.fill` take many from `rest` at once.
         if type(payloads) in (list, tuple) and {*map(type, payloads := tuple(payloads))} == {bytes}:
             longest = max(map(len, payloads))
         rest = iter(payloads)
@@ -332,11 +341,14 @@ class Caller(PendingCalls):
             tried: Sequence[str] = ()
             while True:
                 route = (self._routes.get(target) if options is None else None) or self.route(target, options)
-                # A call outside any trace sends no trace context: the callee starts the trace.
+                # A call outside any trace sends no trace context: the callee starts the trace. True is `is_call`.
                 meta = None if scope is None else inherited_meta(scope, True)
+                # `tried` holds the node of each failed attempt, so its length is the number of failures.
                 node = route.next_but(tried) if tried else route.only or route.next()
                 if options is not None and options.key is not None and not tried:
                     node = route.of_key(options.key)
+                # Only an attempt with a retry left is registered. `OpenAttempts` may abandon it by cancelling this
+                # task.
                 attempt = self.attempts.begin(node, target, options) if retry and len(tried) < retry.attempts else None
                 backlog = None
                 try:
@@ -399,6 +411,7 @@ class Caller(PendingCalls):
                     failure: BaseException = error
                 except asyncio.CancelledError as abandoned:
                     failure = abandoned
+                    # `end` returns a reason only if the attempt was abandoned. Any other cancellation is the caller's.
                     if attempt is None or not attempt.end():
                         raise
                     tried = (*tried, node)
@@ -420,6 +433,7 @@ class Caller(PendingCalls):
                 if backoff_s:
                     await self.sleep(backoff_s)
         except BaseException as error:
+            # Mark the error: an earlier attempt may have run, even if the last one has not.
             if may_have_begun:
                 may_have_run(error)
             if meters is not None:
@@ -604,6 +618,7 @@ class Caller(PendingCalls):
         try:
             route, body = self._directory.route(target), self.checked_body(target, payload)
         except Error as error:
+            # This always raises.
             await self._refuse_cast(target, error)
         await self._cast_when_ready(route, route.next(), body, get_scope())
 

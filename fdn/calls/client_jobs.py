@@ -93,6 +93,7 @@ class _ForwardedJob(SwitchedCall, eq=False):
         self.cancel()
 
     def cancel(self) -> bool:
+        # Only a task can be cancelled, so a switched job is promoted first.
         return (self.task or self.jobs.promote(self)).cancel()
 
 
@@ -122,6 +123,7 @@ class ClientJobs(WorkerTasks):
         # mailbox, and `_running` holds the jobs that have begun.
         self._unsent: collections.OrderedDict[_ForwardedJob, None] = collections.OrderedDict()
         self._is_deferred = False
+        # Set between two rounds, while sending pauses.
         self._pacing_task: asyncio.Task[None] | None = None
         # casts per round; it shrinks to the shortest ping round trip divided by `_CAST_INTERVAL_S`
         self._round_casts: float = _ROUND_CASTS_MAX
@@ -200,6 +202,7 @@ class ClientJobs(WorkerTasks):
         """Continue a job in a task. The switch keeps watching its deadline."""
         job, provider, call = forwarded.ensure_job(), forwarded.provider, None
         self._unsent.pop(forwarded, None)
+        # `callee` is set once the call has been sent, so the task only has to await the reply.
         if provider is not None and forwarded.callee is not None:
             session = provider.session
             call = self._streams.reopen(forwarded, job.envelope.to, session.peer, session.reply)
@@ -225,6 +228,7 @@ class ClientJobs(WorkerTasks):
     async def _relay(self, forwarded: _ForwardedJob, call: OpenCall | None) -> object:
         job, provider = forwarded.ensure_job(), forwarded.provider
         set_scope(job.scope)
+        # `attach_streams` returns an error, or None on success.
         if type(job) is CallJob and job.sender is None and (gone := self._dispatcher.attach_streams(job)):
             raise gone
         forwarded.provider = None  # `relay` releases it
@@ -240,6 +244,7 @@ class ClientJobs(WorkerTasks):
                 and not (unsent and _waits_in_mailbox(jobs[0]))
             ):
                 job: Any = jobs.popleft()
+                # False means that the dispatcher has dropped the job as cancelled or too late.
                 if self._dispatcher.begin_switched(job):
                     forwarded = running[job] = _ForwardedJob(
                         self, job.origin, job.envelope, job.scope, job.began, job.deadline_at, job
@@ -248,6 +253,7 @@ class ClientJobs(WorkerTasks):
                     unsent[forwarded] = None
                     if job.deadline_at:
                         forwarded.bucket = self._switch.deadlines.add(forwarded, job.deadline_at + GRACE_S)
+            # Between two rounds nothing is sent, unless the mailbox is full.
             elif self._pacing_task is not None and len(jobs) < self._queue_max:
                 return
             elif unsent and not self._is_deferred and (provider := self._clients.acquire()) is not None:
@@ -280,6 +286,7 @@ class ClientJobs(WorkerTasks):
         is_call = job is None or job.is_call
         if len(self._clients.providers) > 1 and self._clients.needs_ping(provider, now):
             return False
+        # True is `is_call`: it passes the scope's expiry on, here for casts too.
         meta = inherited_meta(scope, True) or {}
         meta[_ORIGIN] = forwarded.origin.peer
         # `series` is set for a cast with `latest=`, and ends with that name.
@@ -320,6 +327,7 @@ class ClientJobs(WorkerTasks):
 
     def _pace(self) -> None:
         """Count a sent cast, and stop sending when the round is complete."""
+        # The round's size is per client, and the casts spread over all clients.
         self._round_casts_left -= 1 / max(1, len(self._clients.providers))
         if self._round_casts_left <= 0:
             self._pacing_task = start_task(
@@ -338,6 +346,7 @@ class ClientJobs(WorkerTasks):
             )
             self._round_casts = min(self._round_casts, max((self._now() - began) / _CAST_INTERVAL_S, _ROUND_CASTS_MIN))
         await asyncio.sleep(self._round_ends_at - self._now())
+        # While no job waits, the burst is over, and the next round has the full size.
         self._round_casts_left = self._round_casts if self._unsent else _ROUND_CASTS_MAX
         self._round_ends_at = self._now() + self._round_casts * _CAST_INTERVAL_S
         self._pacing_task = None
@@ -351,4 +360,5 @@ class ClientJobs(WorkerTasks):
 
 
 def _waits_in_mailbox(job: Any) -> bool:
+    """Return whether a job stays in the mailbox while others are unsent: it has `latest=`, or is large."""
     return job.series is not None or len(job.envelope.body) > SMALL_JOB_BYTES_MAX

@@ -102,7 +102,9 @@ class ClientServices:
         self._mailbox_max = settings.calls.mailbox_max
         self._window_bytes = settings.data.client_window_bytes
         self._windows: dict[tuple[Session, int], ClientWindow] = {}
+        # By name.
         self._served: dict[str, ServingClients] = {}
+        # The name of each registration. This and `_windows` are keyed by session and SUBSCRIBE id.
         self._by_number: dict[tuple[Session, int], str] = {}
         self._unannounced: list[tuple[Session, int]] = []  # names that arrive together share one announcement
         self._has_withdrawn = False  # since the last announcement of withdrawals
@@ -222,6 +224,7 @@ class ClientServices:
         self._health_timer = self._loop.call_later(_HEALTH_CHECK_S, self._check_health) if is_any_blocked else None
 
     async def _announce_health(self) -> None:
+        """Announce the changed health, without waiting for the members' confirmations."""
         try:
             await self._announce(0.0)
         except Error as error:
@@ -238,6 +241,7 @@ class ClientServices:
                 f"clients of this node serve {len(self._by_number)} names (calls.client_services_max)",
                 hint="serve at another node",
             )
+        # `owner` is the identity to which quotas apply: the client's key, or without keys its id.
         if sum(each.owner == session.owner for each, _ in self._by_number) >= self._owner_max:
             raise Overloaded(
                 f"clients of one name serve {self._owner_max} names, half of `calls.client_services_max`",
@@ -302,6 +306,7 @@ class ClientServices:
         provider = next(p for p in served.providers if p.session is session and p.number == number)
         served.providers.remove(provider)
         gone = Unreachable(f"client {session.peer} serves {name} no longer", hint="call again", maybe_carried_out=True)
+        # Switched calls are not in `provider.calls`. Promoting them puts them there, so that the loop below fails them.
         self._streams.switch.promote(lambda call: call.callee is session)
         for call in sorted(provider.calls, key=lambda it: it.call_id):
             self._streams.fail(call, gone)
@@ -316,6 +321,7 @@ class ClientServices:
 
     async def _withdraw(self, name: str, ending: Coroutine[Any, Any, None]) -> None:
         try:
+            # Names that are withdrawn together share one announcement, which the first of their tasks makes.
             if self._has_withdrawn:
                 self._has_withdrawn = False
                 await self._announce(0.0)

@@ -43,7 +43,9 @@ __all__ = (
     "split_into_chunks",
 )
 
+# The interval between two checks that the workers are still connected.
 _PROBE_S: Final = 1.0
+# The wait before a run fails because this node has too many open calls.
 _OVERLOAD_BACKOFF_S: Final = 0.5
 _OVERDUE_S: Final = 0.5  # a run that stays unannounced this long triggers a ping
 _PING_TIMEOUT_S: Final = 1.0  # the initial timeout of that ping
@@ -139,6 +141,7 @@ class RemoteWorker:
 
 def split_into_chunks(packed: bytes, settings: Settings) -> Iterator[bytes] | None:
     """Split a body that is too large for one message to a client into chunks. Return None if it fits."""
+    # The remaining sixteenth of a frame is left for the envelope.
     unchunked_max = settings.data.frame_bytes_max * 15 // 16
     size = min(_CHUNK_BYTES, unchunked_max)
     return None if len(packed) <= unchunked_max else (packed[at : at + size] for at in range(0, len(packed), size))
@@ -219,11 +222,13 @@ class ClientWorker(RemoteWorker):
             raise
         except Error as error:
             is_refusal = isinstance(error, Cancelled | NotFound) or error.facts.get("not_begun") is True
+            # A leaving worker has handed the run back, so the error is not the run's outcome.
             if self.is_leaving and is_refusal:
                 raise WorkerGone(error.message, is_crash=False) from None
             run.settle(is_begun=True)  # any other error, such as invalid arguments, is the run's outcome
             raise
         finally:
+            # `_await_cancelled` finishes an abandoned run instead.
             if call not in self.abandoned:
                 self._finish(call, run)
 
@@ -312,6 +317,7 @@ class ClientWorker(RemoteWorker):
             self._finish(call, run)
 
     def _finish(self, call: OpenCall | None, run: WorkerRun) -> None:
+        # This has no effect if the run was announced.
         run.settle(is_begun=False)
         if call is not None:
             call.close()
@@ -419,5 +425,7 @@ class ClientWorkers:
                 for session in sessions:
                     if session.peer not in connected:
                         self.end_session(session, "its coordination connection has ended")
+                    # The client is connected on `coordination`, but its data connection may have ended: a send reveals
+                    # that.
                     elif not session.listener.send(session.source, PROBE) and session.listener.gone:
                         self.end_session(session, "it is gone")

@@ -108,7 +108,9 @@ class Connector:
         failure: Unreachable | None = None
         avoided = list(avoid)
         node = first
+        # At most one attempt for each node of the route.
         for _ in route.nodes:
+            # This is empty unless some service is full.
             if self.allowances.by_node:
                 if options is None or options.key is None:
                     node = self.allowances.choose(route, node, avoided)

@@ -115,6 +115,7 @@ class _SessionBacklog:
 
     def leave(self, message: WaitingMessage) -> list[WaitingMessage]:
         """Remove a message from its queues. Return the messages that this brings to the head of all their queues."""
+        # An ordered set: one message may become the head of several queues.
         heads: dict[WaitingMessage, None] = {}
         keys, message.keys = message.keys, ()
         for key in keys:
@@ -153,7 +154,7 @@ class FlowQueues:
         self._departed_max = departed_max
         self._loop = loop
         self._context = contextvars.copy_context()
-        self._departed: dict[Session, None] = {}  # oldest first
+        self._departed: dict[Session, None] = {}  # the ended sessions whose messages still wait, oldest first
         self._is_closed = False
         self.backlogs: dict[Session, _SessionBacklog] = {}
         fence.count_held = lambda: self.count
@@ -182,6 +183,7 @@ class FlowQueues:
             return
         backlog = self.backlogs.get(session) or self.backlogs.setdefault(session, _SessionBacklog())
         message.arrived_at = self._loop.time()
+        # Keep the sender's credit until `_forget` or `_drop` releases the ticket.
         message.ticket.held += 1
         backlog.size += _size_of(message)
         # `setdefault` registers the first message of a `latest=` series. A later one takes its place.
@@ -194,6 +196,7 @@ class FlowQueues:
 
     def turn(self, session: Session, flow: FlowKeys) -> "asyncio.Future[None]":
         """Queue a marker, and return a future that resolves when the flow's earlier messages have left."""
+        # The marker waits only for earlier messages, never for a full receiver.
         marker = WaitingMessage(flow._replace(is_blocked=bool), Envelope(Kind.CALL), NoTicket(), None)
         marker.turn = turn = self._loop.create_future()
         self.put(session, marker)
@@ -255,6 +258,7 @@ class FlowQueues:
 
     def _withdraw(self, session: Session, backlog: _SessionBacklog, marker: WaitingMessage, _: object) -> None:
         """Remove the marker of an abandoned call. Otherwise retried calls would fill a blocked flow."""
+        # A marker without keys has left already, and a marker at the head has a task that removes it.
         if self.backlogs.get(session) is backlog and marker.keys and not backlog.is_first(marker):
             following = backlog.leave(marker)
             self._forget(session, backlog, marker)
@@ -313,6 +317,7 @@ class FlowQueues:
                 self._start(session, backlog, other)
 
     async def _send(self, backlog: _SessionBacklog, message: WaitingMessage) -> None:
+        # From here on, a newer message must not replace this one.
         if backlog.latest and backlog.latest.get(name := _latest_of(message)) is message:
             del backlog.latest[name]
         settle(message.turn)
@@ -368,4 +373,5 @@ def _latest_of(message: WaitingMessage) -> Hashable | None:
     """Return the key under which a later value replaces the message, or None."""
     envelope = message.envelope
     series = None if envelope.id else series_of("", envelope.to, envelope.meta)
+    # None stays None.
     return series and (message.flow.path, message.flow.receivers, series)

@@ -63,6 +63,7 @@ _REFUSAL_BYTES_MAX: Final = 1024
 _SMALL_CALL_BYTES: Final = 4096  # `calls.client_calls_max` bounds the memory of such calls, so they hold no ticket
 _BURST_S: Final = 0.05  # for this long, equal refusals share one span
 _SYSTEM: Final = (*MEMBERS_ONLY, *DATA_REQUESTS)
+# A message with any other meta key needs the general path.
 _PLAIN_META: Final = frozenset({MetaKey.TRACE, MetaKey.TRACESTATE, MetaKey.HEADERS, MetaKey.EXPIRES_MS})
 # Plain numbers: looking up an enum member costs as much as making an envelope.
 _CALL: Final = int(Kind.CALL)
@@ -161,6 +162,7 @@ class Gateway:
         self._client_max = settings.calls.client_calls_max
         # so that one client with many connections leaves capacity for others
         self._owner_max = max(1, self._in_flight_max // 2)
+        # The calls in flight, by session and by the client's call id.
         self._by_client: dict[Origin, dict[int, _ForwardedCall]] = {}
         self._by_owner: dict[object, int] = {}  # one owner may have several connections
         self._in_flight = 0
@@ -169,6 +171,7 @@ class Gateway:
         self._default_timeout_s = settings.calls.timeout_s
         self._retries = RetryDecider(Retry(settings.calls.retries), loop.time())
         self._window: Window = (settings.calls.stream_window_items, settings.calls.stream_window_bytes)
+        # Whether this node may retry a refused call. A refusal then needs a task.
         self._retries_refusals = settings.calls.retries > 0
         self._refusal: tuple[object, str] = None, ""  # the body of the last refusal, and the name of its class
         self._refusal_ends_at = 0.0
@@ -204,6 +207,7 @@ class Gateway:
         if envelope.id in calls:
             self._fail(origin, envelope.id, BadRequest(f"call {envelope.id} is under way", hint="choose another id"))
             return
+        # A `deadline_ms` of 0 means that the client has set no timeout.
         timeout_s = envelope.deadline_ms / 1000 or self._default_timeout_s
         forwarded = calls[envelope.id] = _ForwardedCall(self, origin, envelope, self._now(), timeout_s)
         self._by_client[origin] = calls
@@ -252,6 +256,8 @@ class Gateway:
         if self._retries_refusals or forwarded.first is not None or len(body) > _REFUSAL_BYTES_MAX:
             return False
         known, kind = self._refusal
+        # Remember a refusal for overload. Equal refusals within `_BURST_S` are then forwarded without decoding or a
+        # task.
         if body != known or self._now() > self._refusal_ends_at:
             error = decode_error(body)
             if not error.facts.keys().isdisjoint(("mailbox_max", "refused_early")):
@@ -348,6 +354,7 @@ class Gateway:
 
     def _must_queue(self, origin: Session, envelope: Envelope, now: float) -> bool:
         """Return whether a message must wait behind earlier casts of its flow, or for the end of a stall."""
+        # The fence is shut from this time on, and holds back all messages after a stall of this node.
         if now >= self._fence.open_until:
             return True
         return origin in self._backlogs and self._queues.must_wait(origin, self._flow_of(envelope))
@@ -362,10 +369,12 @@ class Gateway:
             return FlowKeys((("to", service, ""),))  # the general path reports the error
         key = None if route.only else key_of(envelope.meta)
         node = route.only if key is None else node_of_key(key, route.nodes)
+        # The node is part of the receiver only if the target or a key fixes it. "" means any instance.
         receiver = service, node if instance or key is not None else ""
         # The first key keeps a service's messages in order while the number of its instances changes.
         path = (("to", *receiver), node) if node else (("to", *receiver),)
         nodes, blocker = (node,) if node else route.nodes, self._caller.allowances.blocker
+        # The flow is blocked only while every node that could take the message is full.
         return FlowKeys(path, (receiver,), lambda: all(blocker(each, route.to) for each in nodes))
 
     def _fast_route(self, origin: Session, envelope: Envelope, now: float) -> Route | None:
@@ -396,6 +405,7 @@ class Gateway:
             if link is None or link.connection is None or link.connection.full:
                 return False
             send = link.connection.send
+        # True is `is_call`.
         meta = None if forwarded.scope is None else inherited_meta(forwarded.scope, True)
         if not route.is_actor:  # the reply may be a stream
             meta = meta or {}
@@ -409,6 +419,7 @@ class Gateway:
         forwarded.bucket = self._switch.deadlines.add(forwarded, deadline_at)
         self._switch.calls[call_id] = forwarded  # first, because a local handler may reply inside `send`
         call = Envelope(_CALL, route.to, call_id, envelope.deadline_ms, meta, envelope.body)
+        # A client of this node serves the target. If `begin_local` takes the call, it bypasses the dispatcher.
         if forwarded.link is None and type(jobs := self._caller.workers_of(route.to)) is ClientJobs:
             forwarded.need_job = jobs.begin_local(forwarded, self._caller.loopback, call, forwarded.began, deadline_at)
         if forwarded.need_job is None:
@@ -522,6 +533,7 @@ class Gateway:
             kind, reply = Kind.ERROR, encode(to_wire(error, node=self._node))
         else:
             kind = Kind.REPLY
+        # `STREAMED` means that the reply has been sent already, as a stream.
         if reply is not STREAMED:
             await self._send_reply(forwarded.origin, Envelope(kind, "", envelope.id, 0, None, reply))
 
@@ -588,6 +600,7 @@ class Gateway:
                 with begin(call.node, envelope.to, options) if has_retry else contextlib.nullcontext():
                     return await relay(call, sender, timeout_s, lambda error: encode(to_wire(error, node=self._node)))
             except Error as error:
+                # "" stands for an attempt that failed before its call was open.
                 tried.append("" if call is None else call.node)
                 call = None
                 self._caller.on_forward_failed(error, tried[-1], envelope.to, timeout_s)

@@ -74,6 +74,7 @@ class Loopback:
         if deadline_at:
             envelope.deadline_ms = max(_EPSILON_MS, int((deadline_at - self._now()) * 1000))
         if type(envelope.body) is not Raw:
+            # Only a `Raw` body has its received form already; this one must be converted.
             if envelope.kind == _CALL and type(envelope.body) is Parcel and self._dispatcher.runs_inline(envelope.to):
                 self._call_without_copy(envelope, envelope.body)
                 return
@@ -90,6 +91,7 @@ class Loopback:
             case Kind.CREDIT:
                 self._dispatcher.on_credit(self, envelope)
             case _:
+                # An ITEM or END of a request stream.
                 self._dispatcher.on_item(self, envelope, _NO_TICKET)
 
     def hold(self, envelope: Envelope) -> FlowTicket:
@@ -114,6 +116,7 @@ class Loopback:
         """Dispatch a large call or cast with a ticket, so that a backlog of such messages slows their senders."""
         ticket, size = FlowTicket(None, envelope.to), len(envelope.body)
         (self._dispatcher.on_call if envelope.kind == _CALL else self._dispatcher.on_cast)(self, envelope, ticket)
+        # A new ticket has one holder, this method. A further holder remains if the message waits in a mailbox.
         ticket.release()
         if not ticket.held:
             return

@@ -63,12 +63,14 @@ class PendingCalls:
         self._in_flight_max = settings.calls.in_flight_max
         self._pending: dict[int, _Pending] = {}
         self._deadlines: TimingWheel[int] = TimingWheel(self._on_deadline, loop)
+        # The call ids by the tick of their deadline. The hot path of `Caller.call` adds to these sets directly.
         self._buckets = self._deadlines.by_tick
         self._ids = request_id_counter(rng)
         self.next_id = self._ids.__next__
         self._links = connector.links  # the hot path checks this cache first
         self.loopback = Loopback(node, dispatcher, self)
         self.streams: OpenCalls
+        # Counters for `Caller.stats`: missed deadlines, abandoned calls, and replies that match no call.
         self._n_late = self._n_cancelled = self._n_stray = 0
 
     def fail_peer(self, node: str, reason: str) -> None:
@@ -85,6 +87,7 @@ class PendingCalls:
     def fail_services(self, node: str, services: Container[str], reason: str) -> None:
         """End the calls in flight to some services of `node`."""
         for call_id, (callee, _, to, _) in list(self._pending.items()):
+            # A target is `service.method`.
             if callee == node and to.rpartition(".")[0] in services:
                 self._fail(call_id, lost_call(node, reason))
 
@@ -96,6 +99,7 @@ class PendingCalls:
             if not self.streams.on_reply(origin, envelope):
                 self._n_stray += 1
             return
+        # `_forget`, inlined: `pending[3]` is the deadline's bucket, and `pending[1]` the future.
         del self._pending[call_id]
         pending[3].discard(call_id)
         try:  # cheaper than checking `done`
@@ -190,7 +194,8 @@ class PendingCalls:
         if (link := self._links.get(pending[0])) is not None:
             for lane in (link, *link.siblings):
                 if lane.connection is not None:
-                    lane.connection.withdraw((_CALL,), call_id)  # the caller may refill its arguments
+                    # take back a CALL that is still unsent, because the caller may refill its arguments' buffers
+                    lane.connection.withdraw((_CALL,), call_id)
         if not pending[1].done():
             pending[1].set_exception(error)
 

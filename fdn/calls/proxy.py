@@ -183,6 +183,7 @@ class _ProtocolMethod:
     """
 
     def __init__(self, name: str, function: Callable[..., Any], blocking: bool = False) -> None:
+        # The further types that count as streams for a blocking caller.
         self._iterators = (Iterator, Iterable, Generator) if blocking else ()
         self._name = name
         try:
@@ -191,6 +192,7 @@ class _ProtocolMethod:
             raise _not_callable_error(
                 name, f"its annotations cannot be read: {error}", "import the types that the annotations name"
             ) from error
+        # The first parameter is `self`.
         _, *parameters = annotations.signature(function).parameters.values()
         self.is_async = not blocking and (inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function))
         result = hints.get("return", Any)
@@ -212,11 +214,13 @@ class _ProtocolMethod:
             if hint is Context or Context in typing.get_args(hint):
                 context_names.add(parameter.name)
                 behind = parameters[place + 1 :]
+                # Python allows a default only if no required positional parameter follows.
                 if all(p.default is not p.empty or p.kind is p.KEYWORD_ONLY for p in behind):
                     parameter = parameter.replace(default=None)  # the serving node supplies its own
             elif _is_one_of(hint, _REQUEST_STREAMS + self._iterators):
                 if self._items:
                     raise _not_callable_error(self._name, "it takes two request streams", "join them into one")
+                # Here and below, `_type_of` is called only for its check.
                 _type_of(self._name, f"an item of {parameter.name}", _item_type(hint))
                 self._items = parameter.name
             else:
@@ -300,6 +304,7 @@ def _functions_of(protocol: type) -> dict[str, Callable[..., Any]]:
         found |= {name: value for name, value in vars(base).items() if not name.startswith("_") or name == _FUNCTION}
         for name in own_annotations(base):
             if not name.startswith("_"):
+                # An attribute that is only annotated gets None, so that the check below refuses it.
                 found.setdefault(name, None)
     for name, value in found.items():
         if not inspect.isfunction(value):
@@ -320,6 +325,7 @@ def _type_of(name: str, what: str, hint: Any) -> Any:
     """
     if hint is Any or hint is inspect.Parameter.empty:
         return None
+    # For `Node.call`, None means any type. So the annotation `None` becomes `NoneType`.
     kind = type(None) if hint is None else hint
     try:
         decoder_of(kind)

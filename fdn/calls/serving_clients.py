@@ -32,6 +32,7 @@ from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("ServingClient", "ServingClients")
 
+# Stands for "no timeout", for a call without a deadline.
 _YEAR_S: Final = 86_400.0 * 365
 _QUIET_S: Final = 0.1  # after this silence, a client must reply to a ping before it gets a call that another could take
 _PING_TIMEOUT_S: Final = 0.25  # for that ping
@@ -78,6 +79,7 @@ class ServingClients:
         on_capacity: Called when a provider may have capacity that no task waits for.
     """
 
+    # `ClientServices` sets this right after construction, because the service refers to `relay`.
     service: Service
 
     def __init__(
@@ -128,6 +130,7 @@ class ServingClients:
     def needs_ping(self, provider: ServingClient, now: float) -> bool:
         """Return whether a client must reply to a ping before it gets a job."""
         liveness = provider.liveness
+        # A client without the feature `begun` in its HELLO is never pinged.
         if now - liveness.last_heard_at < _QUIET_S or not liveness.has_begun_feature:
             return False
         return not all(it is provider or it.is_blocked for it in self.providers)
@@ -139,6 +142,7 @@ class ServingClients:
             provider: The result of `acquire`, if a client has been chosen already.
             call: The call, if it has been sent to that provider.
         """
+        # `finally` clears `provider`, so each further pass chooses again. The loop ends when no client is left.
         while provider := provider or await self._wait_acquire():
             try:
                 if call is None and not await self._confirm_available(provider):
@@ -194,6 +198,7 @@ class ServingClients:
         except Unreachable as untaken:
             raise _Untaken from untaken
         provider.window.on_sent(len(job.envelope.body))
+        # The call is sent, so release the sender's credit if the job has kept it.
         job.release_kept()
         return call
 

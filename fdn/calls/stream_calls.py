@@ -149,6 +149,7 @@ class OpenCall:
         try:
             body = await self.next_body(timeout_s)
         except TimeoutError as late:
+            # The callee's own `DeadlineExceeded` is a `TimeoutError` too, and passes unchanged.
             if isinstance(late, Error):
                 raise
             raise self.time_out(timeout_s) from None
@@ -203,6 +204,7 @@ class StreamCaller:
         self._loop = loop
         self.window: Window = (settings.calls.stream_window_items, settings.calls.stream_window_bytes)
         self._open_max = settings.calls.in_flight_max
+        # By call id.
         self._open: dict[int, OpenCall] = {}
         self._closed = False
         self.overruns = 0
@@ -375,6 +377,7 @@ class StreamCaller:
         if call is None:
             self._caller.on_stray_item(origin, envelope)
         else:
+            # An END with a nil body is the normal end. Any other body is an error.
             self._end(call, None if envelope.body == NIL else decode_error(envelope.body))
 
     def on_reply(self, origin: Origin, envelope: Envelope) -> bool:
@@ -415,6 +418,7 @@ class StreamCaller:
         """Fail a call because its node has refused a large message: the CALL, or an item of its request stream."""
         call = self._open.get(call_id)
         if call is not None and call.callee == node:
+            # If items were sent, the refused message is an item, and the handler has begun. Otherwise it is the CALL.
             self.fail(call, error, begun=call.sender is not None and call.sender.items > 0)
 
     def close(self) -> None:
@@ -446,6 +450,7 @@ class StreamCaller:
         call = self._add(self.next_id(), to, node, callee, send_exempt)
         if items is not None:
             items_outlet = observed_items(self._observer, outlet(), to, node)
+            # The window of (items, bytes) begins empty, so no item is sent before the callee's first CREDIT.
             call.sender = StreamSender(REQUEST_STREAM, call.call_id, items_outlet, (0, 0), self._loop)
             call.pump = start_task(self._send_items(call, call.sender, items), self._loop, name=f"fdn-items-{to}")
         return call
@@ -488,6 +493,7 @@ class StreamCaller:
             call.pump = None  # this task, which ends here
             # Send no END, or the handler would take the partial stream for complete. CANCEL stops the handler.
             self.fail(call, failure)
+        # `sender.failure` is the error with which `_drop` has stopped this stream, and needs no warning.
         elif failure is not sender.failure:
             _log.warning("the items for %s failed after the call had ended: %r", call.to, failure)
 
@@ -510,6 +516,7 @@ class StreamCaller:
                     await sender.send(body)
 
     def _end(self, call: OpenCall, error: Exception | None, discard: bool = False) -> None:
+        """End a call that its callee has ended, so no CANCEL is sent. `discard` drops the unread items."""
         if error is not None and call.received.items_received:
             may_have_run(error)
         call.resolve_first_reply(error)
@@ -518,6 +525,7 @@ class StreamCaller:
         call.received.end(error, discard)
 
     def _cancel(self, call: OpenCall, error: Exception | None) -> None:
+        """End a call that its caller has abandoned: drop the unread items, and send CANCEL if it was open."""
         if call.first_reply is not None:
             call.first_reply.cancel()
         if call.on_end is not None:

@@ -139,6 +139,7 @@ def cast(invocation: Invocation, /, **options: Any) -> int:
     from fdn.bench.cast import measure_cast
 
     reporter = BenchReporter.from_options(options)
+    # `from_options` has removed its own options, so the rest are those of the plan.
     result = measure_cast(_plan(invocation, **options))
     return reporter.emit(
         invocation, result, lambda: _report(invocation, result, ("messages_per_s", "sent", "lost", "wire_bytes"))
@@ -240,6 +241,7 @@ def stream(invocation: Invocation, /, **options: Any) -> int:
     kinds = ("callback", "function", "request")
     rows = [{"what": "iterator", **result}, *({"what": kind, **result[kind]} for kind in kinds)]
     keys = ("items_per_s", "lowest", "highest", "client_us")
+    # The second argument is the heading, which is blank here.
     columns = (Column("what", " "), *(Column(key, show=number) for key in keys))
     status = reporter.emit(invocation, result, lambda: invocation.emit(rows, *columns))
     if not invocation.is_json:
@@ -314,5 +316,6 @@ def _report(invocation: Invocation, result: dict[str, Any], keys: tuple[str, ...
     invocation.emit(rows, Column("what", " "), *(Column(key, show=lambda value: f"{value:,.0f}") for key in keys))
     note(f"{result['size']} bytes over {result['transport']}; medians of {len(result['rounds'])} interleaved rounds")
     if "keys" in result:
+        # `of_without` has each figure with keys, divided by the same figure without keys.
         parts = ", ".join(f"{name} {part:.2f}" for name, part in result["keys"]["of_without"].items())
         note(f"with keys, of the same without (cpu_us: processor time of all processes): {parts}")

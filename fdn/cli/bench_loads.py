@@ -79,6 +79,7 @@ def _mixed(invocation: Invocation, /, duration: float, peers: tuple[str, ...], s
         duration_s=_checked_duration(invocation, duration), peers=("b0", *peers), say=progress(), **load
     )
     result = measure_mixed(plan)
+    # The commands of this module have no `--baseline`, so `baseline` is None and `floor` is unused.
     status = BenchReporter(save, None, 0.0).emit(invocation, result, lambda: _show_mixed(invocation, result))
     if not invocation.is_json:
         for name, reason in result["skipped"].items():
@@ -89,6 +90,7 @@ def _mixed(invocation: Invocation, /, duration: float, peers: tuple[str, ...], s
 def _show_mixed(invocation: Invocation, result: Mapping[str, Any]) -> None:
     rows = []
     for name in ("fdn", "b0", "erlang"):
+        # fdn's figures are at the top level of the result.
         part = result if name == "fdn" else result.get(name)
         if part is not None:
             rows.append({"what": f"{name}, idle", **part["idle"]})
@@ -165,6 +167,7 @@ def _overload(
 
 
 def _show_overload(invocation: Invocation, result: Mapping[str, Any]) -> None:
+    # The first handler's figures are at the top level, and each further one's are under its name.
     rows = [result, *({"handler": kind, **result[kind]} for kind in _KINDS if kind in result)]
     keys = ("capacity_per_s", "offered_per_s", "goodput_per_s", "goodput_to_capacity", "p50_us", "p99_us", "wasted")
     invocation.emit(rows, Column("handler"), *(Column(key, show=number) for key in keys))
@@ -274,6 +277,7 @@ def _blob(invocation: Invocation, /, save: Path | None, **load: Any) -> int:
         {"way": way, "mb_s": of["mb_s"], "whole": of.get("whole")}
         | {f"{name}_extra_mib": extra for name, extra in of["extra_mib"].items()}
         for way, of in result.items()
+        # Only the entries for a way of fetching are dicts.
         if isinstance(of, dict)
     ]
     keys = ("mb_s", "holder_extra_mib", "taker_extra_mib")

@@ -108,10 +108,12 @@ def call(
         raise click.UsageError("--items is for one call: leave --count out")
     payload = read_payload(body, fields, as_bytes)
     with connected(invocation) as client:
+        # Where the handler takes a `Decimal`, a high-precision number is sent as text.
         payload = preserve_decimals(client, target, payload)
         for _ in range(count):
             sent = None if items is None else _ErrorRecordingIterator(items_of(items))
             try:
+                # A handler's single reply arrives as a stream of one item, so this serves both kinds.
                 with client.stream(
                     target,
                     payload,
@@ -134,6 +136,7 @@ def call(
 def _advise_quotes(error: Error, words: Sequence[str]) -> None:
     """Add a hint on quoting to the error if a field such as zip=12345 has the wrong type for the handler."""
     for name, _, value in (word.partition("=") for word in words if is_field(word)):
+        # These are the words of msgspec's validation errors, which end with the field's path.
         if "Expected `str" in error.message and error.message.endswith(f"`$.{name}`"):
             error.hint = f"to send text, write {name}={shlex.quote(json.dumps(value))}"
         elif "got `str`" in error.message and error.message.endswith(f"`$.{name}`") and value[:1].isdigit():
@@ -221,6 +224,7 @@ def read_body(body: str | None, raw: bool = False) -> Any:
         content = body.encode("utf-8", "surrogateescape")
         return content if raw else _parse_json(content, "BODY", "BODY")
     where = "standard input" if body == _STDIN else body[1:]
+    # `@-` means a file named `-`, which `opened` would take for standard input.
     with opened("./-" if body == "@-" else body.removeprefix("@"), "BODY") as stream:
         content = read_all(stream, where)
     if raw:

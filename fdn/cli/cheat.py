@@ -115,6 +115,7 @@ def command(invocation: Invocation, /, topic: str | None) -> None:
     Omit TOPIC to show all topics. `fdn COMMAND --help` has more examples for one command.
     """
     if topic is not None:
+        # Accept the singular and the plural, in any case.
         topic = next((name for name in TOPICS if name.rstrip("s") == topic.lower().rstrip("s")), topic)
     if topic is not None and topic not in TOPICS:
         raise NotFound(f'there is no topic "{topic}"', hint=f"there are {', '.join(TOPICS)}")
@@ -125,6 +126,7 @@ def command(invocation: Invocation, /, topic: str | None) -> None:
         )
         return
     for number, (name, recipes) in enumerate(chosen.items()):
+        # `chr(10)` is a newline between two topics. Before Python 3.12, an f-string's expression allows no backslash.
         click.echo(f"{chr(10) if number else ''}{click.style(name, bold=True) if _colored(invocation) else name}")
         for recipe in recipes:
             for line in (f"# {recipe.about}" if recipe.about else "", recipe.line):

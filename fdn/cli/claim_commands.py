@@ -130,6 +130,7 @@ def run_held(
     def run_once(client: "Client") -> int:
         claim = client.claim(kind, name, ttl=ttl, waits=wait > 0, **fields)
         with signals.interruptible():
+            # With a `wait` of 0 the claim does not wait at all, and `acquire` returns False. A timeout raises instead.
             if not claim.acquire(wait or None):
                 raise Conflict(f'{kind} "{name}" is taken', hint=f"`fdn {kind} ls {name}` shows the holder")
         done = False
@@ -137,6 +138,7 @@ def run_held(
             status = _run(claim, kind, name, command, variables(claim), signals)
             done = status == 0
         finally:
+            # For a queue, `done=False` returns the item to the queue.
             was_held = claim.release(done=done)
         if not was_held:
             raise Conflict(
@@ -155,9 +157,11 @@ def run_held(
             except Error as error:
                 if not error.transient and not isinstance(error, Conflict | DeadlineExceeded):
                     raise
+                # Running out of `wait` is normal here, so the next attempt follows at once.
                 if not isinstance(error, DeadlineExceeded):
                     note(printable(f"note: {error.message}"))
                     time.sleep(_BACKOFF_S)
+    # SIGTERM is the regular end of `follow`. Any other signal gives the shell's status, 128 plus its number.
     return 0 if signals.received[0] == signal.SIGTERM else 128 + signals.received[0]
 
 
@@ -179,6 +183,7 @@ def _list_claims(invocation: Invocation, kind: str, name: str | None) -> None:
         for claim in (*wait_queue["holders"], *wait_queue["waiting"])
     ]
     invocation.emit(rows, *_HOLDERS)
+    # `held` and `waits` are the full counts; the lists may be truncated.
     total = sum(wait_queue["held"] + wait_queue["waits"] for wait_queue in wait_queues)
     if total > len(rows):
         note(f"note: {len(rows)} of {total} holders and waiters are shown")
@@ -235,6 +240,7 @@ def _run(
         # A command that ends by itself may have started a daemon on purpose.
         if status < 0 or signals.has_stopped_command:
             _stop_tree(claim, tree)
+    # A negative status is minus the number of the fatal signal.
     return status if status >= 0 else 128 - status
 
 
@@ -249,6 +255,7 @@ def _stop_tree(claim: "ClientClaim", tree: CommandTree) -> None:
         _wait(tree, _GRACE_S)
     else:
         _wait(tree, _CLEAN_UP_S, lambda: claim.state is not LeaseState.EXPIRED)
+        # In JEOPARDY, renewals get no reply but the lease is still valid. Keep waiting until it is renewed or expires.
         _wait(tree, math.inf, lambda: claim.state is LeaseState.JEOPARDY)
     if refused := send_signal(tree.living(), signal.SIGKILL):
         note(f"note: waiting for the command's process {refused[0]}, which belongs to another user")
@@ -274,6 +281,7 @@ class _StopSignals:
     """
 
     def __init__(self, drains: bool) -> None:
+        # The numbers of the signals so far, in order.
         self.received: list[int] = []
         self._drains = drains
         self._is_waiting = False

@@ -123,6 +123,7 @@ def find_command(ctx: click.Context, words: Sequence[str]) -> tuple[list[str], c
     while isinstance(command, click.Group) and rest and not rest[0].startswith("-"):
         names, word = command.list_commands(ctx), rest[0].lower()
         if word == "help":
+            # `fdn help kv` becomes `fdn kv --help`.
             rest = [*rest[1:], "--help"]
             continue
         # A group may have a default subcommand. A word that looks like a path is that subcommand's argument.
@@ -133,6 +134,7 @@ def find_command(ctx: click.Context, words: Sequence[str]) -> tuple[list[str], c
             known = _longest_prefix(typed, {*ALIASES, *ADVICE})
             if known in ALIASES:
                 return find_command(ctx, _expand_alias(ctx, known, typed))
+            # Synonyms apply only inside a group; `path` is empty at the top level.
             synonyms = [name for group in _SYNONYMS if path and word in group for name in group if name in names]
             if not synonyms:
                 advice = ADVICE.get(known) or _suggest(word, names, path)
@@ -140,6 +142,7 @@ def find_command(ctx: click.Context, words: Sequence[str]) -> tuple[list[str], c
                     advice = f"{advice}; {_suggest(word, names, path)}"
                 if hasattr(command, "default_command"):
                     advice = f"{advice}; for a file of that name, write ./{rest[0]}"
+                # Quote the longer of the words as typed and the phrase that has advice.
                 unknown = max(" ".join([*path, rest[0]]), known, key=len)
                 raise click.UsageError(f'there is no command "{unknown}"; {advice}', ctx)
             word = synonyms[0]
@@ -155,6 +158,7 @@ def advice_for(path: Sequence[str], arguments: Sequence[str]) -> str:
         return _WATCH_KEYS
     if "kv" in path and options & {"r", "recurse", "recursive", "prefix"}:
         return "`fdn kv ls PREFIX` lists keys by prefix; `fdn kv del PREFIX --prefix` removes them"
+    # More `KEY=VALUE` words than options: the shell has split the description of a socket.
     if list(path) == ["bridge"] and sum("=" in word for word in arguments) > len(options):
         return "put the words of each socket in quotes: --req 'bind=5555 call=greet'"
     if list(path) == ["sub"] and not arguments:

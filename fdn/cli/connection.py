@@ -33,6 +33,7 @@ __all__ = (
 
 _VERSION_QUERIES_MAX: Final = 16  # members to query for versions when the connected node lists none
 _DIAGNOSIS_TIMEOUT_S: Final = 2.0
+# The kinds of problem that can explain a missed deadline.
 _BLOCKING_PROBLEMS: Final = ("restore_unfinished", "store_full", "store_hanging", "partition_majority", "consensus")
 
 _NO_NODE_HINT = "start a cluster (fdn up), or name a node that runs: --join HOST:PORT"
@@ -54,6 +55,7 @@ def connected(invocation: Invocation, *, reconnect: bool = False) -> Iterator["C
     from fdn.sync import Client
 
     settings = invocation.load().settings
+    # These settings are passed only if they are set, so that the client's defaults apply otherwise.
     strictness = {name: value for name in ("strict", "warnings_off") if (value := getattr(settings, name))}
     targets = settings.join or (default_target(),)
     give_up_at = time.monotonic() + invocation.timeout_s
@@ -76,6 +78,7 @@ def connected(invocation: Invocation, *, reconnect: bool = False) -> Iterator["C
         except (Unreachable, DeadlineExceeded, ConfigError, Denied, VersionMismatch) as error:
             failures.append(error)
             continue
+        # The share applied only to connecting. Requests get the whole timeout.
         client.timeout = invocation.timeout_s
         with client:
             warn_of_old_members(functools.partial(versioned_members, client))
@@ -146,6 +149,8 @@ def versioned_members(client: "Client") -> list[dict[str, Any]]:
             if "version" in other_rows[0]:
                 versions = {it["node"]: {key: it[key] for key in ("version", "pid", "standing")} for it in other_rows}
                 break
+            # This member lists no versions either, so it runs the first release. One newer member knows the versions of
+            # all.
             versions[row["node"]] = {"version": FIRST_VERSION}
     return [it | versions.get(it["node"], {"version": ""}) for it in rows]
 
@@ -162,6 +167,7 @@ def find_member(members: Sequence[dict[str, Any]], name: str) -> dict[str, Any]:
         near = difflib.get_close_matches(name, names, n=1, cutoff=0.6)
         hint = f'did you mean "{near[0]}"?' if near else f"there are {', '.join(names)}"
         raise NotFound(f'no member is named "{name}"', hint=hint, member=name)
+    # False sorts first, so a living member wins.
     return min(matches, key=lambda member: member["status"] not in ("alive", "suspect"))
 
 
@@ -221,6 +227,7 @@ def _combined_error(targets: Sequence[str], failures: Sequence[Error]) -> Error:
     kinds = {type(error) for error in failures}
     kind = kinds.pop() if len(kinds) == 1 else Unreachable
     reasons = "; ".join(error.message for error in failures)  # each names its target
+    # The distinct specific hints, in order.
     hints = dict.fromkeys(error.hint for error in failures if error.hint not in ("", _NO_NODE_HINT))
     return kind(
         f"{len(targets)} nodes were tried: {reasons}",

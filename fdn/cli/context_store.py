@@ -47,6 +47,7 @@ class ClusterContext:
         if self.pid <= 0:
             return False
         try:
+            # Signal 0 only tests whether the process exists. `OverflowError` means a number too large for a process id.
             os.kill(self.pid, 0)
         except (ProcessLookupError, OverflowError):
             return True
@@ -190,6 +191,7 @@ def user_folder(env: Mapping[str, str], variable: str, below_home: str) -> Path:
     if os.path.isabs(base):  # the XDG specification ignores relative paths
         return Path(base, "fdn")
     home = env.get("HOME") or os.path.expanduser("~")
+    # `expanduser` returns `~` unchanged if the user has no home folder.
     return Path("/" if home == "~" else home, below_home, "fdn")
 
 

@@ -141,6 +141,7 @@ def _parse_frames(text: str, name: str | None) -> Iterator[bytes]:
     if not lines:
         raise click.BadParameter("the input has no frame", param_hint="FRAMES")
     for number, line in enumerate(lines, start=1):
+        # Accept the usual notations: drop white space, colons, and the prefixes of hex bytes.
         digits = re.sub(r"[\s:]|\\x|0x", "", line)
         try:
             yield binascii.unhexlify(digits)
@@ -151,6 +152,7 @@ def _parse_frames(text: str, name: str | None) -> Iterator[bytes]:
 def _vector(text: str, name: str) -> Iterator[bytes]:
     try:
         tree = json.loads(text)
+        # The file lists valid frames under `batches`, and invalid ones under `refused`.
         vectors = {vector["name"]: vector["hex"] for vector in (*tree["batches"], *tree["refused"])}
     except (ValueError, LookupError, TypeError) as error:
         raise click.BadParameter(f"the input is not a file of golden vectors: {error}", param_hint="FRAMES") from None

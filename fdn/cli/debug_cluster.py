@@ -54,6 +54,7 @@ def print_all_stacks(invocation: Invocation) -> None:
             echo(f"{_format_count(stack)} on {nodes}: idle in {stack['frames'][-1]['function']}")
         else:
             echo(f"{_format_count(stack)} on {nodes}")
+            # The innermost frames come last. Without `-o wide`, only those are shown.
             print_frames(stack["frames"][0 if invocation.output is Output.WIDE else -_FRAMES_SHOWN :])
             echo("")
 
@@ -61,6 +62,7 @@ def print_all_stacks(invocation: Invocation) -> None:
 def print_black_box(box: Mapping[str, Any]) -> None:
     """Print one black box from a reply to `fdn.blackbox.get`."""
     echo("", f"black box of {box['name']} at {format_clock(box['at'])}, held by {', '.join(box['held_by'])}")
+    # Pairs of time and bytes, oldest first.
     if curve := box["memory"]:
         sizes = " ".join(f"{size / 2**20:.0f}" for _, size in curve)
         echo(f"memory in MiB over the last {box['at'] - curve[0][0]:.0f} s: {sizes}")
@@ -98,7 +100,9 @@ def profile(invocation: Invocation, /, nodes: tuple[str, ...], everywhere: bool,
         raise BadRequest(f"{path} cannot be written", hint="give --file in a folder that exists and is writable")
     with connected(invocation) as client:
         members = members_of(client)
+        # None selects all members. Without NODE, the connected node is chosen.
         chosen = None if everywhere else [find_member(members, it)["node"] for it in nodes or [client.node["name"]]]
+        # `how` holds `for_s`, `rate` and `idle`. `extra_s` extends the client's wait beyond the time of sampling.
         reply = request_cluster(client, "fdn.debug.profile", extra_s=2 * how["for_s"], nodes=chosen, **how)
     note_missing(reply)
     if not reply["answered"]:
@@ -109,6 +113,7 @@ def profile(invocation: Invocation, /, nodes: tuple[str, ...], everywhere: bool,
     path.write_text(folded if path.suffix == ".folded" else flame_graph(stacks, title), encoding="utf-8")
     leaves: collections.Counter[str] = collections.Counter()
     for stack, count in stacks.items():
+        # A collapsed stack joins its frames with `;`, the innermost last.
         leaves[stack.rpartition(";")[2]] += count
     top = leaves.most_common(10)
     if invocation.is_json:
@@ -136,10 +141,12 @@ def trace(invocation: Invocation, /, target: str, condition: str, values: bool, 
     """
     tap_id, reported, printed = os.urandom(16).hex(), set[str](), 0
     query: dict[str, Any] = {"target": target, "calls_max": calls_max, "for_s": for_s}
+    # A condition reveals values too, so it uses the request that needs the further permission.
     request = "fdn.debug.values" if values or condition else "fdn.debug.tap"
     with connected(invocation) as client:
         started = request_cluster(client, request, id=tap_id, condition=condition, values=values, **query)
         if not started["tapped"]:
+            # `tapped` lists the nodes that trace the method. With none, a node's denial or failure is the likely cause.
             for node, why in started["missing"].items():
                 if why["reason"] in ("denied", "failed"):
                     raise (Denied if why["reason"] == "denied" else Error)(f"{node}: {why['detail']}")
@@ -151,6 +158,7 @@ def trace(invocation: Invocation, /, target: str, condition: str, values: bool, 
         try:
             while printed < calls_max and not is_last:
                 time.sleep(_POLL_S)
+                # One more poll follows the end, to collect the last calls.
                 is_last = time.monotonic() >= ends_at
                 reply = request_cluster(client, "fdn.debug.tapped", id=tap_id, nodes=started["tapped"])
                 note_missing(reply, reported)
