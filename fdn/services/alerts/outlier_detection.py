@@ -29,11 +29,13 @@ __all__ = ("WORSE_FACTOR", "without_control_groups", "worse_instances")
 WORSE_FACTOR: Final = 3.0
 _SLOWER_MIN_S: Final = 0.02
 _MORE_ERRORS_MIN: Final = 0.05
+# errors that a sibling would have had at the suspect's error share, for its calls to count as evidence
 _EXPECTED_ERRORS_MIN: Final = 3
 # errors that must have been expected since the last one, for an instance to count as recovered
 _MISSED_ERRORS_MIN: Final = 8
 _CATCH_UP_S: Final = 15.0  # a batch that began within this time counts as slow only if the batch before it was slow too
 _SPAN_MAX_S: Final = 30.0  # limit to which a long latency segment extends the span that is compared
+# tolerance when ages from different samples are compared
 _SAMPLE_S: Final = 2.5
 _FAST_SHARE: Final = 0.75  # share of the span for which a sibling must have been faster
 
@@ -55,6 +57,8 @@ def worse_instances(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapp
         # a median of booleans is a vote: true if at least half of the siblings have recovered
         is_over = not _sibling_median(not _has_recovered(it, vitals[name]) for name, it in batches.items())
         for node, batch in batches.items():
+            # The second test below finds an instance that still fails after a shared fault, from its last few seconds
+            # alone.
             found = None
             if _fails_more(batch, usual_ratio):
                 found = _error_outlier(method, node, batches, vitals)
@@ -65,6 +69,7 @@ def worse_instances(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapp
                 and _fails_more(present := _recent_batch(batch, vitals[node]), 0)
             ):
                 found = _error_outlier(method, node, {**batches, node: present}, vitals)
+            # While the suspect's newest segment is still slow, compare it with the siblings' newest latency.
             if found is None and _is_slower(batch, latest_s if 2 * _latest_s(batch) > batch.median_s else usual_s):
                 found = _latency_outlier(method, node, batches, vitals)
             if found is not None:
@@ -96,6 +101,7 @@ def _latest_s(batch: CallBatch) -> float:
 def _has_recovered(batch: CallBatch, vitals: Vitals) -> bool:
     """Return whether an instance still gets calls, and has been free of errors for longer than chance explains."""
     return any(
+        # seconds since the last error (`quiet[0]`), times the errors per second that led up to it
         it.quiet[0] * it.quiet[2][0] / QUIET_SPANS_S[0][0] >= _MISSED_ERRORS_MIN
         for it in _handler_reports(batch.service, vitals)
         if it.quiet and it.quiet[2] and it.present and it.present[1]
@@ -132,7 +138,7 @@ def _error_outlier(
     began_s, share = vitals[node].age_s + batch.age_s + batch.span_s, batch.errors / batch.calls
     lasted_s = max([batch.span_s, *(it.failing_s for it in _handler_reports(batch.service, vitals[node]))])
     usual = statistics.median_low(
-        # A sibling with too few calls to have shown the fault proves nothing.
+        # A sibling with too few calls to have shown the fault proves nothing, so it counts as always failing.
         1.0
         if it.span_s and share * lasted_s * it.calls / it.span_s < _EXPECTED_ERRORS_MIN
         else _error_share(it, vitals[name], began_s, batch.span_s)
@@ -160,6 +166,7 @@ def _error_share(sibling: CallBatch, vitals: Vitals, began_s: float, span_s: flo
     index = next((index for index, it in enumerate(BURN_WINDOWS_S) if it >= began_s), -1)
     for report in _handler_reports(sibling.service, vitals):
         (calls, errors), window_s = report.windows[index], min(BURN_WINDOWS_S[index], report.covered_s)
+        # `quiet[0]` is the age of the sibling's last error; an error before the span does not count
         if calls and span_s and report.quiet and report.quiet[0] < began_s:
             share = max(share, errors / calls * max(1.0, window_s / span_s))
     return min(1.0, share)
@@ -175,12 +182,14 @@ def _latency_outlier(
 ) -> Problem | None:
     """Return a problem if the suspect on `node` was slower than its siblings were at the same time."""
     batch = batches[node]
+    # the age of the start of the segment in which the batch ended; 0.01 allows for the rounding of segment ages
     segment_s = next((start_s for start_s, end_s, _ in batch.spells if end_s <= batch.age_s + 0.01), 0.0)
     began_s = batch.age_s + max(batch.span_s, min(_SPAN_MAX_S, segment_s - batch.age_s))
     latencies = [
         _sustained_median_s(it, began_s + later_s, batch.age_s + later_s)
         for name, it in batches.items()
         if name != node
+        # Ages count from each member's own sample, so `later_s` shifts the suspect's span to the sibling's.
         for later_s in (vitals[node].age_s - vitals[name].age_s,)
     ]
     if not _is_slower(batch, usual_s := statistics.median_low(latencies)):
@@ -206,6 +215,7 @@ def _sustained_median_s(sibling: CallBatch, began_s: float, ended_s: float) -> f
         return sibling.median_s
     if 0 < (unknown_s := sibling.spells[-1][1] - ended_s) <= _SAMPLE_S and unknown_s < began_s - ended_s:
         ended_s += unknown_s  # the sibling's last call came just before a sample, and the suspect's just after it
+    # Add up the segments' overlap with the span, the fastest first, until it covers that share.
     left_s = _FAST_SHARE * (began_s - ended_s)
     for start_s, end_s, median_s in sorted(sibling.spells, key=lambda it: it[2]):
         if (left_s := left_s - max(0.0, min(began_s, start_s) - max(ended_s, end_s))) <= 0:
@@ -216,6 +226,10 @@ def _sustained_median_s(sibling: CallBatch, began_s: float, ended_s: float) -> f
 def _problem(
     node: str, batches: Mapping[str, CallBatch], vitals: Mapping[str, Vitals], how: str, kinds: tuple[str, ...]
 ) -> Problem:
+    """Return an `instance_worse` problem without its reason.
+
+    `kinds` are the kinds of problems that could explain it.
+    """
     batch, service = batches[node], batches[node].service
     numbers = {
         "total_calls": batch.calls,
@@ -233,6 +247,7 @@ def _problem(
         node=node,
         service=service,
         sources=(node,),
+        # None means the delay `alerts.worse_s`
         hold_s=None,
         causes=(
             *(f"{kind}:{service}" for kind in kinds),

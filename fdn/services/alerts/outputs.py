@@ -31,6 +31,7 @@ from fdn.values.entropy import random_bytes
 __all__ = ("RESEND_S", "AlertOutputs", "OutputBusy", "make_test_event", "message_of")
 
 RESEND_S: Final = 60.0  # Alertmanager expects each firing alert to be resent periodically
+# Alertmanager resolves a firing alert that has not been resent for this long
 _VALID_S: Final = 5 * RESEND_S
 _ALERTS_PATH: Final = "/api/v2/alerts"
 _CHAT_HOSTS: Final = ("hooks.slack.com", "hooks.slack-gov.com", "discord.com", "discordapp.com")
@@ -110,6 +111,7 @@ class AlertOutputs:
             labels = alert.labels | {"alertname": alert.name, "cluster": self._cluster}
             labels |= {key: it for key in ("severity", "subject", "node", "service") if (it := getattr(alert, key))}
             notes = {"summary": alert.text, "description": "\n".join([alert.reason, *dependants]), "look": alert.look}
+            # Alertmanager has no state field: an alert is resolved once its `endsAt` has passed.
             ends_at = now if alert.state in ("resolved", "closed") else now + _VALID_S
             times = {"startsAt": _utc_datetime(min(alert.since, now)), "endsAt": _utc_datetime(ends_at)}
             body.append({"labels": labels, "annotations": notes, **times})
@@ -120,6 +122,8 @@ class AlertOutputs:
 
     def _to_webhook(self, url: SplitResult, *events: AlertEvent) -> None:
         documents = [self._document(event) for event in events]
+        # A group has the fields of its first notification. `mrkdwn` and `unfurl_links` turn off Slack's markup and
+        # previews.
         body = documents[0] | {"text": _for_chat(redacted(_text_of(events))), "mrkdwn": False, "unfurl_links": False}
         if "webhook" in self.group_max:
             body["notifications"] = documents
@@ -142,6 +146,7 @@ class AlertOutputs:
         kind = http.client.HTTPSConnection if url.scheme == "https" else http.client.HTTPConnection
         target = quote((url.path or "/") + (f"?{url.query}" if url.query else ""), safe="%/?=&:@+,;!$'()*")
         try:
+            # connect to HOST:PORT, without the login before "@"
             with contextlib.closing(kind(url.netloc.rpartition("@")[2], timeout=self._timeout_s)) as connection:
                 connection.request("POST", target, msgspec.json.encode(body), headers)
                 with connection.getresponse() as response:
@@ -190,6 +195,7 @@ def _reason_of(response: Any, url: SplitResult) -> str:
     """Return the start of an error response's body as one line, without URL parts that may be secret."""
     with contextlib.suppress(Exception):  # the status is enough
         text: str = response.read(2 * _REASON_BYTES_MAX).decode(errors="replace")
+        # any word of six or more characters in the URL may be a token
         for secret in re.findall(r"[\w%~.-]{6,}", f"{url.password or ''} {url.path} {url.query}"):
             text = text.replace(secret, "...")
         line = " ".join("".join(it if it.isprintable() else " " for it in text).split())
@@ -212,6 +218,7 @@ def _parse_retry_after(header: str, now: float) -> float:
 def _url(key: str, text: str) -> SplitResult:
     with contextlib.suppress(ValueError):
         url = urlsplit(text)
+        # reading `url.port` raises `ValueError` for an invalid port
         if url.scheme in ("http", "https") and url.hostname and url.port != 0 and len(text.split()) == 1:
             return url
     raise ConfigError(f"alerts.{key} is not a URL", hint="write http://HOST:PORT/PATH or https://", key=f"alerts.{key}")

@@ -41,6 +41,7 @@ __all__ = ("ProblemCollector",)
 
 _TIMEOUT_S: Final = 2.0
 _INTERVAL_S: Final = 1.0
+# in a larger cluster, the interval between rounds grows by a second for this many members
 _MEMBERS_PER_S: Final = 100
 _STALE_S: Final = 3.0  # a reader waits for a new round if the last one is older than the interval plus this
 _FORGET_S: Final = 15.0  # evidence older than the interval plus this is discarded
@@ -69,6 +70,7 @@ class ProblemCollector:
         self._part = part
         self._kernel = part.kernel
         self._settings = settings
+        # runs a blocking function off this loop, and returns its result
         self._compute = compute
         self._now = part.kernel.host.loop.time
         self._alerts = AlertListReply()
@@ -79,10 +81,12 @@ class ProblemCollector:
         self._reported: list[Problem] = []
         # the members that have missed two rounds in a row, by name, each with the evidence
         self._silent: dict[str, str] = {}
+        # the cache of `instances`, with the view that it was computed from
         self._instances: tuple[View | None, dict[str, list[Any]]] = None, {}
         # the wall time at which each current problem began, by id
         self._since: dict[str, float] = {}
         self._evaluated_at = -math.inf
+        # wall time of the last round of vitals, or 0 without evidence; `_ended_at` and `_evaluated_at` are loop times
         self._collected_at = 0.0
         # whether the last round of vitals was the first since the start, or since the evidence was discarded
         self._is_first = True
@@ -151,6 +155,7 @@ class ProblemCollector:
                 with contextlib.suppress(msgspec.ValidationError):
                     vitals[name] = msgspec.convert(reply, Vitals)
             reported = [replace(it, sources=(name,)) for name, each in vitals.items() for it in each.problems]
+            # A reply with `is_late` has problems but no figures, so the member's last timely reply stands in.
             fresh = {name: (now, each) for name, each in vitals.items() if not each.is_late}
             held = {
                 name: it for name, it in self._last_replies.items() if name in alive and now - it[0] < _REPLY_REUSE_S
@@ -173,6 +178,7 @@ class ProblemCollector:
         absent = {
             name: "dead" if it.status == "dead" else "silent" for name, it in members.items() if it.status != "left"
         }
+        # Every member gets a reason here. The next line keeps only those without usable vitals.
         absent |= dict.fromkeys(result.answers, "late") | {name: why.reason for name, why in result.missing.items()}
         self.missing = {name: why for name, why in absent.items() if name not in self.vitals and why != "left"}
         self._is_first = not self._collected_at
@@ -192,6 +198,7 @@ class ProblemCollector:
         members, instances, consensus = outages.members_by_name(view), self.instances(), kernel.consensus.started_member
         ages_s = kernel.control.gone_s()
         self._dead_workers.update(view.dead_workers, *(it.dead_workers for it in self.vitals.values()))
+        # keep only the nodes that the membership still lists as gone
         self._dead_workers &= ages_s.keys()
         self._dead_visitors.update(view.dead_visitors, *(it.dead_visitors for it in self.vitals.values()))
         self._dead_visitors &= ages_s.keys()
@@ -201,6 +208,7 @@ class ProblemCollector:
         unreplaced = {name: it for name, it in members.items() if name not in replaced}
         here = {name for name, member in members.items() if member.status in ("alive", "suspect")}
         changes = kernel.journal.recent(("member",), now - _RESTART_S)
+        # a member that has just joined or left is not reported as silent
         silent = {name: why for name, why in self._silent.items() if all(it.subject != name for it in changes)}
         found = merge_reports(
             [
@@ -239,9 +247,11 @@ class ProblemCollector:
             outages.remember_services(services, self.instances(), alerts.gone_services)
         found = self.find_problems(services, alerts.gone_services, self._settings.gone_s)
         has_dead = any(each.kind == "node_gone" and each.level == "critical" for each in found)
+        # how long each of these problems must have lasted before it is shown
         settle_s = {"consensus:majority": _ELECTION_S, "consensus:margin": 0.0 if has_dead else _RESTART_S}
         shown = [each for each in found if now - each.since >= settle_s.get(each.id, -math.inf)]
         is_electing = any(each.id == "consensus:majority" and each not in shown for each in found)
+        # `is_cold`: the member has just begun to sample, and cannot date its errors yet
         is_early = any(each.is_cold for each in self.vitals.values()) or (
             self._is_first and "late" in self.missing.values()
         )
@@ -272,11 +282,13 @@ class ProblemCollector:
 
     async def _read_alerts(self, *, evaluates: bool) -> None:
         control = self._kernel.control
+        # No node evaluates alerts, and a request for them would start the evaluation.
         if not evaluates and not succession(self._part.records(control.last_view)):
             self._alerts = AlertListReply()
         else:
             # on failure, keep the last alerts: unreadable does not mean resolved
             with contextlib.suppress(Error, msgspec.ValidationError):
+                # True is `with_services`
                 reply = await control.requests.handle_locally(ListAlerts.NAME, ListAlerts(True).to_payload())
                 self._alerts = msgspec.convert(reply, AlertListReply)
         self._ended_at["alerts"] = self._now()

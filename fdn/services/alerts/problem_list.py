@@ -78,11 +78,13 @@ def build_list(problems: Iterable[Problem], reply: AlertListReply, now: float = 
     problem whose alert was closed is left out.
     """
     alerts = {each.id: each for each in reply.alerts}
+    # the alert "overflow" counts the alerts beyond `alerts.alerts_max`
     of_rules = [_problem_of(it) for it in reply.alerts if (it.is_rule or it.id == "overflow") and _is_shown(it)]
     found = {}
     for problem in (*of_rules, *problems):
         if problem.id not in reply.closed:
             alert = alerts.get(problem.id)
+            # a stand-in that silences are matched against, since the problem may have no alert
             named = Alert(problem.id, problem.kind, problem.subject, node=problem.node, service=problem.service)
             marks = {"alert": alert.state, "acked_by": alert.acked_by} if alert else {}
             since = problem.since
@@ -103,6 +105,7 @@ def build_list(problems: Iterable[Problem], reply: AlertListReply, now: float = 
             level = 1.5
         rank = _FIRST.index(root.kind) if root.kind in _FIRST else len(_FIRST)
         share = root.numbers.get("error_share", 0.0) if root.kind == "error_budget" else 0.0
+        # All keys up to `root.id` are the root's, which keeps a group together. The root then comes first in it.
         return root.silenced, level, rank, -round(share, 1), root.since, root.id, root is not problem, problem.id
 
     ordered = sorted(found.values(), key=order)
@@ -129,6 +132,7 @@ def _roots(found: dict[str, Problem]) -> dict[str, str]:
 
 
 def _is_shown(alert: Alert) -> bool:
+    """Return whether a rule's alert is listed: its evidence is gone, or it fires and its condition still holds."""
     return alert.state == "unknown" or (alert.state == "firing" and not alert.absent_since)
 
 

@@ -18,6 +18,7 @@ __all__ = ("LOOKBACK_S", "DroppedEvents", "crash_loops", "leader_changes", "loop
 LOOKBACK_S: Final = 900.0  # how long faults are remembered; Kubernetes waits up to five minutes before a restart
 
 _CRASHES_MIN: Final = 3
+# least time without a further fault after which a series has ended
 _QUIET_S: Final = 30.0
 # a restart within this time after the healer's restart command is attributed to the healer
 _ORDERED_RESTART_S: Final = 120.0
@@ -85,6 +86,7 @@ def _without_mass_returns(returns: Mapping[str, list[float]], members: int) -> d
 
     def is_isolated(at: float) -> bool:
         first, last = (bisect.bisect(moments, (edge, "")) for edge in (at - _TOGETHER_S, at + _TOGETHER_S))
+        # true if at most half of the members returned around `at`
         return 2 * len({name for _, name in moments[first:last]}) <= members
 
     return {name: list(filter(is_isolated, times)) for name, times in returns.items()}
@@ -93,6 +95,7 @@ def _without_mass_returns(returns: Mapping[str, list[float]], members: int) -> d
 def _recurring_problem(
     kind: str, name: str, what: str, reason: str, times: list[float], now: float, unit: str
 ) -> Problem:
+    """Return the problem of a member's repeated fault. `unit` is the key under which `numbers` has the count."""
     span_s = now - times[0]
     return Problem(
         kind=kind,
@@ -110,6 +113,7 @@ def _recurring_problem(
 def leader_changes(entries: Sequence[JournalEntry], now: float) -> Iterator[Problem]:
     """Yield a problem if the leader changes repeatedly. Changes near a graceful leave or a start are ignored."""
     planned = [it.at for it in entries if it.kind == "deployment" or it.event == "left"]
+    # keyed by text, so that repeated entries for one election count once
     terms = {it.text: it for it in entries if it.kind == "leader" and now - it.at < _ELECTIONS_S}
     changes = [it for it in terms.values() if all(abs(it.at - at) > _HANDOVER_S for at in planned)]
     if is_recurring(sorted(it.at for it in changes), now, _ELECTIONS_MIN, _QUIET_S):
@@ -153,6 +157,7 @@ class DroppedEvents:
     def __init__(self, me: str, began: float) -> None:
         self._me = me
         self._sampled_at = began
+        # each pattern's cumulative drops over time
         self._samples: dict[str, Samples] = {}
 
     def check(self, totals: Mapping[str, int], now: float) -> Iterator[Problem]:
@@ -162,6 +167,7 @@ class DroppedEvents:
         self._samples = {pattern: (known or {}).get(pattern) or Samples(_DROPS_S) for pattern in totals}
         before, self._sampled_at = self._sampled_at, now
         for pattern, samples in self._samples.items():
+            # a new pattern had no drops at the previous check
             if known is not None and not samples.times:
                 samples.add(before, 0)
             samples.add(now, totals[pattern])

@@ -62,9 +62,12 @@ class MetricRule:
                 self._per = reader.word("|".join(_PER_S)) or reader.fail(f"one of {', '.join(_PER_S)}")
         elif len(terms) > 1:
             reader.fail("no ratio with absent")
+        # `_hold_s` is the clause `for`: how long the condition must hold. `_by` has the labels of the clause `by`.
         self._hold_s, self._by, where = 0.0 if self._test else _ABSENT_HOLD_S, tuple[str, ...](), {}
+        # "" is a bare metric, without a function. These terms have a window only if `over` gives one.
         window_s = None if functions <= {"", "min", "max", "absent"} else _WINDOW_S
         window_s = _SLOPE_WINDOW_S if "slope" in functions else window_s
+        # the start and end position of each clause read so far, by keyword
         clauses, start = dict[str, tuple[int, int]](), reader.position
         while keyword := reader.word("for|over|where|by"):
             if keyword in clauses and keyword != "where":
@@ -85,6 +88,7 @@ class MetricRule:
         if step_s and (window_s or 0) < 3 * _STEP_S:
             reader.fail(f"a window of at least {3 * _STEP_S:g}s for slope")
         names = list(dict.fromkeys(term.metric for term in terms))
+        # "*" keeps all labels; `_groups` merges the series later
         by = [*(self._by or ["*"]), "node", *(label for term in terms for label in term.labels)]
         self.query = MetricsQuery(names, where, by, window_s, step_s=step_s)
         self._is_leader_metric = all(name.startswith(_ZERO_WHEN_ABSENT) for name in names)
@@ -129,6 +133,7 @@ class MetricRule:
         if len(self._terms) > 1:
             sides = [{label for each in series if term.selects(each) for label in each.labels} for term in self._terms]
             dropped |= {label for term in self._terms for label in term.labels}
+            # the labels that only one side of the ratio has
             dropped |= sides[0] ^ sides[1] if all(sides) else set()
         groups = collections.defaultdict(list)
         for each in series:
@@ -159,6 +164,7 @@ class MetricRule:
         )
         if divisor:
             value = value / divisor[0] if value is not None and divisor[0] else math.nan
+        # None means a histogram without samples: the condition does not hold, but no evidence is missing.
         if value is None:
             return False, "", math.nan
         value *= _PER_S.get(self._per, 1)
@@ -168,6 +174,7 @@ class MetricRule:
         stated = f"{self._test.field} is {figure}{per}{'' if is_instantaneous else period}"
         if not math.isnan(value) and self._test.passes(value):
             return True, stated, value
+        # The test has failed. If any series lacks a value, that is missing evidence rather than a recovery.
         return None if any(map(math.isnan, (value, *(each.value for each in series)))) else False, stated, value
 
     def _finding(self, labels: dict[str, str], stated: str, value: float, series: list[MetricSeries]) -> AlertFinding:
@@ -207,6 +214,7 @@ def load_rules(
     Raises:
         ConfigError: An entry is invalid, or its name is taken.
     """
+    # fdn's own alerts also use "overflow" (beyond `alerts_max`) and "test" (`fdn alerts test`)
     taken = {*BUILTIN, "overflow", "test"}
 
     def section(key: str, lines: Iterable[str], parse: Callable[[NamedSentence], _T]) -> list[_T]:

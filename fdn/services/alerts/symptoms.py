@@ -36,9 +36,11 @@ _BURNS: Final = ((300, 30, 20.0), (3600, 300, 14.4), (21_600, 1800, 6.0))  # lon
 _ERRORS_MIN: Final = 10  # errors needed in the long window
 _PRESENT_ERRORS_MIN: Final = 3
 _RATIO_MAX: Final = 0.9  # caps the threshold, which a low objective would push above 100 % of the calls
+# present burn rate from which `error_budget` is critical, and below which it is a notice
 _CRITICAL_BURN: Final = 5.0
 _SETTLE_S: Final = 5.0  # delay before an alert fires, so that the present window lies within the fault
 _FAST_BURN_S: Final = 20.0  # how long the fastest burn rate must last if only the present window shows it
+# how long a lower error share must last if no pair of `_BURNS` windows shows it
 _SLOW_BURN_S: Final = 1800.0
 # a handler passes these on when its callee's node has died
 _NODE_LOSS_ERRORS: Final = ("Unreachable", "DeadlineExceeded")
@@ -87,6 +89,7 @@ class _Failures:
         self._budget = budget
         self.sources = tuple(sorted({node for node, it in reports if it.windows[1][1] > 0}))
         recent = [it for _, it in reports if it.windows[0][1]] or [it for _, it in reports]
+        # the error name of the report with the most recent errors, preferring a handler's report to a caller's
         self.error = max(recent, key=lambda it: (it.direction != "out", it.windows[0][1])).error
         self.failing_s = _failing_s([it for _, it in reports])
         self.age_s = error_age_s(it for _, it in reports)
@@ -97,6 +100,7 @@ class _Failures:
         self.burn = next((long_s for long_s, short_s, rate in _BURNS if self._burns(long_s, short_s, rate)), 0)
         counts = [(it.direction, *(it.present or (BURN_WINDOWS_S[0], *it.windows[0]))) for _, it in reports]
         shortest = _Window.of(counts)._replace(span_s=max(count[1] for count in counts))
+        # the windows of 30 s and 5 min, and that of 30 min only while a burn rate is exceeded
         longer = [self.windows[span_s] for span_s in BURN_WINDOWS_S[: 3 if self.burn else 2]]
         spans_s = [shortest.span_s, *BURN_WINDOWS_S]
         failed = [it for _, it in reports if it.windows[2][1]]
@@ -122,12 +126,14 @@ def _have_errors_ended(reports: list[ServiceErrors]) -> bool:
 
     Once true, the result stays true until there is a new error.
     """
+    # each is (direction, lower bound of the quiet seconds, upper bound, expected errors by span)
     known = [(it.direction, *it.quiet) for it in reports if it.quiet is not None]
     if not known or len(known) < len(reports):
         return False
     quiet_s, expected = min(it[1] for it in known), collections.defaultdict[tuple[str, int], float](float)
     for direction, own_s, _, counts in known:
         for index, ((span_s, long_s), count) in enumerate(zip(QUIET_SPANS_S, counts, strict=False)):
+            # Count a span only if all members have been quiet that long, and this member failed within `long_s` before.
             expected[direction, index] += count if span_s <= quiet_s > own_s - long_s else 0.0
     return max(expected.values(), default=0.0) >= _PRESENT_ERRORS_MIN
 
@@ -156,11 +162,13 @@ def _present_window(
         return None
     chosen = windows[index]
     share = max(chosen.share, recent_share)  # a window that holds only the tail of an outage understates it
+    # The errors have ended if a shorter window has far fewer than the chosen window's share or rate predicts.
     for shorter, span_s in zip(windows[:index], spans_s, strict=False):
         expected = max(share * shorter.calls, chosen.errors * min(1.0, span_s / max(1.0, chosen.span_s)))
         if expected >= _PRESENT_ERRORS_MIN * (shorter.errors + 1):
             return None
     if index == 0 and windows[1].span_s > chosen.span_s:
+        # the standard error of the share
         noise = math.sqrt(chosen.share * (1 - chosen.share) / max(1.0, chosen.calls))
         deviations = 2 if failing_s >= windows[1].span_s else 1  # calls from before the fault dilute the share
         return windows[1] if abs(windows[1].share - chosen.share) <= deviations * noise else chosen
@@ -303,6 +311,7 @@ def _retry_storms(services: Mapping[str, _Reports], just_lost: Collection[str]) 
         if retries < _RETRIES_MIN:
             continue
         span_s = max(it.retries[0] for _, it in callers)
+        # for a caller that reports no attempts, estimate them from its calls of the last 30 s
         tries = sum(it.retries[1] or it.windows[0][0] * span_s / BURN_WINDOWS_S[0] for _, it in callers)
         if (share := retries / max(1.0, tries - retries)) >= _RETRY_SHARE_MIN:
             yield Problem(
@@ -329,6 +338,7 @@ def _slow_services(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mappi
             continue
         # A new instance has no baseline of its own, and is compared with its siblings' baseline.
         usual_s, medians = statistics.median(usual), [it.median_s for it in fresh.values()]
+        # `usual_s` is nonzero only in a batch that is far above its own baseline
         if all(it.usual_s or it.median_s > max(WORSE_FACTOR * usual_s, min(medians) / 2) for it in fresh.values()):
             median_s, service = statistics.median(medians), next(iter(fresh.values())).service
             span_s = max(it.age_s + it.span_s for it in fresh.values())
@@ -356,9 +366,11 @@ def _stopped_traffic(services: Mapping[str, _Reports], vitals: Mapping[str, Vita
         if not steady or any((it.present[1] if it.present else it.windows[0][0]) for _, it in reports):
             continue
         silent_s = min(it.stopped[0] for it in steady)
+        # From 30 s of silence on, the 30 s window must be free of calls too.
         if _STOPPED_MIN_S <= silent_s < _STOPPED_MAX_S and (
             silent_s < 30 or not any(r.windows[0][0] for _, r in reports)
         ):
+            # handlers and callers count the same calls, so take the larger sum
             rate = max(sum(it.stopped[1] for it in steady if it.direction == side) for side in ("in", "out"))
             callers = sorted(
                 {name for it in vitals.values() for name, called in it.callees.items() if service in called}
@@ -383,6 +395,7 @@ def _stopped_traffic(services: Mapping[str, _Reports], vitals: Mapping[str, Vita
 
 def _exhausted_resources(vitals: Mapping[str, Vitals]) -> Iterator[Problem]:
     """Yield `resource_full` for each resource that is full, or is forecast to be."""
+    # problem ids by device; members that share a device name each other as causes, which groups their problems
     sharing = collections.defaultdict(list)
     for node, each in vitals.items():
         for name, it in each.resources.items():
@@ -390,6 +403,7 @@ def _exhausted_resources(vitals: Mapping[str, Vitals]) -> Iterator[Problem]:
     for node, each in vitals.items():
         for name, it in each.resources.items():
             show, unit = (str, "descriptors") if name == "descriptors" else (format_size, "bytes")
+            # memory has a `device` only when the figures are the container's
             is_container = name == "memory" and bool(it.device)
             user = f"the container of {node}" if is_container else node
             metric = "container_memory_working_bytes" if is_container else _METRICS.get(name, name)

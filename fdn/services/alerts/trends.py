@@ -29,6 +29,7 @@ GAP_MAX_S: Final = 90  # longest gap between samples; the errors of a longer gap
 _FORECASTS_S: Final = ((15, 30), (60, 120), (180, 240), (600, 540), (1800, 900), (5400, 2700), (86_400, 21_600))
 _SPAN_STEPS_MIN: Final = 5  # a span must hold this many sampling intervals, so short spans need frequent samples
 _SPIKES: Final = 20  # a noisy series is assumed to reach this many mean spike heights above its level
+# weight of each sample in the moving average of spike heights
 _NOISE_GAIN: Final = 1 / 20
 _NOISE_HALVING: Final = 0.005  # the noise at which a sample moves the smoothed level halfway towards itself
 _LEVEL_MIN: Final = 0.8
@@ -61,6 +62,7 @@ class ErrorWindows:
 
     def __init__(self, began: float) -> None:
         self._sampled_at = -math.inf
+        # the first `add` sees a gap, so `_restart` creates the other attributes
         self.add(began, 0, 0)
 
     def add(self, now: float, calls: float, errors: float) -> list[tuple[float, float]]:
@@ -80,6 +82,7 @@ class ErrorWindows:
         Args:
             past: The start, the calls and the errors of each step of the history, oldest first.
         """
+        # the totals before the first step
         calls, errors = calls - sum(step[1] for step in past), errors - sum(step[2] for step in past)
         self._restart(past[0][0])
         for index, (start, more_calls, more_errors) in enumerate(past):
@@ -111,7 +114,9 @@ class ErrorWindows:
             if 3 * failed * calls <= called * errors:
                 break
             total, totals = self._errors.at(earlier), self._errors.values
+            # the first and last sample with this total of errors: an error-free stretch
             first, last = (times[it] for it in (bisect.bisect_left(totals, total), bisect.bisect(totals, total) - 1))
+            # cross-multiplied: at the current ratio, the stretch would have had three errors or more
             if last - first >= _PRESENT_S and (self._calls.at(last) - self._calls.at(first)) * errors >= 3 * calls:
                 began = last  # the earlier errors had ended, so they belong to another fault
                 break
@@ -142,6 +147,7 @@ class ErrorWindows:
         # skip the last samples, which contain the stop itself
         times, end = self._calls.times, self._called_at - _STEADY_SLICE_S / 2
         edges = [end - index * _STEADY_SLICE_S for index in range(_STEADY_SLICES + 1)]
+        # Calls still arrive, or a slice has no sample of its own and would be pure interpolation.
         if self._called_at == self._sampled_at or len({bisect.bisect_right(times, it) for it in edges}) < len(edges):
             return 0.0, 0.0
         slices = [self._calls.at(edge) - self._calls.at(edge - _STEADY_SLICE_S) for edge in edges[:-1]]
@@ -172,6 +178,7 @@ class LatencySegments:
     def add(self, now: float, median_s: float) -> None:
         """Record the median latency of the calls since the last `add`."""
         segments, start, self._ended_at = self._segments, self._ended_at, now
+        # infinity keeps the first segment from being merged
         low, high = sorted(max(_SEGMENT_FLOOR_S, it) for it in (median_s, segments[-1][2] if segments else math.inf))
         segments.append((start, now, median_s))
         if high < _SEGMENT_FACTOR * low:
@@ -186,6 +193,7 @@ class LatencySegments:
     def _merge(self, index: int) -> None:
         """Merge the segment at `index` with the next one, weighting their medians by duration."""
         (start, middle, first_s), (_, end, second_s) = self._segments[index : index + 2]
+        # the total duration is capped, so that a very long segment still follows new medians
         weight = (end - middle) / min(end - start, max(end - middle, _BASELINE_SPAN_S))
         self._segments[index : index + 2] = [(start, end, first_s + weight * (second_s - first_s))]
 
@@ -209,8 +217,10 @@ class LatencyBaseline:
         if now - self._added_at > _BASELINE_RESET_S:
             self._medians.clear()
         if len(ordered := sorted(it for _, it in self._medians)) >= _BASELINE_COUNT_MIN:
+            # the upper quartile
             high_s = ordered[(len(ordered) - 1) * 3 // 4]
             if median_s > max(_SLOW_FACTOR * high_s, high_s + _SLOWER_MIN_S):
+                # never 0, which would mean "not slow"
                 return max(1e-6, ordered[len(ordered) // 2])
         if is_healthy and now - self._added_at >= _BASELINE_INTERVAL_S:
             self._medians.append((now, median_s))
@@ -261,6 +271,7 @@ class ResourceTrend:
         self._levels.add(now, level)
         if now - self._peak_at > _PEAK_MEMORY_S:
             self._peak = 0.0
+        # usage has fallen by more than noise explains, so the last high was a peak
         if level < self._high - _FALL - _SPIKES / 2 * noise:
             if self._peak < self._high < FULL and not self._was_full:
                 self._peak, self._peak_at = self._high, now
@@ -272,9 +283,11 @@ class ResourceTrend:
         if self._is_full:
             self._was_full = True
             return 0.0
+        # the share that spikes are expected to reach
         reach = max(share, level + _SPIKES * noise)
         if now - self._high_at > min(_PLATEAU_S, self.span_s):
             self.slope = 0.0
+        # Forecast only at a new high that clears the earlier peak, by a margin that shrinks near the limit.
         if now == self._high_at and reach > self._level_min and level > self._peak + min(_FALL, (1 - self._peak) / 3):
             for span_s, ahead_s in _FORECASTS_S:
                 slope = self._levels.slowest_rise(span_s) if span_s >= _SPAN_STEPS_MIN * step_s else 0.0
@@ -291,6 +304,7 @@ class ResourceTrend:
         older, last = self._before
         self._before = last, share
         middle = sorted((older, last, share))[1]
+        # how far the previous sample stood above both of its neighbours, capped at twice the median
         spike = min(last - middle, 2 * middle) if last > middle else 0.0
         self._noise += _NOISE_GAIN * (spike - self._noise)
         self._level += (middle - self._level) / (1 + self._noise / _NOISE_HALVING)

@@ -184,6 +184,7 @@ class _Onset:
     """
 
     def __init__(self, began: float) -> None:
+        # the start of the onset, and the last sample with a slow or failed call
         self._began = self._bad_at = began
         self._calls = Distribution()  # latencies since the onset
         self._errors = self._seen_errors = 0  # cumulative errors before the onset, and at the last sample
@@ -200,11 +201,13 @@ class _Onset:
         """
         calls, failed = self._calls, errors - self._errors
         was_slow = (calls.quantile(0.0) or 0.0) > self._slow_s
+        # Quantiles 0 and 1 are the minimum and maximum: even the slowest new call took under half the onset's median.
         has_eased = calls.count >= _BATCH_CALLS and 2 * (new.quantile(1.0) or math.inf) < (calls.quantile(0.5) or 0.0)
         if was_slow and has_eased and not failed:  # one of two overlapping faults has ended
             self._began, calls = self._bad_at, Distribution()
             self._calls = calls
         calls.merge(new)
+        # true only if every call since the onset was slow
         is_slow = (calls.quantile(0.0) or 0.0) > self._slow_s
         if new.count > 0 and (is_slow or errors > self._seen_errors):
             self._bad_at = now
@@ -220,6 +223,7 @@ class _Onset:
         is_slow = is_slow and calls.count >= _ONSET_SLOW_CALLS
         if not (is_slow or failed >= _ONSET_ERRORS) or now - self._began > _ONSET_S:
             return None
+        # The last two arguments of the batch are `age_s` and `span_s`.
         median_s, usual_s = calls.quantile(0.5) or 0.0, self._usual_s if is_slow else 0.0
         return CallBatch(
             service, calls.count, failed, median_s, usual_s, now - self._bad_at, self._bad_at - self._began
@@ -231,6 +235,7 @@ class _MethodStats:
 
     def __init__(self, began: float) -> None:
         self.durations = Distribution()  # cumulative, as of the last sample
+        # latencies since the last batch ended, at `batch_at`
         self.since_batch = Distribution()
         self.errors = 0  # cumulative, as of the end of the last batch
         self.batch: CallBatch | None = None
@@ -268,6 +273,8 @@ class HotKeyDetector:
 
 
 class _Totals(msgspec.Struct):
+    """The cumulative counts of one service and direction, or of one subject. `errors` counts by error name."""
+
     calls: int = 0
     retries: int = 0
     errors: collections.Counter[str] = msgspec.field(default_factory=collections.Counter)
@@ -286,6 +293,8 @@ class _TrafficStats:
         self._failed_at = self._retried_at = began
 
     def report(self, name: str, direction: str, totals: _Totals, now: float) -> ServiceErrors:
+        # runs at most once, for the most frequent of the new errors
+        """Record the cumulative totals as a sample, and return the report for the service or subject `name`."""
         for kind, _ in (totals.errors - self.errors).most_common(1):
             self.error = kind
             self._failed_at = now
@@ -328,6 +337,7 @@ class VitalsTracker:
     def __init__(self, began: float, batch_min_s: float = 0.0) -> None:
         self.sampled_at = self._began = began
         self._batch_min_s = batch_min_s
+        # by the result of `_key_of`: (service, "in" or "out"), or (subject, "event")
         self._traffic: dict[tuple[str, str], _TrafficStats] = {}
         self._methods: dict[str, _MethodStats] = {}
         # by target: the total of failed calls, and the time at which it last rose
@@ -367,6 +377,7 @@ class VitalsTracker:
                 self._traffic[key] = _TrafficStats(self.sampled_at)
             report = self._traffic[key].report(*key, totals.get(key, _Totals()), now)
             vitals.is_cold |= is_cold and bool(report.error)
+            # A service is reported if it had calls in the longest window, a subject if it had events in the last 5 min.
             if key[1] != "event" and report.windows[-1][0]:
                 vitals.errors.append(report)
             elif report.windows[1][0]:  # also without errors: these events count in the cluster's error share
@@ -394,6 +405,7 @@ class VitalsTracker:
             key = self._key_of(meter.activity, target, services)
             if key is None:
                 continue
+            # `key[0]` is the service; it is empty if no known service has the target
             if meter.activity == "call.out" and self._failed_recently(target, sum(by_kind.values()), now):
                 if key[0]:
                     vitals.wanted.append(key[0])
@@ -420,6 +432,7 @@ class VitalsTracker:
             del self._traffic[key]  # the subject is now counted under a wildcard pattern
             keys.update(it for it in totals if it[1] == "event" and "*" in it[0])
         for key in keys & totals.keys():
+            # backdated so that the next sample follows a gap, and the windows restart at the merged totals
             self._traffic[key] = _TrafficStats(now - 2 * GAP_MAX_S)
 
     def _key_of(self, activity: str, target: str, services: Collection[str]) -> tuple[str, str] | None:
@@ -436,6 +449,7 @@ class VitalsTracker:
     def _failed_recently(self, target: str, failures: int, now: float) -> bool:
         """Record a target's cumulative failures, and return whether they rose within the last `_RECENT_S`."""
         if failures > self._failures.get(target, (0, 0.0))[0]:
+            # after a gap in sampling, date the failures at the gap's start
             self._failures[target] = failures, now if now - self.sampled_at <= GAP_MAX_S else self.sampled_at
         return target in self._failures and now - self._failures[target][1] < _RECENT_S
 
@@ -458,6 +472,7 @@ class VitalsTracker:
                 method.healthy_calls = method.since_batch
             usual_s = method.baseline.add(now, median_s, is_healthy)
             earlier_s = method.batch.median_s if method.batch else 0.0
+            # 0.0 is `age_s`, which is filled in each time the batch is returned
             method.batch = CallBatch(self._services[target], calls, failed, median_s, usual_s, 0.0, span_s, earlier_s)
             if now - self.sampled_at > GAP_MAX_S:  # after a gap in sampling, the batch's calls may be long past
                 method.batch = None
@@ -487,6 +502,7 @@ class VitalsTracker:
 
     def _restore_methods(self, history: Iterable[MetricSeries], services: Collection[str]) -> None:
         errors: dict[tuple[str, float], float] = collections.defaultdict(float)  # by target and step
+        # histograms last, because they need the complete error counts
         for series in sorted(history, key=lambda it: it.kind == "histogram"):
             key = self._key_of_series(series, services)
             if not key or (series.labels["kind"], key[1]) != ("call", "in"):
@@ -533,6 +549,7 @@ class VitalsTracker:
         }
         for series in history:
             name = names.get(series.name, "")
+            # Memory with a device is the container's, which the history of this process's memory does not describe.
             if name not in resources or name in self._trends or (name == "memory" and resources[name][2]):
                 continue
             trend, limit = self._trends.setdefault(name, ResourceTrend()), resources[name][1]
@@ -557,6 +574,7 @@ def callee_problem_ids(
 
 def error_age_s(reports: Iterable[ServiceErrors]) -> float:
     """Return the seconds since the last sample with a new error; 0 if that is unknown."""
+    # `windows[2][1]` is the errors of the last 30 min
     return min((it.failed_s for it in reports if it.windows[2][1]), default=0.0)
 
 
@@ -565,14 +583,17 @@ def read_resources(data_dir: str, memory_bytes_max: int) -> dict[str, tuple[floa
     read = {name: it for name, each in process_readings("").items() if isinstance(it := each.series[()], int | float)}
     found = {}
     if rss := read.get("fdn_process_rss_bytes"):
+        # the memory that this process could reach; 2**60 stands for no known limit
         of_host = rss + read.get("fdn_host_memory_available_bytes", 2**60)
         of_container = read.get("fdn_container_memory_limit_bytes", of_host)
         found["memory"] = rss, (limit := min(of_host, of_container, memory_bytes_max or of_host)), ""
+        # report the container instead if it is nearer to its limit than the process
         if (shared := read.get("fdn_container_memory_working_bytes", 0)) / of_container > rss / limit:
             found["memory"] = shared, of_container, f"{os.uname().nodename}:container:{of_container}"
     if descriptors_max := read.get("fdn_process_max_fds"):
         if "fdn_process_open_fds" in read:
             found["descriptors"] = read["fdn_process_open_fds"], descriptors_max, ""
+        # counting the open descriptors needs a free one
         elif _has_no_descriptor_left():
             found["descriptors"] = descriptors_max, descriptors_max, ""
     with contextlib.suppress(OSError):
@@ -595,8 +616,10 @@ def _is_superseded(onset: CallBatch, batch: CallBatch | None, age_s: float) -> b
     """Return whether a full batch that ended `age_s` ago supersedes an onset: it shows the same fault, or its end."""
     if batch is None:
         return False
+    # the onset's last bad call came before the middle of the batch, so the batch shows the fault's end
     if onset.age_s > age_s + batch.span_s / 2:
         return True
+    # `usual_s` is nonzero if slow. A failing onset is superseded by a batch with at least half of its error share.
     return bool(batch.usual_s) if onset.usual_s else 2 * batch.errors / batch.calls >= onset.errors / onset.calls
 
 

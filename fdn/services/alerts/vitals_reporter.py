@@ -64,9 +64,11 @@ class VitalsReporter:
         self._drops = DroppedEvents(kernel.identity.name, kernel.started_at)
         self._warnings = EarlyWarnings(kernel.identity.name)
         self._data_plane_problems: list[Problem] = []
+        # runs `_read_data_plane` on the user's loop at each `refresh`
         self._reading = LoopReading(kernel.loop, self._read_data_plane)
         self._keys = HotKeyDetector()
         self._sampling: asyncio.Task[Vitals] | None = None
+        # the service names that the last sample was taken with; a request with a new name needs a new sample
         self._services: frozenset[str] = frozenset()
 
     async def report(self, services: frozenset[str], witnesses: frozenset[str]) -> Vitals:
@@ -85,6 +87,7 @@ class VitalsReporter:
         # therefore gets no timeout.
         late = asyncio.wait([last], timeout=_SAMPLE_TIMEOUT_S if witnesses else None)
         is_witness = kernel.identity.node in witnesses
+        # `asyncio.wait` does not cancel at its timeout, so a late sample keeps running for the next request
         _, found = await asyncio.gather(late, self._read_problems(as_witness=is_witness))
         vitals = last.result() if last.done() else Vitals(is_late=True)
         if is_witness:
@@ -146,6 +149,7 @@ class VitalsReporter:
             # keep the last consumer lag while a stream waits for its disk
             with contextlib.suppress(Error, TimeoutError):
                 await asyncio.wait_for(consumers.measure(), _LOOP_TIMEOUT_S / 2)
+        # the used share of the fullest subscription queue, by pattern
         queues: dict[str, float] = {}
         for subscription in kernel.events.subscriptions():
             queues[subscription.pattern] = max(subscription.used_share, queues.get(subscription.pattern, 0.0))
@@ -180,6 +184,7 @@ class VitalsReporter:
         for series in found:
             for point in series.points:
                 point.at += offset_s
+        # single points give no history to restore
         return found if any(len(series.points) > 1 for series in found) else []
 
     def _bounded(self, problems: list[Problem]) -> list[Problem]:

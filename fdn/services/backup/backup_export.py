@@ -54,6 +54,7 @@ class BackupExport:
         self.item = ""
         self.offset = 0
         self._items: dict[str, BackupItem] = {}
+        # a generator that runs the three phases as `read` consumes it
         self._records = self._all_records()
         self._buffer = bytearray()
 
@@ -80,6 +81,7 @@ class BackupExport:
     @property
     def is_complete(self) -> bool:
         """Whether all records have been gathered."""
+        # `_all_records` sets the items just before it yields the manifest
         return bool(self.manifest.items)
 
     def entry_counts(self) -> dict[str, int]:
@@ -142,6 +144,7 @@ class BackupExport:
         self.manifest.paused_s = round(kernel.loop.time() - began_at, 3)
         self.manifest.revision = max(it.revision for it in hooks if isinstance(it, ConsensusBackup))
         for result in (*results, *lasted):
+            # An fdn error only fails this attempt. `Denied` and all other exceptions end the backup.
             if isinstance(result, Error) and not isinstance(result, Denied):
                 return result.message
             if isinstance(result, BaseException):

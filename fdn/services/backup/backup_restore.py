@@ -42,6 +42,7 @@ def selected(items: Collection[BackupItem], only: Collection[str]) -> list[Backu
         return list(items)
     names: set[str] = set()
     for pattern in only:
+        # all key-value entries are one item, so a pattern for single keys selects that item
         wanted = KEYS if pattern.startswith(f"{KEYS}/") else pattern
         if not (found := {it.name for it in items if is_named(it.name, wanted)}):
             known = [it.name for it in items]
@@ -69,6 +70,7 @@ class BackupRestore:
         self._store = store_of(run)
         self._record = MetadataRecord(self._store, RESTORE_KEY, UnfinishedRestore)
         self._parser = RecordParser()
+        # the metadata record's revision as last read or written, and the bytes received so far
         self._revision = self.offset = 0
         self._written_at = 0.0
 
@@ -89,6 +91,7 @@ class BackupRestore:
         former, self._revision = await self._record.read(_TIMEOUT_S)
         self.run.is_same_cluster = manifest.cluster_id == self._kernel.identity.cluster_id
         is_repeated = former is not None and (former.backup, former.only) == (manifest.id, request.only)
+        # Another unfinished restore may be overridden only by `--replace` of everything (`[]`), or of the same items.
         if former is not None and not is_repeated and not (request.replace and request.only in ([], former.only)):
             options = "".join(f" --only {it}" for it in former.only)
             raise Conflict(
@@ -140,6 +143,7 @@ class BackupRestore:
         await self._verify(hooks)
         for hook in reversed(hooks):  # the permissions come last, because they may restrict this node
             await hook.commit()
+        # None deletes the mark
         await self._replace(None)
 
     async def stop(self, error: str) -> None:
@@ -162,7 +166,10 @@ class BackupRestore:
             await self._write_record("")
 
     async def _write_record(self, error: str) -> None:
-        """Write the restore's metadata record, with the current time and this error."""
+        """Write the restore's metadata record with the current time.
+
+        An empty `error` means that the restore is running.
+        """
         request = self._request
         record = UnfinishedRestore(
             self.run.id, request.manifest.id, request.file, request.only, self._kernel.wall(), error

@@ -73,6 +73,7 @@ class BackupSchedule:
         self._cron = Cron(settings.cron, settings.timezone) if settings.cron else None
         self._name = kernel.identity.name
         self._changed = asyncio.Event()
+        # wall time at which the running backup last wrote a block, or began
         self._progress_at = 0.0
         self.last: LastBackup | None = None
 
@@ -84,6 +85,7 @@ class BackupSchedule:
     def problems(self) -> Iterator[Problem]:
         """Report a failed attempt, and a last backup that is too old."""
         last, now = self.last, self._kernel.wall()
+        # `due` is 0 until a node's `_step` has started the schedule
         if last is None or not last.due:
             return
         is_silent = last.is_running and now > last.tried_at + _SILENT_S
@@ -94,9 +96,11 @@ class BackupSchedule:
                 reason=last.error or "the node has stopped during the backup",
                 look=_STATUS_COMMAND,
             )
+        # the age counts from the last run that found no data, the last backup, or the schedule's start
         since = last.tried_at if last.was_empty else last.at or last.due
         limit_s = self._settings.age_max_s
         if not limit_s and self._settings.dir:
+            # without `age_max_s`, the backup is too old once two scheduled times have passed
             limit_s = self._after(self._after(since)) + _SILENT_S - since
         if limit_s and now - since > limit_s and not (last.was_empty and now < self._next_at(last) + _SILENT_S):
             age = rough_duration(now - since)
@@ -138,6 +142,7 @@ class BackupSchedule:
             await done_within(wait_s, self._changed.wait())
 
     def _after(self, time: float) -> float:
+        """Return the next scheduled time after `time`."""
         return self._cron.first(time) if self._cron else time + (self._settings.every_s or _DAY_S)
 
     def _next_at(self, last: LastBackup) -> float:
@@ -168,6 +173,7 @@ class BackupSchedule:
         if last.due and (not self._settings.dir or now < self._next_at(last)):
             return self._next_at(last) - now if self._settings.dir else _POLL_S
         stored, revision = await self._record.read(_TIMEOUT_S)
+        # act only if the cached record is current; otherwise reload it and check again at once
         if (stored or LastBackup()) == last:
             if not last.due:
                 await self._record.replace(replace(last, due=now), revision, {}, _TIMEOUT_S)
@@ -256,6 +262,7 @@ def _prune(folder: Path, prefix: str, keep: int, newest: Path | None = None) -> 
     own = sorted(path for path in folder.iterdir() if pattern.fullmatch(path.name))
     complete = [path for path in own if path.suffix == ".fdn"]
     # A name that sorts after `newest` comes from a clock that was ahead, so it counts as oldest.
+    # `complete` is in order of time, which the stable sort keeps within each group.
     kept = sorted(complete, key=lambda path: newest is not None and path <= newest)[-keep:]
     for path in own:
         if path not in kept:

@@ -44,6 +44,7 @@ _HEADER: Final = struct.Struct(">BB16s")  # format, cipher and salt
 _PLAIN, _AES_GCM = 0, 1
 _LENGTH: Final = struct.Struct(">I")
 _LAST: Final = 1 << 31  # the bit in a block's length that flags the last block
+# a block on disk: compression and encryption can add a little to `BLOCK_BYTES`
 _STORED_BYTES_MAX: Final = BLOCK_BYTES + 4096
 _RECORD_BYTES_MAX: Final = 128 * 1024 * 1024
 _PASSPHRASE_BYTES_MAX: Final = 64 * 1024 * 1024
@@ -88,6 +89,7 @@ def _normalized(passphrase: bytes, *, required: bool = False) -> bytes:
     """Normalize a passphrase by undoing what an editor adds: a byte order mark, UTF-16, and final white space."""
     if passphrase.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         with contextlib.suppress(UnicodeDecodeError):  # random bytes may begin like a byte order mark
+            # `read_passphrase` may have stripped one byte of a final UTF-16 newline; pad to an even length
             passphrase = (passphrase + b"\n" * (len(passphrase) % 2)).decode("utf-16").encode()
     typed = passphrase.removeprefix(codecs.BOM_UTF8).rstrip()
     if required and not typed:
@@ -99,6 +101,7 @@ def _passphrase_variants(passphrase: bytes) -> Iterable[bytes]:
     """Return the encodings of a passphrase with which a backup may have been encrypted, the likeliest first."""
     typed = _normalized(passphrase)
     forms = [typed, passphrase]  # version 0.2.0 encrypted with the file's raw bytes
+    # also try the same text in the other of these two encodings
     for saved, other in (("utf-8", "cp1252"), ("cp1252", "utf-8")):
         with contextlib.suppress(UnicodeError):
             forms.append(typed.decode(saved).encode(other))
@@ -136,6 +139,7 @@ def framed(record: BackupRecord) -> bytes:
 
 def manifest_record(manifest: BackupManifest) -> BackupRecord:
     """Return the record that ends a backup."""
+    # the part, an empty item name, the kind, and one row without a key
     return BackupRecord(_MANIFEST, "", "manifest", [("", _encode(manifest))])
 
 
@@ -232,6 +236,7 @@ class BackupWriter:
         self._put(_LENGTH.pack(len(stored) | _LAST * is_last) + stored)
 
     def _put(self, data: bytes) -> None:
+        """Write data, followed by the next checksum of the chain."""
         self._checksum = _chained(self._checksum, data)
         self._stream.write(data + self._checksum)
         self.size += len(data) + _CHECK_BYTES
@@ -306,6 +311,7 @@ class BackupReader:
     def _inflated(self, stored: bytes) -> bytes:
         inflater = zlib.decompressobj()
         try:
+            # the limit guards against a decompression bomb; the extra byte reveals an oversized block
             data = inflater.decompress(stored, BLOCK_BYTES + 1)
         except zlib.error:
             raise self._damaged() from None
@@ -321,6 +327,7 @@ class BackupReader:
         return data
 
     def _verify(self, *chunks: bytes) -> None:
+        """Extend the checksum chain with `chunks`, and compare it with the checksum that follows in the stream."""
         self._checksum = _chained(self._checksum, *chunks)
         if self._read(_CHECK_BYTES) != self._checksum:
             raise self._damaged()

@@ -55,11 +55,13 @@ class BackupPart(Part):
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
         self._settings: BackupSettings = kernel.settings.section(declared.name)
+        # a run without an id, used only to reach the metadata store
         store = store_of(BackupRun(kernel, ""))
         self._last_record = MetadataRecord(store, LAST_KEY, LastBackup)
         self._restore_record = MetadataRecord(store, RESTORE_KEY, UnfinishedRestore)
         self._schedule = BackupSchedule(kernel, self._settings, self._last_record, self._new_export)
-        self._runs: dict[str, BackupExport | BackupRestore | BackupRun] = {}  # the least recently used first
+        # By id, the least recently used first. A bare `BackupRun` is a run that another member coordinates.
+        self._runs: dict[str, BackupExport | BackupRestore | BackupRun] = {}
         # each run's expiry timer
         self._timers: dict[str, asyncio.TimerHandle] = {}
         # the ids of the runs that a request is using now
@@ -210,6 +212,7 @@ class BackupPart(Part):
         changed = asyncio.Event()
 
         def on_change(record: UnfinishedRestore | None) -> None:
+            # Progress updates wake nobody. None always does, so that a stale flag file is removed.
             if (record is None) != (self._unfinished is None) or record is None:
                 changed.set()
             self._unfinished = record
@@ -227,6 +230,7 @@ class BackupPart(Part):
                 await (
                     offload(replace_file, folder / _FLAG_FILE, b"")
                     if is_set
+                    # True is `missing_ok`
                     else offload((folder / _FLAG_FILE).unlink, True)
                 )
 
@@ -238,6 +242,8 @@ class BackupPart(Part):
         access, key = self.kernel.access, requester_var.get()
         if access is not None and isinstance(key, bytes) and not access.keyring.may_change(key):
             raise Denied(f"only members send {request.NAME}", hint="use `fdn backup`")
+        # For this part itself: "watch" announces a restore, "schedule" reads the schedule, and an empty verb only tests
+        # that the member replies.
         if not request.part:
             if request.verb == "watch":
                 await self._store_flag(is_set=True)
@@ -246,6 +252,7 @@ class BackupPart(Part):
         id = f"served/{request.id[:100]}"
         if not isinstance(run := self._runs.get(id), BackupRun):
             run = BackupRun(self.kernel, request.id)
+            # evict the least recently used served runs, so that there is space for this one
             for old in [id for id, it in self._runs.items() if isinstance(it, BackupRun)][: -_SERVED_MAX + 1]:
                 self._forget(old)
         self._touch(id, run)
@@ -284,6 +291,7 @@ class BackupPart(Part):
     def _forget(self, id: str) -> None:
         if (run := self._runs.pop(id, None)) is not None:
             self._timers.pop(id).cancel()
+        # an export that a request is reading cannot be closed, because its generator is running
         if isinstance(run, BackupExport) and id not in self._busy:
             self._tasks.spawn(run.close())
 
@@ -293,10 +301,12 @@ class BackupPart(Part):
         if not isinstance(active := self._runs.get(id), kind) or id in self._busy:
             raise NotFound("this node has ended the run, or has restarted", hint="run the command again")
         self._touch(id, active)
+        # Mark the run as in use. The empty requester below makes this node send requests with its own permissions.
         self._busy.add(id)
         requester_var.set("")
         try:
             yield active
+        # Clear the busy mark before `_forget`, which does not close a busy export.
         except BaseException as error:
             self._busy.discard(id)
             self._forget(id)

@@ -140,6 +140,7 @@ class BackupStatus(msgspec.Struct):
     schedules: list[ScheduleInfo] | None = None
 
 
+# The third argument of `request` is the retry safety: "never" forbids automatic retries, and "read" allows them.
 @request("fdn.backup.begin", _CREATE, "never", audited=True)
 class BeginBackup(Request[str]):
     """Begins a backup that this node coordinates. The reply is its id."""

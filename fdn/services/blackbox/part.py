@@ -97,12 +97,15 @@ class BlackBoxPart(Part):
 
     async def handle_request(self, name: str, payload: Any) -> Any:
         query = read(payload, _BoxQuery)
+        # A local query returns the boxes that this node holds. Otherwise this node gathers them from all members.
         if query.local:
             held = (msgspec.msgpack.decode(each, type=_Box) for each in self._boxes.values())
             return [box for box in held if query.name in (box.node, box.name)]
         replies, coverage = await gather(self, name, query, list[_Box])
         members = self.kernel.control.last_view.members.values()
+        # `incarnation[0]` is the generation, which tells one start of a node from another
         running = {(member.node, member.incarnation[0]) for member in members if member.status == "alive"}
+        # the newest box of each node id and generation, with the members that hold it
         runs: dict[tuple[str, int], dict[str, Any]] = {}
         copies = [(holder, box) for holder, boxes in replies.items() for box in boxes]
         for holder, box in sorted(copies, key=lambda copy: -copy[1].at):
@@ -124,11 +127,13 @@ class BlackBoxPart(Part):
         memory = [*self._memory, (now, resident)]
         if count % _MEMORY_STEP == 0:
             self._memory.append((now, resident))
+        # a machine that lacks processors builds a box only every `_MEMORY_STEP` ticks
         if not recipients or (count % _MEMORY_STEP and kernel.control.is_starved()):
             return
         stacks = [stack for stack in folded_stacks(kernel.loop, _TASKS_MAX) if not stack.idle][:_STACKS_MAX]
         for stack in stacks:
             del stack.frames[:-_FRAMES_MAX]
+        # `offset_s` converts the spans' loop times to wall times
         notable, offset_s = list(kernel.recorder.spans.notable), now - kernel.loop.time()
         # memory counts in steps of 4 MiB, and the last element changes every `_MEMORY_STEP` ticks
         fingerprint = recipients, stacks, notable[-1:], resident >> 22, count // _MEMORY_STEP
@@ -136,6 +141,7 @@ class BlackBoxPart(Part):
             return
         self._sent = fingerprint
         box = _Box(now, memory, list(stacks), [], generation=kernel.identity.generation)
+        # the newest first, so that shortening drops the oldest
         for entry in reversed(notable):
             meter, began, seconds, *_, failure = entry
             rest = round(seconds * 1000, 3), trace_id_of(entry).hex(), failure.type if failure else ""
@@ -156,6 +162,7 @@ class BlackBoxPart(Part):
         # A member without a process id runs a version that keeps no boxes.
         able = [it.node for it in members.values() if it.neighbour and it.reachable and it.pid and not it.me]
         own_host = host(me)
+        # `node < me` puts the ids after this node's first, and then wraps around
         return sorted(able, key=lambda node: (host(node) == own_host, node < me, node))[:2]
 
 
@@ -164,4 +171,5 @@ def _resident_bytes() -> int:
         with open("/proc/self/statm", "rb", buffering=0) as file:
             return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
     except OSError:  # other systems report only the peak
+        # macOS reports bytes, and other systems KiB
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)

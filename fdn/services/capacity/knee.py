@@ -105,6 +105,7 @@ def find_knee(samples: Sequence[LoadSample], resources: InstanceResources) -> Kn
     variability = (1 + min(1.0, min(busy, key=lambda it: it.rate).variation if busy else 1.0)) / 2
     quiet = [it.loop_s / it.seconds for it in samples if not it.calls and it.seconds >= _SAMPLE_S_MIN]
     base_load = min(quiet) if quiet else resources.control_load
+    # `idle` is the share of a core in use without this service. From here on, `loop_s` is the seconds per call.
     idle, loop_s, is_own = _fit_loop_cost(
         [it for it in samples if it.calls or not busy], base_load, resources.runs_tasks
     )
@@ -115,9 +116,11 @@ def find_knee(samples: Sequence[LoadSample], resources: InstanceResources) -> Kn
     is_own = is_own or resources.holds_loop or loop_s <= 2 * _CALL_COST_S or resources.worker_cpu_s > loop_s
     limits: dict[Bottleneck, float] = {
         "workers": _ratio(resources.workers, mean_s),
+        # one interpreter can use one core at most
         "event loop": _ratio(min(1.0, resources.cores) - idle, loop_s),
         "cores": _ratio(resources.cores - idle, loop_s + min(mean_s, resources.worker_cpu_s)),
     }
+    # The handler's time includes waiting here, so the workers' busy time is derived from the queueing formula.
     if resources.has_inner_queue and busy:
         used = sum(_utilization(it.handler_s / it.seconds, resources.workers, variability) * it.seconds for it in busy)
         limits["workers"] = _ratio(sum(it.calls for it in busy), used)
@@ -129,6 +132,7 @@ def find_knee(samples: Sequence[LoadSample], resources: InstanceResources) -> Kn
     peak = max((it.rate for it in busy), default=calls / sum(it.seconds for it in samples))
     if math.isinf(limits[bottleneck]):
         return None
+    # a rate that has been served is a lower bound of the knee
     return Knee(max(limits[bottleneck], peak), bottleneck, peak, not is_own and bottleneck in ("event loop", "cores"))
 
 
@@ -195,5 +199,6 @@ def _contention(samples: Sequence[LoadSample], variability: float) -> float:
     capacity = min((peak * 1.02**step for step in range(1, 120)), key=fit)
     (error, own_s), waited_s = fit(capacity), wait_s(peak, capacity)
     # a call must last about as long as its own turn at the server, or longer
+    # An infinite capacity means no waiting, so its error is the total variance.
     is_explained = error < _UNEXPLAINED_MAX * fit(math.inf)[0] and own_s * capacity > 0.7
     return capacity if is_explained and waited_s > _WAIT_SHARE_MIN * (own_s + waited_s) else math.inf

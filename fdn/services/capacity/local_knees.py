@@ -48,8 +48,10 @@ async def own_knees(kernel: "Kernel", metrics: MetricsPart) -> list[InstanceKnee
     with contextlib.suppress(TimeoutError, RuntimeError, Error):  # the loop is blocked, or the node is not running
         parts = (await run_on(kernel.loop, kernel.node.stats, _LOOP_TIMEOUT_S)).parts
     has_thread = kernel.host.loop is not kernel.loop
+    # this runs on the control thread, so `thread_time` is that thread's processor time
     control_load = time.thread_time() / max(1.0, kernel.loop.time() - kernel.started_at) if has_thread else 0.0
     for last_s, step_s in _PERIODS:
+        # `load_seen` is the highest measured rate as a share of the knee; below `ROUGH_BELOW` the knee is a rough guess
         if all(it.load_seen >= ROUGH_BELOW for it in found.values()):
             break
         period: dict[str, Any] = {"last_s": last_s, "step_s": step_s, "members": [kernel.identity.node]}
@@ -88,6 +90,7 @@ def _knees(
             is_threaded = not any(it.is_coroutine or it.is_stream for it in service.methods.values())
             # the size of the process pool, or else of the thread pool; coroutines are limited only by `concurrency`
             workers = min(service.concurrency, pool.get("size") or (is_threaded and service.threads) or 2**31)
+        # with more admitted calls than workers, a call's measured time includes its wait for a worker
         has_queue = name not in inline and workers < service.concurrency
         resources = InstanceResources(
             workers=workers,
@@ -100,6 +103,7 @@ def _knees(
         )
         knee = find_knee(samples, resources)
         calls = sum(it.calls for it in samples)
+        # report no rate: there are too few calls, or other work's processor time distorts it
         if knee is None or knee.is_shared:
             knees.append(InstanceKnee(name, node, calls, is_shared=knee is not None))
         else:
@@ -112,6 +116,7 @@ def _knees(
 def _samples(service: str, inline: Collection[str], series: Sequence[MetricSeries]) -> list[LoadSample]:
     """Return one service's load in each interval. A plain `def` blocks the loop even while it uses no processor."""
     own: dict[float, Distribution] = {}
+    # All are keyed by the time of an interval. `held_s` is the time for which inline services blocked the loop.
     refused, held_s = collections.Counter[float](), collections.defaultdict[float, float](float)
     others = collections.defaultdict[float, float](float)
     for it in series:
@@ -128,6 +133,7 @@ def _samples(service: str, inline: Collection[str], series: Sequence[MetricSerie
                 refused[point.at] += int(point.value)
     return [
         LoadSample(
+            # the seconds that the processor counter has covered in this interval
             point.seconds if not point.rate else point.value / point.rate,
             max(0, times.count - refused[point.at]),
             times.sum,
@@ -157,6 +163,7 @@ def _worker_cpu_s(pool: Mapping[str, Any]) -> float:
     import psutil
 
     try:
+        # the first two of `cpu_times` are user and system time
         return float(sum(sum(psutil.Process(pid).cpu_times()[:2]) for pid in pool["pids"]) / pool["runs"])
     except psutil.Error:
         return 0.0

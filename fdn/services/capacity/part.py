@@ -39,6 +39,7 @@ _HISTORY_S: Final = 28 * DAY_S
 _POINTS_MAX: Final = 150_000  # points in one metrics query
 _FIRST_EXPORT_S: Final = 10.0  # delay before the first export
 _EXPORT_TIMEOUT_S: Final = 20.0
+# an exported report is dropped after this many intervals without a refresh
 _STALE_INTERVALS: Final = 5
 
 
@@ -82,6 +83,7 @@ class CapacityPart(Part):
 
     def stats(self) -> CapacityStats:
         at, report = self._exported
+        # `callees` has one key for each local service
         own = (
             self.kernel.dispatcher.callees() if self._now() - at < _STALE_INTERVALS * self._settings.interval_s else ()
         )
@@ -121,6 +123,7 @@ class CapacityPart(Part):
 
         def demand(last_s: float, step_s: float, services: int) -> MetricsQuery:
             last_s = min(last_s, step_s * _POINTS_MAX / max(1, services))
+            # the two None are `until` and `members`: up to now, from all members
             return MetricsQuery(["fdn_messages_total"], INCOMING, ["service"], last_s, None, step_s, None, timeout_s)
 
         count = len(self._survey.knees.keys() | self.kernel.dispatcher.callees().keys())
@@ -144,6 +147,7 @@ class CapacityPart(Part):
 
             is_whole = all(reason in ("left", "dead") for reason in month.missing.values())
             found = weeks() if self.kernel.host.loop is self.kernel.loop else await offload(weeks)
+            # an incomplete result is used, but counts as old, so that the next survey refreshes it
             self._weeks = self._now() if is_whole else -math.inf, found
         self._survey = _Survey(
             self._now(), dict(knees), {it.labels["service"]: it.points for it in hour.series}, missing
@@ -155,6 +159,8 @@ class CapacityPart(Part):
         It is fetched from the first member by name, so that one survey serves all exporting nodes.
         """
         settings, has_failed = self._settings, False
+        # all services, with an `age_max_s` just below the interval, and a `timeout_s` that fits within the outer
+        # request's
         request = GetCapacity("", settings.utilization, settings.interval_s * 0.9, _EXPORT_TIMEOUT_S / 4)
         await sleep_on(self.kernel.host.loop, min(_FIRST_EXPORT_S, settings.interval_s))
         while True:
@@ -162,6 +168,7 @@ class CapacityPart(Part):
             first = [it.node for it in sorted(living, key=lambda it: it.name)[:1]]
             try:
                 result = await self.ask_all(request, members=first, timeout_s=_EXPORT_TIMEOUT_S)
+                # without a reply from that member, this node runs the survey itself
                 reports = [request.read_reply(it) for it in result.answers.values()] or [await self._get(request)]
                 self._exported, has_failed = (self._now(), reports[0]), False
             except Error as error:

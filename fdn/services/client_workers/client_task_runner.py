@@ -63,6 +63,7 @@ class _ForeignParameter(inspect.Parameter):
     def __init__(self, name: object, kind: Any) -> None:
         if not isinstance(name, str) or not name:
             raise ValueError(f"{name!r:.100} is not a valid parameter name")
+        # the base class accepts only Python names, so it gets a dummy, which the property `name` hides
         super().__init__("foreign", kind, default=None)
         self._foreign_name = name
 
@@ -105,6 +106,7 @@ def read_offer(name: str, options: Mapping[str, Any], now: float) -> WorkerOffer
     try:
         wire = msgspec.convert(options, _WireOptions)
         kinds: dict[str, Any] = dict.fromkeys(wire.parameters, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+        # `per` and `unique` name parameters, so the signature must have those, even if the worker did not list them
         if per := options.get("per"):
             kinds.setdefault(per, inspect.Parameter.KEYWORD_ONLY)
         unique = options.get("unique") or ()
@@ -113,6 +115,7 @@ def read_offer(name: str, options: Mapping[str, Any], now: float) -> WorkerOffer
         parameters = [_ForeignParameter(key, kind) for key, kind in kinds.items() if not str(key).startswith(HEADER)]
         vars(placeholder)["__signature__"] = inspect.Signature(parameters)
         chosen = {key: it for key, it in options.items() if key not in own}
+        # the exception classes that are never retried
         final = () if wire.retry_timeouts else DeadlineExceeded
         definition = define_task(placeholder, name=name, slots=wire.slots, no_retry=final, **chosen)
         # check that the leader will be able to decode the policy
@@ -164,9 +167,11 @@ class ClientTaskRunner(TaskRunner):
         self._renew_pull()
 
     def _read(self, packed: bytes, grant: TaskGrant) -> dict[str, Any]:
+        """Decode nothing: `_send` passes the encoded arguments on to the worker."""
         return {}
 
     def _capacity(self) -> int:
+        """Return the base capacity, less the free slots of blocked workers."""
         unusable = (offer.slots - it.capacity(offer.slots) for it, offer in self.offers.items() if not it.is_leaving)
         return super()._capacity() - sum(unusable)
 
@@ -189,6 +194,7 @@ class ClientTaskRunner(TaskRunner):
         free = [it for it in slots if it.running < slots[it]]
         if not free:  # a worker has left since the pull, or is blocked
             raise RunInterrupted(RunReport(grant.token, "stopped"))
+        # Prefer a worker with usable capacity, and then the lowest share of slots in use.
         worker = min(free, key=lambda it: (it.running >= it.capacity(slots[it]), it.running / slots[it]))
         body: dict[str, Any] = {"id": grant.id, "attempt": grant.runs + 1}
         if self.offers[worker].is_packed:
@@ -230,6 +236,7 @@ class ClientTaskRunner(TaskRunner):
             context.progress(progress.done, progress.total, progress.message)
 
     def _next_arguments(self, error: BaseException, packed: bytes) -> bytes:
+        """Return the new arguments that the worker has sent for a retry, or empty bytes to keep the present ones."""
         if (arguments := error.facts.pop("retry_arguments", None) if isinstance(error, Error) else None) is None:
             return b""
         try:
@@ -242,5 +249,6 @@ class ClientTaskRunner(TaskRunner):
         is_final = isinstance(error, Error) and error.facts.pop("no_retry", False) is True
         report = super()._failure_report(grant, error, may_retry=may_retry and not is_final)
         if isinstance(error, Error) and isinstance(backoff_s := error.facts.get("retry_after_s"), int | float):
+            # clamp the worker's value to between 0 and about 95 years
             report.pause_s = min(max(0.0, backoff_s), 3e9)
         return report

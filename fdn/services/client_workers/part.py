@@ -102,6 +102,7 @@ class ClientWorkersPart(Part):
             result = await get_task_with_result(tasks, GetTask.from_client(payload))
             self._authorize(peer, call.to, payload)  # the rules may have changed during a long wait
         packed = msgspec.msgpack.encode(result)
+        # None means that the result fits into one message
         if (large := split_into_chunks(packed, kernel.settings)) is None:
             return msgspec.Raw(packed)
         for chunk in large:
@@ -145,6 +146,7 @@ class ClientWorkersPart(Part):
         """
         limit = self.kernel.settings.calls.client_services_max
         if len(self._runners) >= limit:
+            # `offers` has the runner's workers, and `held` its runs
             for name in [name for name, it in self._runners.items() if not it.offers and not it.held]:
                 self._pull_number = max(self._pull_number, self._runners.pop(name).pull_number + 1)
                 tasks.detach(name)

@@ -74,6 +74,7 @@ class TaskWorker(ServedName):
         # No local limit: the node enforces the slots, and a job that queued here could expire without a reply.
         super().__init__("task", client._core.new_number(), concurrency=2**31, handler=self)
         self.name = TASK_PREFIX + name
+        # the options of the SUBSCRIBE, which the node checks in `read_offer`
         self.offer_body = {key: _plain(it) for key, it in options_of(function).items() if key not in LOCAL_OPTIONS}
         self.offer_body["slots"] = slots_of(definition, TaskSettings())[0]
         self.offer_body["parameters"] = definition.policy().parameters
@@ -86,9 +87,11 @@ class TaskWorker(ServedName):
         self._confirmed_at = -math.inf
         self._definition = definition
         self._function = function_of(definition)
+        # runs the function for the asyncio client; the blocking client calls it directly
         self._place = FunctionExecutor(Runner(), name, function=self._function)
 
     def validate(self, job: ClientJob) -> None:
+        """Accept a job with or without a request stream, because large arguments arrive as one."""
         return None
 
     def on_confirmed(self) -> None:
@@ -148,8 +151,10 @@ class TaskWorker(ServedName):
             raise _not_retryable(error) from None
         if len(packed) <= _INLINE_RESULT_BYTES_MAX:
             return msgspec.Raw(packed)
+        # `_run_steps` runs an operation that may wait; `_run_now` calls a function of the core that never waits.
         for _, chunk in chunks_of(packed):
             await resolved(client._run_steps(client._operations.put_reply(job, chunk)))
+        # the streamed reply ends here, so there is no value to return
         client._run_now(client._core.end_reply, job, client._clock())
         return None
 
@@ -188,6 +193,7 @@ class TaskWorker(ServedName):
         return msgspec.msgpack.decode(joined)
 
     def _supply(self, job: ClientJob, about: FunctionRun, kind: type) -> TaskContext | Context:
+        """Return the value to inject for a parameter of the type `kind`."""
         client = self._client
         if kind is Context:
             scope = current_scope() or Scope()
@@ -207,6 +213,7 @@ class TaskWorker(ServedName):
         )
 
         def on_signal() -> None:
+            # a job that is over while its handler still runs needs no reply any more
             context.is_cancelled = job.is_cancelled or (job.over and not job.done)
 
         job.signal.add(on_signal)

@@ -78,7 +78,8 @@ def contracts_of(app: AppContents, injectables: Mapping[type, object]) -> Iterat
             yield _stored_call("actor", method.target, actor.name, app.name, function, names), actor
     for model in app.models:
         first, *others = (_input_shape(it.target) for it in app.models if it.name == model.name)
-        field = ShapeField("input", first if all(it == first for it in others) else ANY, True)  # versions may differ
+        # True is `is_required`; versions of a model with different inputs give `ANY`
+        field = ShapeField("input", first if all(it == first for it in others) else ANY, True)
         definition = definition_of(model.target) if model.target else ""
         yield Contract("service", model.name, definition, app.name, parameters=(field,)), None
 
@@ -105,6 +106,7 @@ def _methods(name: str, target: Any) -> Iterator[tuple[str, Callable[..., Any]]]
     for attribute in dir(cls):
         if not attribute.startswith("_") and inspect.isroutine(method := getattr(cls, attribute, None)):
             is_bound = isinstance(inspect.getattr_static(cls, attribute), staticmethod | classmethod)
+            # binding to the class in place of an instance hides `self` from the signature
             yield f"{name}.{attribute}", method if is_bound else types.MethodType(method, cls)
 
 
@@ -133,6 +135,7 @@ def _fields(function: Callable[..., Any], names: Iterable[str], hints: Mapping[s
         ShapeField(
             it.name,
             shape_of_type(hints.get(it.name, Any)),
+            # `is_required`
             it.default is it.empty and it.kind not in (it.VAR_POSITIONAL, it.VAR_KEYWORD),
         )
         for it in map(declared.__getitem__, names)

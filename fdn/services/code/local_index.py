@@ -37,6 +37,7 @@ _PRIVATE_KEY: Final = re.compile(r"(?<=PRIVATE KEY-----)[^-]+(?=-----END)")
 def source_files(root: Path, skipped: Collection[str] = ()) -> Iterator[tuple[str, str]]:
     """Yield the module name and the path of a file, or of each Python file below a folder."""
     base = root if root.is_dir() else root.parent
+    # climb to the folder above the top package, from which module names start
     while (base / "__init__.py").exists() and base != base.parent:
         base = base.parent
     for folder, folders, files in os.walk(root) if root.is_dir() else [(str(root.parent), [], [root.name])]:
@@ -77,9 +78,11 @@ class LocalCodeIndex:
         self._settings, self._node = settings, node
         self._digest = functools.cache(lambda source: str(source.digest))
         self._outlines: dict[tuple[str, str], ModuleOutline] = {}
+        # the sources that `modules` has listed, by name and digest; only these can be searched or read
         self._offered: dict[tuple[str, str], ModuleSource] = {}
         self._warnings: list[str] = []
         self._parsing = threading.Lock()
+        # set by the part when it closes, so that a search in progress stops parsing
         self.is_closed = False
 
     def modules(self, query: ReadModules, packages: Collection[str]) -> NodeModules:
@@ -108,6 +111,7 @@ class LocalCodeIndex:
         """
         # the longest literal part of each glob
         substrings = [max(re.split(r"[*?]|\[.*\]", word), key=len) for word in query.words]
+        # a module with `import *` may re-export any name, so it is always parsed
         substrings += [f".{verb}(" for verb in SENDING_METHODS if query.verbs] + ["import *"]
         found, parsed, remaining = [], [], self._settings.matches_max
         for key in query.modules:
@@ -133,6 +137,7 @@ class LocalCodeIndex:
     def text(self, query: ReadSource) -> SourceText:
         """Return lines of a module, or its stub, with credentials redacted."""
         source = self._source(query.module, query.digest)
+        # blank out private keys, but keep their line breaks, so that line numbers stay right
         text = _PRIVATE_KEY.sub(lambda found: "\n" * found[0].count("\n"), source.text)
         try:
             lines = (stub_of(text) if query.as_stub else text).removesuffix("\n").split("\n")
@@ -156,6 +161,7 @@ class LocalCodeIndex:
                 self._warnings.append(
                     f"code.include of {self._node}: {entry!r} is no package or path with Python files"
                 )
+            # one more than the limit, so that `modules` notices the excess and warns
             for name, path in files[: self._settings.modules_max + 1]:
                 if source := read_source(name, path):
                     found.setdefault(name, source)

@@ -32,6 +32,7 @@ def reaches(name: str, contract: Contract) -> bool:
         return name == contract.name
     ones, others = name.split("."), contract.name.split(".")
     for one, other in zip(ones, others, strict=False):
+        # in a subject, `>` matches all remaining tokens, and `*` matches one
         if ">" in (one, other):
             return True
         if one != other and "*" not in (one, other):
@@ -64,12 +65,14 @@ class CodeLookup:
     def __init__(self, outlines: Iterable[tuple[ModuleOutline, tuple[str, ...]]]) -> None:
         self._outlines = sorted(outlines, key=lambda each: (each[0].name, each[0].digest))
         self._defined = {each.name for outline, _ in self._outlines for each in outline.definitions}
+        # the full name that each `module.alias` stands for
         self._imports = {f"{it.name}.{name}": full for it, _ in self._outlines for name, full in it.imports.items()}
         self._stars = {outline.name: outline.stars for outline, _ in self._outlines if outline.stars}
 
     def origins(self, name: str) -> set[str]:
         """Return a dotted name, and each name that imports and re-exports lead to. The search stops at a definition."""
         found, waiting = {name}, [name]
+        # the limit bounds the search on cyclic or very wide imports
         while waiting and len(found) < 1000:
             parts = (current := waiting.pop()).split(".")
             for end in range(1, len(parts) + 1) if current not in self._defined else ():
@@ -111,6 +114,7 @@ class CodeLookup:
             if hits := origins & names.keys():
                 yield replace(caller, callee=names[min(hits)]), site
             elif site.is_open and _last(site.callee) in methods and not origins & self._defined:
+                # only the method's name matches; "?" stands for the unknown class
                 yield replace(caller, evidence="possible", callee=f"?.{_last(site.callee)}"), site
 
     def cluster_calls(self, contract: Contract) -> Iterator[tuple[CodeCaller, CallSite]]:
@@ -120,6 +124,7 @@ class CodeLookup:
                 continue
             if reaches(site.callee, contract):
                 yield caller, site
+            # the source may name a task or an actor by its Python object rather than by a string
             elif contract.kind in ("task", "actor") and contract.definition in self.origins(site.callee):
                 yield replace(caller, callee=contract.name), site
 
@@ -128,6 +133,7 @@ class CodeLookup:
             for site in outline.calls:
                 if bool(site.verb) == over_cluster:
                     place = outline.name, site.line, outline.digest, nodes
+                    # "read" is the evidence: found in the source, as opposed to "seen" in real calls
                     yield CodeCaller("read", site.caller, site.callee, site.verb, *place), site
 
 

@@ -19,6 +19,7 @@ __all__ = ("SENDING_METHODS", "CallSite", "CodeDefinition", "ModuleOutline", "ou
 # the methods of a node or client that send over the cluster
 SENDING_METHODS: Final = ("call", "cast", "stream", "publish", "submit", "proxy", "actor")
 _Function: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef
+# the syntax nodes whose direct children count as "passed" in `CallSite.use`
 _PASSING: Final = ast.Call | ast.keyword | ast.List | ast.Tuple | ast.ListComp | ast.GeneratorExp | ast.Lambda
 _SIGNATURE_MAX: Final = 300
 
@@ -175,6 +176,7 @@ class _OutlineBuilder:
                 # a decorator without parentheses is a call with one argument
                 calls += [(ast.copy_location(ast.Call(it, [it], []), it), scope) for it in _bare_decorators(node)]
                 body = set(node.body)
+                # only the body is in the new scope; decorators, defaults and bases belong to the outer one
                 waiting += [(it, inner if it in body else scope) for it in reversed([*ast.iter_child_nodes(node)])]
                 continue
             if isinstance(node, _PASSING | ast.Await):
@@ -203,6 +205,7 @@ class _OutlineBuilder:
         if not isinstance(node, ast.ClassDef):
             given = node.args
             for each in filter(None, (*given.posonlyargs, *given.args, *given.kwonlyargs, given.vararg, given.kwarg)):
+                # `self` and `cls` resolve to the class; other parameters are of unknown origin
                 inner.names[each.arg] = scope.name if kind == "method" and each.arg in ("self", "cls") else None
         return inner
 
@@ -213,6 +216,7 @@ class _OutlineBuilder:
                 full = alias.name if alias.asname else name
                 self._modules.add(name)
             else:
+                # each leading dot after the first climbs one package
                 base = self._package.rsplit(".", node.level - 1)[0] if node.level else ""
                 module = ".".join(filter(None, (base, node.module)))
                 if alias.name == "*":
@@ -258,6 +262,7 @@ class _OutlineBuilder:
         node = self._value(node, scope)
         parts = node.values if isinstance(node, ast.JoinedStr) else [node]
         text = "".join(it.value if isinstance(it, ast.Constant) and isinstance(it.value, str) else "*" for it in parts)
+        # Drop an `@node` suffix. The result is empty if the first token is unknown, or if the text is no name.
         tokens = ["*" if "*" in token else token for token in text.partition("@")[0].split(".")]
         return "" if tokens[0] == "*" or " " in text else ".".join(tokens)
 
@@ -266,6 +271,7 @@ class _OutlineBuilder:
         function, caller, line = call.func, scope.name, call.lineno
         callee = self._dotted(function, scope)
         keywords = tuple(each.arg or "" for each in call.keywords)
+        # an empty keyword is `**kwargs`; -1 means that the count is unknown
         positional = -1 if "" in keywords or any(isinstance(it, ast.Starred) for it in call.args) else len(call.args)
         use = self._uses.get(call, "plain")
         if not isinstance(function, ast.Attribute):
@@ -278,6 +284,7 @@ class _OutlineBuilder:
                     return [CallSite(f"{name}.{method}", caller, line, verb)]
                 if verb == "proxy" and named and (name := self._target(named[0], scope)):
                     return [CallSite(f"{name}.{method}", caller, line, verb)]
+        # any receiver but an imported module counts as an object of unknown class
         is_open = not (isinstance(function.value, ast.Name) and function.value.id in self._modules)
         if (
             positional > 0
@@ -286,6 +293,7 @@ class _OutlineBuilder:
             and callee.split(".")[-2][:1].isupper()
         ):
             positional = -1  # possibly `Base.method(self)`
+        # a callee that starts with a dot has an unknown receiver
         sites = [CallSite(callee or f".{method}", caller, line, "", is_open, positional, keywords, use=use)]
         # the first five name their target in the first argument; `proxy` and `actor` were handled above
         if method in SENDING_METHODS[:5] and call.args and is_open:

@@ -29,6 +29,7 @@ from fdn.transports.offload import offload
 
 __all__ = ("CodePart",)
 
+# the values of `CodeCaller.evidence`, in the order in which callers are listed
 _EVIDENCE: Final = ("read", "seen", "possible")
 _SOURCES_MAX: Final = 20  # versions and definitions in one reply
 _INCLUDE: Final = "the index holds the modules that the nodes have imported; the setting code.include adds others"
@@ -70,7 +71,9 @@ class CodePart(Part):
     @responds_to(asked.ListRunning)
     async def _running(self, query: asked.ListRunning) -> CodeAnswer[ModuleVersion]:
         gather, name = self._new_query(query), normalize_name(query.name)
+        # `list_modules` fills `members_by_module`, which maps (module, digest) to member names
         await gather.list_modules(name, indexed=False)
+        # no module has this full name, so try it as a suffix
         if name and not gather.members_by_module:
             await gather.list_modules(indexed=False)
             known = gather.members_by_module
@@ -80,6 +83,7 @@ class CodePart(Part):
                 raise _not_found(f'no node has imported a module "{name}"', name, (it for it, _ in known), gather, hint)
         versions = collections.Counter(module for module, _ in gather.members_by_module)
         return gather.reply(
+            # the last two arguments are `is_mixed` and `is_exact`
             ModuleVersion(*key, nodes, versions[key[0]] > 1, key not in gather.inexact)
             for key, nodes in gather.members_by_module.items()
         )
@@ -138,6 +142,7 @@ class CodePart(Part):
         if not any(module == name for module, _ in gather.members_by_module):
             await gather.list_modules(name)  # an installed module
         found = [
+            # the whole module: from line 1 to beyond any end
             CodeDefinition(name, "module", 1, 2**31, "", name, digest, nodes)
             for (module, digest), nodes in gather.members_by_module.items()
             if module == name
@@ -177,6 +182,7 @@ async def _resolve(
     words.update(it for it in name.split(".")[-2:-1] if it.isidentifier())
     await gather.list_modules()
     lookup = await _lookup(gather, words)
+    # the name is an import alias, so search for the original names too
     if renamed := {it.rpartition(".")[2] for it in lookup.origins(name)} - words:
         lookup = await _lookup(gather, words | renamed)
     if not (found := lookup.definitions(name, handlers)) and must_exist:
@@ -185,6 +191,7 @@ async def _resolve(
 
 
 def _is_named(contract: Contract, name: str) -> bool:
+    """Return whether `name` denotes a handler. A subscription that starts with a wildcard must be named exactly."""
     is_subject = contract.kind == "subscription"
     return name in (contract.name, contract.owner) or (
         is_subject and contract.name[0] not in "*>" and reaches(name, contract)
@@ -214,6 +221,7 @@ def _not_found(
     message: str, name: str, known: Iterable[str], gather: CodeScatterGather, hint: str = _INCLUDE
 ) -> NotFound:
     """Return a `NotFound` that names the silent members, and suggests a close match from `known`."""
+    # the reply is built only for its missing members and warnings
     gaps, near = gather.reply([name]), difflib.get_close_matches(name, set(known) - {name}, n=1, cutoff=0.75)
     silent = f" (no answer from {', '.join(gaps.missing)})" if gaps.missing else ""
     return NotFound(

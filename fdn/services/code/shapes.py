@@ -42,7 +42,9 @@ _SCALARS: Final = {
     kinds.UUIDType: "UUID",
     kinds.DecimalType: "Decimal",
 }
+# the kinds that can be decoded from a string
 _AS_TEXT: Final = ("datetime", "date", "time", "timedelta", "UUID", "Decimal")
+# pairs of a sent kind and another kind as which it always decodes
 _WIDENINGS: Final = {
     *((kind, "str") for kind in _AS_TEXT if kind != "datetime"),
     *(("int", "float"), ("int", "Decimal"), ("float", "Decimal")),
@@ -131,6 +133,7 @@ def _shape(info: Any, within: tuple[type, ...]) -> WireShape:
         case kinds.StructType() | kinds.DataclassType() | kinds.TypedDictType() | kinds.NamedTupleType():
             fields = [ShapeField(it.encode_name, _shape(it.type, (*within, cls)), it.required) for it in info.fields]
             if isinstance(info, kinds.StructType) and info.tag is not None:
+                # the tag is required only in an array-like struct, where it takes the first position
                 fields.insert(0, ShapeField(str(info.tag_field), shape_of_value(info.tag), info.array_like))
             is_tuple = isinstance(info, kinds.NamedTupleType)
             is_closed = getattr(info, "forbid_unknown_fields", is_tuple)
@@ -195,6 +198,7 @@ def shape_mismatches(sent: WireShape, accepted: WireShape, path: str) -> Iterato
     elif accepted.kind == "union":
         reasons = [(each, list(shape_mismatches(sent, each, path))) for each in accepted.items]
         if all(found for _, found in reasons):
+            # no alternative fits, so report the closest one of the same kind
             alike = [found for each, found in reasons if each.kind == sent.kind]
             yield from min(alike, key=len, default=[f"{path} is sent as {sent}, and read as {accepted}"])
     elif sent.kind == accepted.kind:
@@ -207,6 +211,7 @@ def shape_mismatches(sent: WireShape, accepted: WireShape, path: str) -> Iterato
                 yield f"{path} is read with the limit {name}={limit:g}, which its sender does not keep"
     elif (sent.kind, accepted.kind) in (("record", "dict"), ("tuple", "list")):
         for field in sent.fields:
+            # `items[-1]` is the item of a list, or the value of a dict
             yield from shape_mismatches(field.shape, accepted.items[-1], f"{path}.{field.name}")
     elif (sent.kind, accepted.kind) in (("dict", "record"), ("list", "tuple")):
         for field in accepted.fields:
@@ -233,6 +238,8 @@ def _field_mismatches(sent: WireShape, accepted: WireShape, path: str) -> Iterat
     for field in (it for key, it in given.items() if key not in wanted):
         if accepted.is_closed:
             yield f"{path}.{field.name} is sent, and {accepted} refuses it".lstrip(".")
+        # A dropped field seems renamed if a new optional field has its shape. An empty `path` means a handler's own
+        # parameters, which are exempt.
         elif path and (renamed := next((it for it in defaulted if it.shape == field.shape), None)):
             yield RenamedField(f"{path}.{field.name} is dropped, and {path}.{renamed.name} takes its default")
 

@@ -78,6 +78,7 @@ class ClusterConfig(Handle, Generic[_C]):
             if seen != last and not (last and reply.get("cut_off")):
                 last = seen
                 yield self._schema.build(_values(reply))
+            # a long poll: the node holds the request while its values still match `token`
             reply = await self._send_request(GetConfig(self._schema.name, after=reply["token"]), self._watch_port)
 
     async def set(
@@ -204,7 +205,9 @@ class LiveConfig(ClusterConfig[_C]):
     def __init__(self, schema: ConfigSchema, ask: Port, mirror: WorkerMirror) -> None:
         super().__init__(schema, ask)
         self._mirror = mirror
+        # the stored values behind `now`, by path, from which a worker process builds its first snapshot
         self._values: dict[str, Any] = {}
+        # the event of each running `watch`, with its loop, because the node publishes from another thread
         self._watchers: dict[asyncio.Event, asyncio.AbstractEventLoop] = {}
         self._is_closed = False
 
@@ -250,6 +253,7 @@ class LiveConfig(ClusterConfig[_C]):
     def _follow_mirror(self) -> None:
         """Turn this handle into a `_WorkerConfig`, which reads the shared memory. Call it in a worker process."""
         if not self._is_closed:
+            # The attribute `now` gives way to the property. The counter -1 makes its first read consult the mirror.
             vars(self).update(_counter=self._mirror.counter, _latest=(-1, vars(self).pop("now", self.now)))
             self.__class__ = _WorkerConfig
 
@@ -288,6 +292,7 @@ class _WorkerConfig(LiveConfig[_C]):
         raise Error("a worker process can only read `now`", hint="use the node's process, or an fdn.Client")
 
 
+# The arguments come from `LiveConfig.__reduce__`.
 def _attach(kind: type[_C], address: tuple[str, int], values: dict[str, Any]) -> LiveConfig[_C]:
     """Unpickle a `LiveConfig` in a worker process, and attach it to its node's shared memory."""
     schema = ConfigSchema(kind)

@@ -22,8 +22,10 @@ __all__ = ("CallSample", "GroupComparison", "Samples", "compare", "count_above",
 _CALLS_MIN: Final = 20
 _ALPHA_EARLY: Final = 0.0001  # stricter than the final level, because a trial is tested many times
 _ALPHA_LATE: Final = 0.002
+# the shares of `worse_errors`, and of the rise that `worse_p99` allows, that an observed difference must reach
 _ERRORS_MARGIN: Final = 0.5
 _P99_MARGIN: Final = 0.75
+# "better" needs a call time below this share of the expected one, and `_BETTER_SIGMAS` standard deviations below it
 _BETTER_MEAN: Final = 0.95
 _BETTER_SIGMAS: Final = 3.0
 
@@ -72,6 +74,7 @@ def compare(changed: Samples, others: Samples, settings: ConfigSettings, *, is_l
     `is_late` selects the weaker significance level, for the end of the observation period.
     """
     pairs = {name: (changed[name], others[name]) for name in sorted(changed.keys() & others.keys())}
+    # each group's total over the shared methods, pooled under one dummy name
     ours, theirs = (pooled({"": it[side]} for it in pairs.values()).get("", CallSample()) for side in (0, 1))
     if min(ours.seconds.count, theirs.seconds.count) < _CALLS_MIN:
         counts = f"{ours.seconds.count} against {theirs.seconds.count}"
@@ -141,6 +144,7 @@ def _fisher(hits: int, count: int, other_hits: int, other_count: int) -> float:
     That is the probability of at least `hits` in the first group if both groups have the same rate.
     """
     hits, other_hits = min(hits, count), min(other_hits, other_count)
+    # cross-multiplied: the first group's rate is not higher
     if hits * other_count <= other_hits * count:
         return 1.0
     both, total = hits + other_hits, 0.0
@@ -149,6 +153,7 @@ def _fisher(hits: int, count: int, other_hits: int, other_count: int) -> float:
             _log_binomial(count, k) + _log_binomial(other_count, both - k) - _log_binomial(count + other_count, both)
         )
         total += term
+        # the terms of the tail shrink quickly, so the rest is negligible
         if term <= total * 1e-4:
             break
     return total

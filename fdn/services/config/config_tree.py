@@ -73,6 +73,7 @@ class RunningSection:
         self.local = local
         self.layers: Layers = {}
         self.snapshot: Any = None
+        # the number of the release that the snapshot runs; 0 for none, or for only some of the released values
         self.release = 0
         self.problem = ""
         self.reads: set[str] = set()
@@ -80,6 +81,7 @@ class RunningSection:
         self.worker_reads: set[str] = set()
         self.watched: Collection[str] = ()
         self.on_change: Callable[[dict[str, Any], Any], None] = lambda values, snapshot: None
+        # `tuple()` is empty: no worker reads until `LocalConfig` sets this
         self.take_worker_reads: Callable[[], Iterable[str]] = tuple
 
     def apply(self, layers: Layers) -> None:
@@ -123,6 +125,7 @@ class ConfigTree:
         self.saved = saved
         self.sections: dict[str, RunningSection] = {}  # copy-on-write, so that readers need no lock
         self.own_settings = OwnSettings(settings, released_layers(saved.state, saved.node))
+        # a trial in the saved state predates this start, so the node does not resume it
         self.abandoned_trial = saved.state.head.trial.release.number if saved.state.head.trial else 0
         self.lock = threading.RLock()
         self._wall = wall
@@ -143,6 +146,7 @@ class ConfigTree:
         """
         section = RunningSection(schema, self._read_local(schema))
         with self.lock:
+            # sets `section.snapshot`, or leaves it None if no candidate is valid
             self._reconcile(section, *self._desired(self.saved.state))
             if section.snapshot is None:
                 raise ConfigError(section.problem)
@@ -158,6 +162,7 @@ class ConfigTree:
             released, overrides = self._desired(state)
             for section in self.sections.values():
                 self._reconcile(section, released, overrides)
+            # the log level is the only one of fdn's own settings that changes without a restart
             self.own_settings.set_level(stacked({LOG_LEVEL: []}, released, overrides)[LOG_LEVEL])
 
     def reload(self) -> None:
@@ -198,6 +203,7 @@ class ConfigTree:
                 }
             elif self.own_settings.knows(path):
                 known[key] = {"value": self.own_settings.stored(path, written[key])} if key in written else {}
+        # a known key without a value is being unset
         changes = {key: it.get("value", msgspec.UNSET) for key, it in known.items()}
         head = replace(state.head, stable=next_release(state.head, changes, Authorship()))
         # check the stable values, and also the values as if this node were in the trial
@@ -236,6 +242,7 @@ class ConfigTree:
             kept = {path: it for path, it in running.items() if path not in changed}
             if validation_error(kept | {path: it for path, it in after.items() if path in changed}) is None:
                 return
+            # released values that were invalid before; leave them out, so that the error names this change
             old = {path for path, it in after.items() if section and not section.schema.fits(path, it)} - changed
             error = validation_error(kept | {path: it for path, it in after.items() if path not in old})
         if error is not None:
@@ -295,6 +302,7 @@ class ConfigTree:
         with self.lock:
             for section in self.sections.values():
                 paths = section.reads.copy()
+                # subtract rather than clear, because other threads may add reads meanwhile
                 section.reads -= paths
                 reset_read_tracking(section.snapshot)
                 section.worker_reads.update(more := [*section.take_worker_reads()])
@@ -388,6 +396,7 @@ class ConfigTree:
                 problem = problem or f"refused: {error.message}"
             else:
                 section.release = number
+                # only a stable release becomes the fallback, never a trial
                 if number and number == self.saved.state.head.stable.number:
                     self.saved.good[name] = number, layers
                 break

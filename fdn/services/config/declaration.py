@@ -32,6 +32,7 @@ __all__ = (
 )
 
 _C = TypeVar("_C", bound="Config")
+# the class attribute under which a subclass from `track_reads` keeps its properties
 _TRIPWIRES: Final = "__tripwires__"
 
 
@@ -105,6 +106,7 @@ def in_share(share: float, flag: str, user: object) -> bool:
         user: The user's id, which is compared as text.
     """
     digest = hashlib.blake2b(f"{flag}\0{user}".encode(errors="surrogatepass"), digest_size=6).digest()
+    # the 6-byte digest is uniform below 2**48
     return int.from_bytes(digest) < share * 2**48
 
 
@@ -135,11 +137,13 @@ class Config:
             )
         for field, annotation in own_annotations(cls).items():
             default = vars(cls).get(field)
+            # a dataclass refuses mutable defaults, so each becomes a factory of copies
             if isinstance(default, list | dict | set) and "ClassVar" not in str(annotation):
                 setattr(cls, field, dataclasses.field(default_factory=functools.partial(copy.deepcopy, default)))
         dataclasses.dataclass(frozen=True, kw_only=True)(cls)
 
     def __reduce__(self) -> tuple[Any, ...]:
+        # `self.__class__` is the declared class even for a tracked snapshot, whose generated class cannot be pickled
         return object.__new__, (self.__class__,), vars(self)
 
 
@@ -161,6 +165,7 @@ def track_reads(snapshot: _C, prefix: str, on_read: Callable[[str], object]) -> 
         tripwires[name] = property(functools.partial(first_read, name))
         if isinstance(value, Config):
             track_reads(value, f"{prefix}.{name}", on_read)
+    # `__class__` reports the declared class, so that dataclass equality and pickling ignore the subclass
     names = {_TRIPWIRES: tripwires, "__class__": kind, "__module__": kind.__module__, **tripwires}
     object.__setattr__(snapshot, "__dict__", dict(vars(snapshot).items()))  # CPython reads an unshared dict faster
     object.__setattr__(snapshot, "__class__", type(kind.__name__, (kind,), names))
@@ -187,6 +192,7 @@ def frozen(value: Any) -> Any:
     if type(value) in (list, tuple):
         return (_FrozenList if isinstance(value, list) else tuple)(map(frozen, value))
     if isinstance(value, Config):
+        # a `Config` is frozen in place, through its `__dict__`
         vars(value).update(frozen(vars(value)))
     return frozenset(value) if isinstance(value, set) else value
 

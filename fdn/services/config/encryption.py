@@ -23,6 +23,7 @@ __all__ = ("EncryptedStore", "SecretCipher")
 _DIGIT: Final = rb"[A-Za-z0-9+/]"
 _BASE64: Final = rb"(?:%s{4})*+(?:%s{2}[AEIMQUYcgkosw048]=|%s[AQgw]==)?" % (_DIGIT, _DIGIT, _DIGIT)  # canonical only
 _PLAIN: Final = re.compile(rb'(?<=\{"\$secret":")%s(?="\})' % _BASE64)
+# the groups are the key's number, the key's id, and the BASE64 of nonce and ciphertext
 _ENCRYPTED: Final = re.compile(rb'(?<=\{"\$secret":")%s(\d{1,9}):(\w{8}):([\w+/=]+)(?="\})' % ENCRYPTED.encode())
 _NONCE_BYTES: Final = 12
 _LEARNED_MAX: Final = 64
@@ -56,6 +57,7 @@ class SecretCipher:
     @property
     def store_key(self) -> StorageKey | None:
         """The key for new entries of the store, or None while they stay unencrypted."""
+        # keys sort by their number, so `max` is the newest
         return max(self._own or self._learned, default=None) if self.may_encrypt() else None
 
     @property
@@ -161,6 +163,7 @@ class EncryptedStore:
                     value = cipher.for_store(cipher.decrypted(entry.value))
                     if not cipher.is_outdated(value):  # a tampered value cannot be decrypted, and stays outdated
                         count += 1
+                        # if another writer has changed the entry, it needs another pass
                         self.has_outdated |= not await store.replace([entry], {entry.key: value})
         except BaseException:
             self.has_outdated = True

@@ -85,6 +85,7 @@ class HealerTrial:
             if not number and await self._releases(head) != history.releases:
                 raise Conflict(_CHANGED)
             if not number and head.trial is not None and head.trial.experiment is not None:
+                # A learning experiment gives way to the healer. False reverts a trial, and True promotes it.
                 head, ended = end_trial(head, False, "displaced by the healer")
             _check_unchanged(head, base, number)
             # an update keeps the trial's release number, so `last` is set back by one
@@ -96,11 +97,14 @@ class HealerTrial:
                 release = head.trial.release
             chosen = {name: boot for name, boot in boots.items() if name in nodes or not nodes}
             # the lease is stored as the trial's `watch_s`, which counts from the start of the trial
+            # `()` is the control group, which stays empty because the healer judges the trial itself.
             trial = ConfigTrial(release, chosen, (), port.now() - began + lease_s, HEALER_EXPERIMENT)
+            # store the release only if it is new or has changed
             is_new = head.trial is None or head.trial.release != release
             return replace(head, last=release.number, trial=trial), [*ended, *[release] * is_new]
 
         head, _ = await self._releaser.update_head(step, _STORE_TIMEOUT_S)
+        # `head.last` is the trial's number. The "sync" below makes the members apply the new head.
         self._trial = head.last, began
         await self._replica.request_members("sync")
 
@@ -132,6 +136,7 @@ class HealerTrial:
         self._ended = {number: it for number, it in self._ended.items() if number in numbers}
         found = [head.stable]
         ancestor = head.stable.parent
+        # walk down the numbers, following the chain of parents from the stable release
         for number in numbers:
             release = self._ended.get(number) or await self._read(number)
             if number == ancestor or release.state == "reverted":

@@ -50,6 +50,7 @@ class LocalConfig:
             _load(file, self.cipher) or SavedTree(node=settings.name), settings, wall, self._read_local
         )
         self.tree.undeclared = self._undeclared
+        # the undeclared sections that have been warned of
         self._warned: set[str] = set()
         self._handles: dict[str, LiveConfig[Any]] = {}
         self._writing = threading.Lock()
@@ -58,6 +59,7 @@ class LocalConfig:
         # imported sections whose declaration has failed, and is not tried again
         self._unusable: set[str] = set()
         self._guard = ForkGuard("this node")
+        # runs in a forked child, whose handles must then read the shared memory
         self._guard.on_fork = self._on_fork
 
     def declare(self, kind: type[Config], port: Any) -> LiveConfig[Any]:
@@ -109,6 +111,7 @@ class LocalConfig:
             if (file := self._file) is None:
                 return ""
             data = self.tree.encode()
+            # the key counts only if there is a secret, so that a new key alone causes no write
             if (wanted := (data, self.cipher.file_key if b'"$secret"' in data else None)) != self._written:
                 try:
                     replace_file(file, with_checksum(self.cipher.for_file(data)))
@@ -122,6 +125,7 @@ class LocalConfig:
         """Stop updating the handles. They keep their last snapshots."""
         with self.tree.lock:
             self._file = None
+            # without layers, a released or overridden log level is withdrawn
             self.tree.own_settings.set_level([])
             while self._handles:
                 name, handle = self._handles.popitem()

@@ -264,6 +264,7 @@ class ConfigState(msgspec.Struct, frozen=True):
         """
         head = other.head if other.head.version > self.head.version else self.head
         overrides = self.overrides | other.overrides | {key: it for key, it in self.overrides.items() if it.dropped}
+        # the key removes duplicates, and orders the edits by time
         edits = {(it.by.at, it.boot, it.sequence): it for it in (*self.edits, *other.edits)}
         return ConfigState(
             head,
@@ -330,6 +331,7 @@ def end_trial(head: ConfigHead, keep: bool, evidence: str) -> tuple[ConfigHead, 
     head = replace(head, trial=None)
     if not keep:
         return head, [ended]
+    # no release was made during the trial
     if ended.parent == head.stable.number:
         return replace(head, stable=ended), [ended]
     # Other releases were made during the trial. The combination gets its own number, so that a rollback can name it.

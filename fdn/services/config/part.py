@@ -63,16 +63,19 @@ class ConfigPart(Part):
 
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
+        # identifies this incarnation of the node
         self.boot = f"{kernel.identity.node}/{kernel.identity.generation}/{kernel.wall():.0f}"
         self.rng = random.Random(kernel.rng.getrandbits(64))
         self._local: LocalConfig = kernel.node._config_holder()
         self._local.tree.saved.node = kernel.identity.name
+        # encrypt only once the cluster may write the formats of version 0.2.0
         self._local.cipher.may_encrypt = lambda: kernel.identity.may_write("0.2.0")
         self._store = EncryptedStore(kernel.consensus.request_store, self._local.cipher, self._fetch_keys)
         self._replica = replica = ConfigReplica(self, self._local.tree, kernel.settings.section("config"))
         releaser = Releaser(replica)
         self._reports = reports = ConfigReports(replica, releaser)
         self._rollout = RolloutController(replica, releaser, reports)
+        # used by the healer, to try nodes without recent releases
         self.take_back = HealerTrial(replica, releaser)
         self._handlers: dict[type[Request], Callable[[Any], Awaitable[Any]]] = {
             requests.GetConfig: reports.get,
@@ -92,10 +95,12 @@ class ConfigPart(Part):
             requests.KeepConfig: releaser.keep,
             requests.DropConfig: releaser.drop,
         }
+        # The living members by name, including this node. `_records` has the gossip records of the others.
         self._members: dict[str, Member] = {}
         self._records: dict[str, bytes] = {}
         # the pending calls of `wait_until`, each with its condition
         self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
+        # this node's latest record, which may still wait for the timer `_publishing`
         self._record = b""
         self._publishing: asyncio.TimerHandle | None = None
         self._saving = asyncio.Lock()
@@ -226,6 +231,7 @@ class ConfigPart(Part):
         A secret is outdated if it was stored before the upgrade's confirmation, came from a restore, or has an older
         key.
         """
+        # `used` is the store key at the last pass
         cipher, used = self._local.cipher, None
 
         def has_outdated_entries() -> bool:
@@ -326,6 +332,7 @@ class ConfigPart(Part):
 
     def trusts(self, member: str) -> bool:
         found, restrict = self._members.get(member), self.kernel.consensus.restrict
+        # A member is trusted if its permissions allow all of `acts`. Without `restrict`, every living member is.
         denial_of = restrict(found.node) if found and restrict else None
         acts = (("write", f"{CONFIG_PREFIX}head"), ("admin", "config.set"), ("admin", "config.override"))
         return found is not None and not (denial_of and any(denial_of(*act) for act in acts))
@@ -351,6 +358,7 @@ class ConfigPart(Part):
         }
 
     def blocked_s(self) -> float:
+        # the latest lag of the user's event loop
         return self.kernel.control.stats().data_lag_s
 
     def journal(self, subject: str, text: str, **details: Any) -> None:
@@ -372,6 +380,7 @@ class ConfigPart(Part):
         self.publish_record(self._record)
 
     def wake(self) -> None:
+        """Check the condition of each pending `wait_until`, and resume those that hold."""
         for met, condition in self._waiting.items():
             if not met.done() and condition():
                 met.set_result(None)

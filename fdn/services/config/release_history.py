@@ -55,6 +55,7 @@ class _PathOnNode:
 
     def replay(self, releases: Iterable[StoredRelease]) -> None:
         """Fill `revoked` from the releases, oldest first."""
+        # the effective values that the path has had so far
         earlier = [self.local]
         for release in releases:
             changes = [it for it in release.changes if it.path in (self.path, f"{self.path}@{self.node}")]
@@ -63,6 +64,7 @@ class _PathOnNode:
             before = self.value(_values(release) | {it.path: it.before for it in changes})
             after = self.value(_values(release))
             if release.state == "reverted":
+                # a reverted trial revokes its value, unless it was the healer's and no rollback ended it
                 if before != after and (release.by.author != HEALER or release.is_rolled_back):
                     self.revoked.append(after)
                 continue
@@ -72,6 +74,7 @@ class _PathOnNode:
                 is_return = after in earlier and not (isinstance(after, bool) and before == self.local)
                 if is_return or release.is_rollback or any(it.after is UNSET for it in changes):
                     self.revoked.append(before)
+                # an operator's release of a value lifts its revocation
                 self.revoked = [it for it in self.revoked if it != after]
             earlier.append(before)
 
@@ -100,6 +103,7 @@ class ReleaseHistory:
         changes: dict[str, Any] = {}
         settled = set[str]()  # keys with a newer change that stays; their older changes do not matter
         for release in self.stable:
+            # these releases are never taken back
             is_decision = release.by.never_take_back or release.is_rollback or release.by.author == HEALER
             for change in (it for it in release.changes if it.path not in settled):
                 if release.number not in numbers or is_decision or self._must_stay(change, release.number, changes):
@@ -131,6 +135,7 @@ class ReleaseHistory:
     def command_without(self, release: StoredRelease) -> str:
         """Return the command line with which an operator takes back one release. It contains no secret."""
         changes = self.values_without([release.number])
+        # the newest release can be taken back whole, so a rollback does it
         if release is self.stable[0] and all(it.before == it.after or it.path in changes for it in release.changes):
             return f"fdn config rollback {release.parent}"
         commands: dict[tuple[str, str], list[str]] = {}
@@ -171,6 +176,7 @@ class ReleaseHistory:
         """Return the replayed history of a path for each distinct pair of node layer and local value."""
         if path not in self._replayed:
             keys = {key for it in self.releases for key in (*it.values, *(change.path for change in it.changes))}
+            # the nodes that have had a node layer for this path; "" is the cluster layer
             own = {key.partition("@")[2] for key in keys if path_of(key) == path}
             rows = self._fields.get(path, [])
             silent = own - {row["node"] for row in rows}  # a node that did not reply may have any member's local value

@@ -65,6 +65,7 @@ __all__ = ("DEFAULT_CANARY_SHARE", "DEFAULT_WATCH_S", "HeadUpdate", "Releaser", 
 DEFAULT_CANARY_SHARE: Final = 0.2
 _BACKOFF: Final = Backoff(0.005, 0.25)
 DEFAULT_WATCH_S: Final = 600.0
+# limits a trial's control group, and the members that are asked for a hint about an unknown path
 _CONTROLS_MAX: Final = 32
 _DISPLACED: Final = "displaced by an operator's change"
 HeadUpdate: TypeAlias = tuple[ConfigHead, Sequence[StoredRelease]]  # the next head, and the releases to store with it
@@ -95,6 +96,7 @@ class Releaser:
     def __init__(self, replica: ConfigReplica) -> None:
         self._replica = replica
         self._port = replica.port
+        # numbers this node's overrides and edits; with the boot, it makes their ids unique
         self._sequence = 0
         # This node's writers wait in a FIFO queue, so that they do not invalidate each other's compare-and-set.
         self._writers: list[object] = []
@@ -110,6 +112,8 @@ class Releaser:
             )
 
         async def step(head: ConfigHead) -> HeadUpdate:
+            # An operator's change may end an automatic trial. An experiment goes on only while its path is being
+            # learned.
             if experiment is None:
                 head, ended = _displace_automation(head, changes, is_staged)
             elif head.learning is None or head.learning.path != experiment.path:
@@ -136,6 +140,7 @@ class Releaser:
 
         try:
             head, releases = await self.update_head(step, request.timeout_s)
+        # The store did not reply. Only a change of `eventual` paths can go on without it.
         except UNANSWERED as error:
             if validation.replies or is_staged:  # the write may have been sent, and may still take effect
                 raise
@@ -161,6 +166,7 @@ class Releaser:
         async def step(head: ConfigHead) -> HeadUpdate:
             ended: list[StoredRelease] = []
             if head.trial is not None and head.trial.is_by_healer:
+                # in `end_trial`, False reverts the trial, and True promotes it
                 if request.release == head.stable.number:
                     return end_trial(head, False, evidence)
                 head, ended = end_trial(head, False, _DISPLACED)
@@ -183,6 +189,7 @@ class Releaser:
             changes = await self._changes_back(head.stable, number, request.timeout_s)
             await self._validate(head, changes, validation, is_stored=True)
             why = f"{ROLLBACK_TO}{number}: {request.why}".removesuffix(": ")
+            # use the values as the members' current classes have converted them
             changes |= validation.changes(validation.known)
             release = next_release(head, changes, replace(self._authorship(request, validation), why=why))
             return replace(head, last=release.number, stable=release), [*ended, release]
@@ -224,12 +231,14 @@ class Releaser:
             if not nodes:
                 raise Unreachable(f"the node of {key} does not answer", hint="connect to that node with --join")
             for name, it in self._replica.state.overrides.items():
+                # drop an earlier override that the new one covers completely
                 if it.path == key and {*it.nodes} <= {*nodes}:
                     overrides[name] = replace(it, dropped=True, value=None)
             self._sequence += 1
             ends_at = self._port.wall() + request.ttl_s
             overrides[f"{self._port.boot}/{self._sequence}"] = ConfigOverride(key, value, nodes, by, ends_at)
         self._add_unreleased(ConfigState(overrides=overrides), changes, by, f"override for {request.ttl_s:g} s")
+        # number 0 marks a release that is never stored, and only describes the change in the reply
         release = replace(next_release(self._local_head(), changes, by), number=0)
         return await self._await_sync(release, validation, [request.node] if request.node else None) | {
             "state": "override"
@@ -283,6 +292,7 @@ class Releaser:
                 releases: Sequence[StoredRelease] = [after.stable]
             else:
                 after, releases = await step(head)
+                # nothing to write
                 if after == found:
                     return after, releases
             # The version is at least the wall time in ms, so it also exceeds the versions of a store that was lost.
@@ -298,6 +308,7 @@ class Releaser:
                 replica.merge(ConfigState(after))
                 for release in releases:
                     replica.journal_release(release)
+                # after merging edits, go round again to run `step`
                 if not edits:
                     return after, releases
             elif port.now() >= deadline:
@@ -376,6 +387,7 @@ class Releaser:
                 agreed = validation.known.setdefault(key, metadata)
                 if unseal(agreed.get("value")) != unseal(metadata.get("value")):
                     raise ConfigError(f"{key} has another type on {name}", hint="finish the deployment first")
+                # if any member declares the field as a secret, store it sealed
                 if is_sealed(metadata.get("value")):
                     validation.known[key] = metadata
         for key in () if is_stored else changes:
@@ -400,6 +412,7 @@ class Releaser:
         names = [
             name
             for name, reply in validation.replies.items()
+            # a node whose node layer hides all changed keys would not run the new values
             if any(f"{key}@{name}" not in release.values for key in reply["known"])
         ]
         busy = [name for name in names if validation.replies[name]["busy"]]
@@ -450,6 +463,7 @@ class Releaser:
         keys = [it.path for it in release.changes]
         notes = [f"{name} {problem}" for name, problems in replies.items() for problem in problems]
         notes += [f"{key} takes effect at the next start of each node with a data_dir" for key in _at_next_start(keys)]
+        # a `path@NODE` value takes precedence over the changed path
         notes += [f"{key} hides the new value" for key in release.values if key not in keys and path_of(key) in keys]
         for it in self._replica.state.overrides.values():
             if release.number and path_of(it.path) in keys and not it.dropped and it.ends_at > self._port.wall():

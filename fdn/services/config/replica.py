@@ -35,6 +35,7 @@ RECORD: Final = struct.Struct(">Q8sI8s")
 _STATE_BYTES: Final = 16  # the prefix of a record that identifies a `ConfigState`
 _COLLECT_READS_S: Final = 60.0
 _SAVE_READS_S: Final = 3600.0
+# a canary fails its trial if its event loop is blocked this long, or for half of a shorter trial
 _BLOCKED_S_MAX: Final = 15.0
 # After the observation period, a canary waits this long for the verdict. It then returns to the stable release.
 _VERDICT_GRACE_S: Final = 30.0
@@ -83,6 +84,7 @@ class ConfigReplica:
         self._pulled: set[bytes] = set()
         # the current trial's number, and the time and call totals at its start
         self._trial: tuple[int, float, Samples] = (0, 0.0, {})
+        # why each section does not run the desired values, as last journaled
         self._problems: dict[str, str] = {}
 
     @property
@@ -118,6 +120,7 @@ class ConfigReplica:
         unreleased = hashlib.blake2b(msgspec.msgpack.encode(ids), digest_size=8).digest()
         release = min((it.release for it in tree.sections.values()), default=tree.release)
         self.record = RECORD.pack(state.head.version, unreleased, release, tree.digest())
+        # a node without sections and without state gossips no record
         self.port.gossip(self.record if tree.sections or state != ConfigState() else b"")
 
     def records(self) -> dict[str, bytes]:
@@ -175,6 +178,8 @@ class ConfigReplica:
         if request.op == "mend":
             tree.reload()
             self.apply(self.state)
+        # The reply to "sync" and "mend" lists this node's problems. An empty list means that it runs the state and has
+        # saved it.
         late = "has not received the change" if self._is_ahead(request.sender, request.record, is_trusted=True) else ""
         return [it for it in (late, await self.port.save(), *self._problems.values()) if it]
 
@@ -186,6 +191,7 @@ class ConfigReplica:
         outcome = {"trial": "is on trial", "reverted": "is reverted", "stable": "is in force"}[state]
         level = "warning" if state == "reverted" or release.evidence.startswith("not measured") else "info"
         if by.author == HEALER:
+            # the healer's release undoes an operator's change once it is stable
             event = "undone" if state == "stable" else ""
         else:
             event = "undone" if state == "reverted" or release.is_rollback else "set"
@@ -271,6 +277,7 @@ class ConfigReplica:
 
     def _is_ahead(self, member: str, record: bytes, *, is_trusted: bool = False) -> bool:
         """Return whether a member's record shows a newer head, or other overrides or edits, not yet pulled."""
+        # bytes 0 to 7 are the head's version, and bytes 8 to 15 the digest of overrides and edits
         differs = record[:8] > self.record[:8] or record[8:_STATE_BYTES] != self.record[8:_STATE_BYTES]
         if not differs or member in ("", self.name) or record[:_STATE_BYTES] in self._pulled:
             return False
@@ -291,6 +298,7 @@ class ConfigReplica:
                 self.port.journal(it.path, text, cause=hint, actor=it.by.author, key=f"offer {key}", level="warning")
         if state.head.version < int.from_bytes(record[:8]):
             return False  # the member has restarted with an older state than its record shows
+        # forget the prefixes that no member announces any more
         self._pulled &= {it[:_STATE_BYTES] for it in self.records().values()}
         self._pulled.add(record[:_STATE_BYTES])
         self.apply(self.state)
@@ -302,6 +310,7 @@ class ConfigReplica:
         if number != request.trial:
             return None
         samples = samples_since(self.port.samples(), before)
+        # a name is "ACTIVITY TARGET", so this keeps the incoming messages of the service `path`
         names = [it for it in samples if not request.path or f".in {request.path}." in f"{it}."]
         names.sort(key=lambda it: (-samples[it].errors, -samples[it].seconds.count))
         trial = self.state.head.trial

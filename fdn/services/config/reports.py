@@ -36,9 +36,11 @@ class ConfigReports:
     async def get(self, request: ConfigQuery) -> dict[str, Any]:
         """Return the running values under a path with their layers. With `after`, first wait for a change."""
         replica, path = self._replica, request.path
+        # The token is this node's gossip record, which changes with its state and values. An empty `after` never waits.
         await replica.port.wait_until(lambda: replica.record.hex() != request.after, request.timeout_s / 2)
         token, release = replica.record.hex(), replica.state.head.stable.number
         # Members with equal digests run equal values, so one of them replies for all.
+        # The digest is the last 8 bytes of a record.
         by_digest = {
             record[-8:]: name for name, record in {**replica.port.peers(), replica.name: replica.record}.items()
         }
@@ -83,6 +85,7 @@ class ConfigReports:
         return {
             "release": state.head.stable.number,
             "trial": trial,
+            # the last two fields of `RECORD`: the running release, and the digest of its values
             "nodes": [{"node": name, "release": it[2], "digest": it[3].hex()} for name, it in sorted(records.items())],
             "overrides": [
                 {"path": it.path, "value": it.value, "nodes": it.nodes, "author": it.by.author, "why": it.by.why}
@@ -135,6 +138,7 @@ class ConfigReports:
             for row in reply["values"]:
                 by_path[row["path"]].append(row)
         found = [it for rows in by_path.values() for it in _outliers(rows)]
+        # a member's own report comes later, so it replaces an outlier row for the same node and path
         found += [it for reply in replies.values() for it in reply["drift"]]
         drift = {(it["node"], it["path"]): it for it in found if _is_under(it["path"], request.path)}
         limit_s = replica.settings.unread_s if request.unread_s is None else request.unread_s
@@ -203,6 +207,7 @@ class ConfigReports:
 
 def _outliers(rows: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
     """Yield a drift row for each node whose local value of one path differs from the most common value."""
+    # local differences do not matter if a release covers the path, or if the field may differ by node
     if any(row["layer"] == "cluster" or row.get("per_node") for row in rows):
         return
     rows = [row for row in rows if row["layer"] in _LOCAL]

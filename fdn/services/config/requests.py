@@ -135,6 +135,7 @@ class ConfigWrite(Request[A], forbid_unknown_fields=True):
         return f"{path}@{self.node}" if self.node else path
 
 
+# The third argument of `request` is the retry safety: "read" allows automatic retries, and "never" forbids them.
 @request("fdn.config.get", _READ, "read")
 class GetConfig(ConfigQuery[_Report]):
     """Requests the running values under `path`. With `after`, the reply waits for a change."""
@@ -170,6 +171,7 @@ class SuggestConfig(ConfigQuery[_Report]):
     """Requests the experiments on `path`, and the next value to try."""
 
 
+# `{path}` is filled in from the request, so the permission can be given for single secrets.
 @request("fdn.config.reveal", Permission("admin", "secrets.{path}"), "read", audited=True)
 class RevealConfig(ConfigQuery[Any]):
     """Requests one value, unmasked."""
@@ -215,6 +217,7 @@ class DropConfig(ConfigWrite[_Report]):
     """Discards the overrides under `path`."""
 
 
+# The replies can hold any secret, so this needs the permission for all of them (`>`).
 @request("fdn.config.member", Permission("admin", "secrets.>"), "never")
 class ConfigMemberRequest(Request[Any]):
     """A request from one member to another. `op` selects the operation.

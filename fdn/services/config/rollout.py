@@ -85,6 +85,7 @@ class RolloutController:
                 raise Conflict(f"{head.learning.path} is being learned", hint="run `fdn config learn --stop` first")
             head = replace(head, learning=plan)
             if plan is None and head.trial is not None and head.trial.experiment is not None:
+                # False reverts the trial
                 return end_trial(head, False, f"learning was stopped by {request.author}")
             return head, []
 
@@ -97,6 +98,7 @@ class RolloutController:
         """Return the value that learning would try at the current load, and the evidence so far."""
         replica = self._replica
         field = await self._reports.explain(request)
+        # Start from the value that all nodes share: the stable release's, or else the strongest local layer's.
         shared = (it for it in (field, *field["below"]) if it["layer"] not in ("node", "override"))
         stable = replica.state.head.stable.values.get(request.path)
         field["value"] = stable.value if stable else next(it["value"] for it in shared if it["layer"] != "cluster")
@@ -108,6 +110,7 @@ class RolloutController:
         rates = [
             calls / (after[name].elapsed_s - before[name].elapsed_s)
             for name, samples in _between(before, after).items()
+            # a key is "ACTIVITY TARGET", so ".in " selects incoming messages
             if (calls := sum(it.seconds.count for method, it in samples.items() if ".in " in method))
         ]
         rate = sum(rates) / max(1, len(rates))
@@ -132,6 +135,7 @@ class RolloutController:
         while result.outcome != "worse" and port.now() - began < watch_s:
             await port.sleep(_poll_interval_s(watch_s))  # the first interval also lets the new code warm up
             now, _ = await replica.measure([replica.name, *sorted(others)[:_SAMPLED_NODES_MAX]], path=service)
+            # keep each node's first measurement as its baseline
             first = now | first
             calls |= _between(first, now)
             theirs = pooled(it for name, it in calls.items() if name != replica.name)
@@ -163,7 +167,10 @@ class RolloutController:
         """
         replica = self._replica
         found, missing = await replica.measure([*trial.nodes, *trial.others, replica.name], trial=trial.release.number)
+        # the share of the observation period that has passed, on the node that has known the trial longest
         progress = max((it.elapsed_s for it in found.values()), default=0.0) / trial.watch_s
+        # The healer judges its own trial. The controller only ends it, once its lease has run out or another release
+        # has followed.
         if trial.is_by_healer:
             is_over = progress >= 1 or trial.release.parent != replica.state.head.stable.number
             return GroupComparison("unknown", "the healer has given no verdict") if is_over else None
@@ -189,6 +196,7 @@ class RolloutController:
         except BadRequest as error:
             # the path cannot be learned, so stop learning: the request's path is empty
             await self.learn(ConfigWrite(author="fdn", why=error.message))
+        # a member has rejected the value, so record it as tried and not kept
         except ConfigError as error:
             refused = replace(experiment, evidence=error.message)
 

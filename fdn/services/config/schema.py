@@ -31,6 +31,7 @@ __all__ = ("ConfigField", "ConfigSchema", "imported_sections", "plain")
 
 _log = logging.getLogger(__name__)
 _BOOLEANS: Final = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)
+# a trailing ` # comment` in written text; it is not stripped from a secret
 _COMMENT: Final = re.compile(r"""\s#\s[^"'#]*$""")
 # Words in a field's name that decide whether "6M" may mean months.
 _LONG_DURATION_WORDS: Final = re.compile(
@@ -58,6 +59,7 @@ class ConfigField:
         # searching the `repr` finds `Secret` at any depth of the type
         self.metadata: dict[str, Any] = {"secret": repr(Secret) in repr(info)}
         self._is_optional = False
+        # unwrap `Annotated` and unions down to the first type that is not None, and collect the options on the way
         while isinstance(info, msgspec.inspect.Metadata | msgspec.inspect.UnionType):
             if isinstance(info, msgspec.inspect.UnionType):
                 self._is_optional |= info.includes_none
@@ -66,6 +68,7 @@ class ConfigField:
             given = (info.extra or {}) | (info.extra_json_schema or {})
             self.metadata |= {key: given[key] for key in _OPTIONS if given.get(key)}
             info = info.type
+        # the class's name, or msgspec's: `IntType` gives "int", and `VarTupleType` gives "tuple"
         self.metadata["type"] = (
             getattr(info, "cls", type(info)).__name__.removesuffix("Type").removeprefix("Var").lower()
         )
@@ -109,6 +112,7 @@ class ConfigField:
                     raise ValueError(f"there is no field {name}")
                 _log.warning("%s: there is no field %s; it is ignored", self._path, MASK if is_secret else name)
             value = plain(typed)
+            # NaN and infinity do not survive JSON
             if not is_default and msgspec.json.decode(msgspec.json.encode(value)) != value:
                 raise ValueError("expected a finite number")
         except _CONVERSION_ERRORS as error:
@@ -155,6 +159,7 @@ class ConfigField:
         if kind == "bool":
             return _BOOLEANS.get(text.lower(), text)
         if kind == "timedelta":
+            # an ISO 8601 duration, which msgspec converts to a timedelta
             return f"PT{self._seconds(text):f}S"
         with contextlib.suppress(msgspec.DecodeError):
             value = msgspec.json.decode(text)
@@ -175,6 +180,7 @@ class ConfigField:
         return text
 
     def _seconds(self, text: str) -> float:
+        """Parse a duration. For a field that may last months, "6M" is refused as ambiguous."""
         name = self._path.rpartition(".")[2]
         is_long = not _SHORT_DURATION_WORDS.search(name) and (
             self.metadata["type"] == "timedelta" or _LONG_DURATION_WORDS.search(name)
@@ -257,6 +263,7 @@ class ConfigSchema:
             text = str(error) or type(error).__name__
             secrets = _texts([unseal(it) for path, it in values.items() if is_sealed(it) or self._is_secret(path)])
             for secret in sorted(secrets, key=len, reverse=True):
+                # mask the secret both as it is and as `repr` escapes it
                 text = text.replace(secret, MASK).replace(repr(secret)[1:-1], MASK)
             raise ConfigError(f"{self.name}: {text:.300}") from None
         return typed[self.name]
@@ -287,6 +294,7 @@ class ConfigSchema:
             if isinstance(hint, type) and issubclass(hint, Config):
                 self._add(hint, path, default if isinstance(default, Config) else None)
                 continue
+            # a `Secret` may lack a default, and is then empty
             if default is dataclasses.MISSING and hint is not Secret:
                 raise ConfigError(f"{path} has no default", hint="give each field a default")
             if isinstance(default, msgspec.Meta):
@@ -302,10 +310,12 @@ def imported_sections() -> dict[str, type[Config]]:
     """Return this process's module-level `Config` classes, except bases, nested classes and ambiguous names."""
     kinds, named = declared_subclasses(Config), dict[str, list[type[Config]]]()
     for kind in kinds:
+        # the list grows while it is iterated, so this reaches all descendants
         kinds += declared_subclasses(kind)
     nested = [each.type for kind in kinds for each in getattr(kind, "__dataclass_fields__", {}).values()]
     for kind in dict.fromkeys(kinds):
         if not (
+            # an annotation in `nested` may be the class, or its name as a string
             "<locals>" in kind.__qualname__ or declared_subclasses(kind) or kind in nested or kind.__name__ in nested
         ):
             named.setdefault(kind.__section__, []).append(kind)

@@ -158,6 +158,7 @@ class OverviewCollector:
         self._name = name
         self._wall = wall
         self._periods_max = settings.periods_max
+        # the members' recent steps, kept for the time when a member no longer replies
         self._retained = RetainedSteps(settings.history_bytes_max)
         self._directory = RegistryDirectory()
         self._recent = _CachedCollection(self._collect_recent, _RecentRound())
@@ -175,6 +176,7 @@ class OverviewCollector:
         count = len(self._cluster.view().members)
         interval_s = max(1.0, count / _MEMBERS_PER_S)
         stale_rounds = self._recent.refresh(interval_s)
+        # the most points on the axis; fewer in a large cluster, unless only one node is shown
         empty = TimeAxis(query.last, 180 if query.node or count <= 4 * _SMALL_CLUSTER else 30)
         axis = self._period((query.last, query.node), functools.partial(self._collect_axis, query.node), empty)
         stale_rounds += axis.refresh(max(2 * interval_s, axis.value.step_s / 5))
@@ -182,6 +184,7 @@ class OverviewCollector:
         if query.start is not None and query.end is not None:
             collect = functools.partial(self._collect_selection, query.start, query.end)
             selection = self._period((query.start, query.end), collect, _Selection())
+            # a range that ends within the last 20 s may still change, so it is refreshed more often
             stale_rounds += selection.refresh(interval_s * (5 if query.end > self._wall() - 20 else 60))
         ends_at = asyncio.get_running_loop().time() + query.wait_s
         problems = await self._cluster.problem_list(query.wait_s)
@@ -287,6 +290,7 @@ class OverviewCollector:
                 return PeriodFigures(usage)
 
             # 2 s margins keep adjacent intervals out
+            # The arguments are `last_s` and `until`: from `since + 2` to `until - 2`.
             await self._fetch_samples(SampleQuery(until - since - 4, max(1, until - 2)), on_sample, 5.0)
             return await self._compute(finish), absent
 
@@ -309,7 +313,10 @@ class OverviewCollector:
         """
         rows = []
         for member in sorted(absent.values(), key=lambda it: (it.status == "left", len(it.name), it.name)):
+            # (0, 0) means that nothing is retained: `since` 0 is no known gap at the start, and `until` 0 is no values
+            # at all
             since, until = self._retained.span(member.node, starts) or (0, 0)
+            # the axis has the values before the cursor, and the retained steps join them without a gap
             if (cursor := cursors.get(member.node, 0)) > max(since - 1, starts.start):
                 since, until = 0, max(until, cursor)
             if since > starts.start or until < starts.stop:
@@ -342,6 +349,8 @@ class OverviewCollector:
                 else:
                     # `departed` has the steps that this member holds for stopped members
                     for node, steps in sample.departed.items() if not only else ():
+                        # a stand-in for a member that the view has forgotten; its name is its id without the last "-"
+                        # part
                         gone = known.get(node) or Member(node, node.rpartition("-")[0], "left", (0, 0), {}, {})
                         if gone.status != "alive":
                             on_sample(gone, NodeSample(sample.version, sample.at, steps))
@@ -402,6 +411,7 @@ class OverviewCollector:
             "services_total": len(services),
             "nodes": nodes,
             "needs": attention_items(problems),
+            # count the root problems: `under` names the problem that explains this one
             "needs_total": sum(not (each.silenced or each.under) for each in problems) + problems.omitted,
             "marks": marks.others(),
             "moved": largest_changes(before.narrowed(query.node), shown, query.service) if before else None,
@@ -427,6 +437,8 @@ class OverviewCollector:
         self, period: PeriodFigures, node: str, lost: Mapping[str, int], marks: ProblemMarks
     ) -> dict[str, dict[str, Any]]:
         """Return the services of the cluster or of one node, the worst first."""
+        # Also list the services that had traffic but have no instance. A name in parentheses, such as "(other)", is a
+        # placeholder of the metrics.
         instances: dict[str, list[Any]] = {name: [] for name in period.services if not node and name[:1] != "("}
         for instance in self._directory.index.every():
             if _CHILD in instance.capabilities:
@@ -453,11 +465,13 @@ def _read_query(payload: Any) -> _OverviewQuery:
 
 def _by_name(view: View) -> dict[str, Member]:
     """Return the members in the order of their names. A restarted node hides its predecessor."""
+    # By length first, so that n2 precedes n10. A living member comes last among equal names, and so wins.
     ordered = sorted(view.members.values(), key=lambda it: (len(it.name), it.name, it.status in ("alive", "suspect")))
     return {member.name: member for member in ordered}
 
 
 def _change_row(change: Mapping[str, Any]) -> dict[str, Any]:
+    # the field of the entry that names a node; None for other kinds
     about = {"member": "subject", "deployment": "subject", "leader": "subject", "service": "actor"}.get(change["kind"])
     return {
         **{key: change[key] for key in ("at", "kind", "subject", "text", "actor", "cause")},

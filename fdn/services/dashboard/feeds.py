@@ -27,6 +27,7 @@ from fdn.services.dashboard.feed_registry import FEEDS
 __all__ = ("FeedHub", "LiveFeed", "as_error", "merge_patch")
 
 _log = logging.getLogger(__name__)
+# the seconds between two polls: of the overview and the events, of a detail feed, and of a `*_history` feed
 _OVERVIEW_S: Final = 0.5
 _DETAIL_S: Final = 2.0
 _HISTORY_S: Final = 5.0
@@ -37,12 +38,14 @@ _UNREDACTED_FIELDS: Final = ("timeline", "charts", "nodes", "stacks", "spans", "
 _EVENTS_MAX: Final = 200
 _EVENTS_PER_UPDATE: Final = 25
 _PAYLOAD_CHARACTERS: Final = 500
+# abbreviates an event's payload for display
 _SHORT: Final = reprlib.Repr()
 _SHORT.maxlevel, _SHORT.maxdict, _SHORT.maxlist, _SHORT.maxstring, _SHORT.maxother = 3, 12, 12, 1200, 1200
 
 
 def merge_patch(before: Mapping[Any, Any], after: Mapping[Any, Any]) -> dict[Any, Any]:
     """Return the RFC 7386 patch from one map to the next. None counts as absent."""
+    # in a merge patch, None deletes a key
     patch: dict[Any, Any] = dict.fromkeys(before.keys() - after.keys())
     for key, value in after.items():
         if (old := before.get(key)) != value:
@@ -108,6 +111,7 @@ class LiveFeed:
         """
         loop, numbers, skipped = asyncio.get_running_loop(), itertools.count(1), 0
         rows: list[tuple[str, dict[str, Any]]] = []
+        # ">" matches all subjects
         async with await self._source.subscribe(self._parameters.get("subject", ">")) as subscription:
             while self.viewers:
                 del rows[:-_EVENTS_MAX]
@@ -185,5 +189,6 @@ def _event_row(event: Any) -> dict[str, Any]:
 def _trace_id(event: Any) -> str:
     if not isinstance(event, ClientEvent):
         return str(event.trace_id)
+    # a client's event has only encoded trace data, which `handling` turns into the current scope
     with handling(event._trace_meta):
         return scope.trace_id.hex() if event._trace_meta and (scope := scope_var.get()) else ""

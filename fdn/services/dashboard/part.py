@@ -36,6 +36,7 @@ _SAMPLE: Final = "fdn.dashboard.sample"
 _TRAFFIC: Final = ["fdn_messages_total", "fdn_message_errors_total", HANDLER_FAULTS, "fdn_message_duration_seconds"]
 _RESOURCES: Final = ["fdn_process_cpu_seconds_total", "fdn_process_rss_bytes"]
 _ALWAYS_STORED: Final = ["fdn_swim_health_score"]  # distinguishes an idle step from one in which the node was down
+# the kinds of journal entries that every member records
 _SEEN_BY_ALL: Final = ("member", "service")
 
 
@@ -58,6 +59,7 @@ class DashboardPart(Part):
         kernel, settings = self.kernel, self.kernel.settings.section("dashboard")
         self._collector = OverviewCollector(self, kernel.settings.cluster, kernel.wall, settings)
         if settings.listen:
+            # import on a thread first, so that the slow import blocks no event loop
             await offload(importlib.import_module, "aiohttp.web")
             await self._on_user_loop(self._serve())
 
@@ -71,6 +73,7 @@ class DashboardPart(Part):
             return await self._sample(read(payload, SampleQuery))
         if name == "fdn.dashboard.overview":
             return await self._collector.overview(payload)
+        # the remaining request is `fdn.dashboard.audit`
         self._audit(read(payload, _OperatorAction))
         return None
 
@@ -99,6 +102,8 @@ class DashboardPart(Part):
     async def _sample(self, query: SampleQuery) -> bytes:
         """Return this node's encoded `NodeSample`: its metrics and its new journal entries."""
         kernel, me, metrics = self.kernel, self.kernel.identity.node, await self.kernel.load(MetricsPart)
+        # With steps, `cursor` is the start of the first step that the collector lacks. Without, it is a journal
+        # position (HLC).
         now, cursor = kernel.wall(), query.cursors.get(me, 0)
         metrics_query = MetricsQuery(
             _TRAFFIC + (_ALWAYS_STORED if query.step_s else _RESOURCES),
@@ -116,6 +121,7 @@ class DashboardPart(Part):
                 changes, limit = [each for each in changes if each.kind not in _SEEN_BY_ALL], limit // 10 + 1
             by_node = collections.defaultdict(list)
             for each in series:
+                # a series with the label `DEPARTED` is held for the stopped member that the label names
                 by_node[each.labels.get(DEPARTED, me)].append(each)
             steps = {node: usage_of(found, in_steps=query.step_s > 0) for node, found in by_node.items()}
             return msgspec.msgpack.encode(NodeSample(__version__, now, steps.pop(me, {}), changes[-limit:], steps))

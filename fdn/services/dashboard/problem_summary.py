@@ -26,6 +26,7 @@ _BELOW_MAX: Final = 10
 _CAUSE_BEFORE_S: Final = 120.0  # longest time between a change and a problem that it may have caused
 _CAUSE_AFTER_S: Final = 10.0  # a problem's start is known only to within one sample
 _REPAIR_S: Final = 2.0  # until all nodes have applied a repair, and their earlier errors are sampled
+# a service's first known version counts as a change only if it came up less than this before the problem
 _FIRST_START_S: Final = 60.0
 _KINDS_BY_ENTITY: Final = {  # entity type -> prefixes of the problem kinds whose subject is such an entity
     "group": ("group_behind", "group_without_consumer", "dead_letters"),
@@ -48,16 +49,19 @@ class ProblemMarks:
 
     def __init__(self, problems: Iterable[Problem]) -> None:
         self._worst: dict[tuple[str, str], Problem] = {}
+        # critical problems first, because the first problem of an entity is the one that is kept
         for problem in sorted(problems, key=lambda it: it.level != "critical"):
             entities = [
                 (entity, problem.subject.removesuffix(f"@{problem.node}"))
                 for entity, kinds in _KINDS_BY_ENTITY.items()
                 if problem.kind.startswith(kinds) and not problem.of_rule
             ]
+            # a group is named STREAM/GROUP, and its problem marks the stream too
             streams = [("stream", name.partition("/")[0]) for entity, name in entities if entity == "group"]
             entities += [("voter", problem.node)] * problem.kind.startswith(_VOTER_KINDS)
             if not problem.kind.startswith(_ACTOR_KINDS):
                 entities.append(("node", problem.node))
+            # the actor's name is taken from the problem's command
             elif problem.look.startswith(_SHOW_ACTOR):
                 entities.append(("actor", problem.look.removeprefix(_SHOW_ACTOR)))
             for key in (("service", problem.service), *entities, *streams):
@@ -70,6 +74,7 @@ class ProblemMarks:
         """
         if (problem := self._worst.get((entity, name))) is None:
             return {}
+        # for a lost or unwell node, show the evidence in `reason`, unless the sentence names a blocked event loop
         is_evidence = problem.kind in ("node_gone", "node_unwell") and "event loop" not in problem.sentence
         reason = problem.reason if is_evidence else problem.sentence.removeprefix("service ").removeprefix(f"{name} ")
         return {"level": "bad" if problem.level == "critical" else "warn", "reason": reason}
@@ -124,6 +129,8 @@ def service_row(
 def lost_instances(changes: Iterable[_Change], dead: Collection[str]) -> collections.Counter[str]:
     """Count the instances of each service that ended with one of the `dead` nodes, and that no new one has replaced."""
     lost: dict[str, list[str]] = collections.defaultdict(list)
+    # A "service" entry has the service in `subject`, and the node in `actor`. `lost` lists the nodes of unreplaced
+    # instances.
     for change in (each for each in changes if each["kind"] == "service"):
         nodes, node = lost[change["subject"]], change["actor"]
         if change["event"] == "up" and nodes:
@@ -179,6 +186,7 @@ def cluster_status(found: ProblemList, nodes: _Rows, services: _Rows, changes: S
     worst, *others = roots
     headlined = [worst, *(each for each in others if each.kind == "retry_storm" and each.service == worst.service)]
     clauses = [_title(each).rstrip(".") for each in headlined]
+    # the wall time of the problem's latest evidence
     seen_at = found.collected_at - worst.numbers.get("quiet_s", worst.evidence_age_s)
     if change := _possible_cause(worst, seen_at, changes, services):
         clauses.append(f"last change: {change['text']}")
@@ -206,6 +214,7 @@ def _possible_cause(
     repaired_at = -math.inf
     for change in _changes_of(problem, changes, services):
         at = change["at"]
+        # a change of the same paths supersedes an earlier suspect
         remaining = [it for it in suspects if set(it["paths"]).isdisjoint(change["paths"])]
         if remaining != suspects and (at > problem.since + _CAUSE_AFTER_S or change["event"] == "undone"):
             repaired_at = at

@@ -16,6 +16,7 @@ _SETTLE_S: Final = 2.0  # time after a step's end until a member has surely stor
 _SPARK_POINTS: Final = 30
 _MOVED_MAX: Final = 12
 _MOVED_RATIO_MIN: Final = 1.2
+# the figures that `largest_changes` compares, each with its noise floor in its own unit
 _NOISE: Final = {"rate": 1.0, "errors": 0.002, "p99_ms": 1.0, "cpu": 0.05, "memory": 20e6}
 _Services = dict[str, ServiceTraffic]
 
@@ -63,8 +64,10 @@ class TimeAxis:
         self.step_s = stored_s * math.ceil(last_s / points_max / stored_s)
         self.cursors: dict[str, int] = {}
         self.incomplete: dict[str, Any] = {}
+        # `_finished` has the sums of all members by step, and `_unfinished` each member's open step by node id.
         self._finished: dict[int, NodeUsage] = {}
         self._unfinished: dict[str, dict[int, NodeUsage]] = {}
+        # the steps that `finish_round` has published; `_points` caches their figures by service
         self._steps: dict[int, _Services] = {}
         self._points: dict[str, dict[str, list[float | None]]] = {}
 
@@ -80,6 +83,7 @@ class TimeAxis:
     def starts(self, now: float, node: str = "") -> range:
         """Return the starts of all steps, or of the steps that the member `node` has not sent."""
         first, stop = (math.ceil(at / self.step_s) * self.step_s for at in (now - self.last_s, now))
+        # skip the step at the cursor if the member has sent a part of it
         unsent = self.cursors.get(node, 0) + (self.step_s if self._unfinished.get(node) else 0)
         return range(max(first, unsent), stop, self.step_s)
 
@@ -157,6 +161,7 @@ def merge_usage(first: NodeUsage | None, second: NodeUsage) -> NodeUsage:
         return second
     seconds = max(first.seconds, second.seconds)
     services = _summed(each.averaged_over(seconds).services for each in (first, second))
+    # processor and memory are not summed; take them from the usage that has them
     running = first if second.memory is None else second
     return NodeUsage(services, running.cpu, running.memory, seconds)
 
@@ -167,5 +172,6 @@ def add_traffic(total: _Services, share: _Services) -> None:
         if name in total:
             total[name].add(traffic)
         else:
+            # copy, because later additions change the entry in place
             rates = traffic.handled, traffic.handled_failed, traffic.sent, traffic.sent_failed
             total[name] = ServiceTraffic(*rates, traffic.durations.copy())

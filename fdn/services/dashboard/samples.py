@@ -117,8 +117,11 @@ def usage_of(found: Iterable[MetricSeries], *, in_steps: bool) -> dict[int, Node
     steps: dict[int, NodeUsage] = {}
     for series in found:
         service, is_in = series.labels.get("service", ""), series.labels.get("direction") == "in"
+        # whether the series counts as traffic: calls and casts of the user's services, and only errors in the error
+        # share
         counts = series.labels.get("kind") in ("call", "cast") and service.partition(".")[0] != "fdn"
         counts = counts and ("error" not in series.labels or is_in_share(series.name, series.labels["error"]))
+        # without steps, the series stands in for a point, because it has the same figures for the whole period
         for point in series.points if in_steps else [series]:
             usage, rate = steps.setdefault(int(point.at) if in_steps else 0, NodeUsage()), point.rate or 0.0
             usage.seconds = max(usage.seconds, point.seconds)
@@ -130,10 +133,12 @@ def usage_of(found: Iterable[MetricSeries], *, in_steps: bool) -> dict[int, Node
                 traffic = usage.services.setdefault(service, ServiceTraffic())
                 if series.name == "fdn_messages_total":
                     traffic.add(ServiceTraffic(handled=rate) if is_in else ServiceTraffic(sent=rate))
+                # an error counter; the remaining case is the histogram of durations
                 elif point.distribution is None:
                     traffic.add(ServiceTraffic(handled_failed=rate) if is_in else ServiceTraffic(sent_failed=rate))
                 elif is_in:
                     for index, count in point.distribution.positive.items():
+                        # the middle bucket of each group of `BUCKETS_JOINED` stands for the group
                         middle = (index - 1) // BUCKETS_JOINED * BUCKETS_JOINED + BUCKETS_JOINED // 2
                         traffic.durations[middle] = traffic.durations.get(middle, 0) + count
     return steps

@@ -141,6 +141,7 @@ class DashboardServer:
 
     def _cookie_name(self, user: DashboardUser) -> str:
         """Name the cookie so that another dashboard under the same host name does not replace it."""
+        # Browsers share cookies between ports, so the name has the port. A configured token adds a hash of its own.
         name = f"fdn-dashboard-{self._listener.address.rpartition(':')[2]}"
         if (
             user.token not in {each.token for each in self._authenticator.generated}
@@ -172,6 +173,7 @@ class DashboardServer:
         # Without `Path`, a browser limits the cookie to the folder that it sees, which includes a proxy's prefix.
         name, is_tls = self._cookie_name(user), request.headers.get("X-Forwarded-Proto", "").lower().startswith("https")
         cookies = [f"{name}={user.secret('cookie')}; HttpOnly; SameSite=Lax{'; Secure' * is_tls}"]
+        # expire this dashboard's other valid cookies, so that the new sign-in takes effect
         for earlier in () if self._authenticator.anonymous else self._sessions(request).keys() - {name}:
             cookies += f"{earlier}=; Max-Age=0", f"{earlier}=; Max-Age=0; Path=/"
         response.headers.extend([("Set-Cookie", cookie) for cookie in cookies])
@@ -181,6 +183,7 @@ class DashboardServer:
         """Drop the path prefix that a proxy may pass on."""
         if found := re.search(r"/api/(session|live|(feed|action)/[^/]+)$", path):
             return found[0]
+        # the longest file path with which the request's path ends
         return max((name for name in self._files if path.endswith(name)), key=len, default=path)
 
     async def _route(self, request: web.BaseRequest, user: DashboardUser) -> web.StreamResponse:
@@ -205,6 +208,7 @@ class DashboardServer:
             with self._hub.watch(f"{name}?{request.rel_url.raw_query_string}".rstrip("?"), changed) as feed:
                 await changed.wait()
             state = feed.state or {}
+            # a patch against an empty map is the state without its None values
             return _refusal(state) if isinstance(state, Error) else _response(_encode(merge_patch({}, state)))
         raise NotFound("the dashboard has no such path")
 
@@ -241,6 +245,7 @@ class DashboardServer:
         if self._viewers >= self._settings.viewers_max:
             raise Overloaded(f"{self._viewers} pages are open", hint="close one, or raise dashboard.viewers_max")
         response = web.StreamResponse(
+            # `X-Accel-Buffering` stops nginx from buffering the stream
             headers={**_HEADERS, "Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
         )
         changed = asyncio.Event()
@@ -253,6 +258,7 @@ class DashboardServer:
             self._viewers += 1
             try:
                 await response.prepare(request)
+                # tells the browser to reconnect after 1,000 ms
                 await response.write(b"retry: 1000\n\n")
                 while await changed.wait():
                     if self._user(request) is None:  # the token was revoked

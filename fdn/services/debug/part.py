@@ -37,6 +37,7 @@ _PROFILE_STACKS_MAX: Final = 4000
 _PROFILES_MAX: Final = 4
 _TAPS_MAX: Final = 16
 _TAP_IDLE_TIMEOUT_S: Final = 15.0  # a tap that is not polled for this long is removed
+# with the process id, this identifies a log ring; process ids alone repeat across machines
 _INTERPRETER_ID: Final = os.urandom(8).hex()
 
 
@@ -87,6 +88,7 @@ class DebugPart(Part):
     """Runs on the control plane, and never waits for the user's event loop, which may be the blocked one."""
 
     async def start(self) -> None:
+        # the stop event of each running profile
         self._profiles: set[threading.Event] = set()
         self._taps: dict[str, tuple[CallTap, asyncio.TimerHandle, asyncio.TimerHandle]] = {}  # timers: stop, remove
 
@@ -117,6 +119,7 @@ class DebugPart(Part):
         merged: dict[object, FoldedStack] = {}
         for node, stacks in replies.items():
             for stack in stacks:
+                # compare file names without their folders, which may differ between machines
                 key = stack.kind, *((it.function, it.file.rpartition("/")[2], it.line) for it in stack.frames)
                 first = merged.setdefault(key, FoldedStack(stack.kind, 0, stack.idle, stack.frames))
                 first.count += stack.count
@@ -152,6 +155,7 @@ class DebugPart(Part):
         if not query.local:
             replies, coverage = await gather(self, name, query, bool)
             return {"tapped": [node for node, is_tapped in replies.items() if is_tapped], **coverage}
+        # the target is a function's service name, or SERVICE.METHOD
         services = map(self.kernel.dispatcher.service, (query.target, query.target.rpartition(".")[0]))
         methods = [it.methods[query.target] for it in services if it and not it.system and query.target in it.methods]
         if not methods:
@@ -178,6 +182,8 @@ class DebugPart(Part):
             seen, incomparable = (sum(reply[index] for reply in replies.values()) for index in (1, 2))
             return {"calls": calls, "seen": seen, "incomparable": incomparable, **coverage}
         if query.id not in self._taps:
+            # a local reply is the recorded calls, the count of calls seen, and the count that the condition could not
+            # compare
             return [], 0, 0
         tap, end, removal = self._taps[query.id]
         removal.cancel()
@@ -199,6 +205,7 @@ class DebugPart(Part):
         cursor, lost, rows = dict(query.cursor), {}, dict[tuple[str, int], _LogRow]()
         for process, last, skipped, found in replies.values():  # nodes in one process share a log ring
             cursor[process], lost[process] = max(last, cursor.get(process, 0)), skipped
+            # only the node that runs a service can name it, so a row with a service wins
             rows |= {(process, n): row for n, row in found.items() if row.service or (process, n) not in rows}
         excess = max(0, len(rows) - query.limit)
         lines = sorted(rows.values(), key=lambda row: row.at)[excess:]

@@ -28,11 +28,14 @@ _SECRET_WORDS: Final = (
     r"|card.?n|credit.?card|(?<![a-z])(pass|auth|key|pin|otp|jwt|card|cvv|cvc|ssn|iban|dsn)(?![a-z])"
 )
 _SECRET_NAME: Final = re.compile(_SECRET_WORDS, re.IGNORECASE)
+# Text that looks secret: a secret's name with `=` or `:`, an HTTP credential, a URL with a password, PEM, a JWT, a
+# vendor's key prefix, or a card number.
 _SECRET_TEXT: Final = re.compile(
     rf"({_SECRET_WORDS})\w*[\"']?\s*[=:]|(bearer|basic) \S{{6}}|://[^/\s]*:[^/\s]*@|-----BEGIN|eyJ[\w-]{{8}}"
     r"|\b(sk[-_]|ghp_|xox.-|AKIA)[\w-]{8}|(?<![\w-])(\d[ -]?){15,19}(?![\w-])",
     re.IGNORECASE,
 )
+# the groups are the field's path, the operator, the constant, and the following "and" or "or"
 _COMPARISON: Final = re.compile(
     r"""\s*(\w+(?:\.\w+)*)\s*(==|!=|<=|>=|<|>|=)\s*("[^"]*"|'[^']*'|[\w.+-]+)(?:\s+(and|or)\s+(?=\S)|\s*$)"""
 )
@@ -96,6 +99,7 @@ class CallCondition:
     """
 
     def __init__(self, text: str) -> None:
+        # the outer list is joined by `or`, and each inner list by `and`; a comparison is (path, operator, constant)
         self._alternatives: list[list[tuple[list[str], str, Any]]] = [[]]
         text, position = text.strip(), 0
         while position < len(text):
@@ -121,6 +125,7 @@ class CallCondition:
 
 
 def _is_secret_name(name: str) -> bool:
+    # split camelCase first, so that a short word such as "key" is found in `userKey`
     return _SECRET_NAME.search(re.sub("(?<=[a-z])(?=[A-Z])", "_", name[:200])) is not None
 
 
@@ -155,6 +160,7 @@ def _compared(arguments: Mapping[str, Any], path: list[str], sign: str, constant
     if value is _ABSENT or plain == REDACTED:
         return None
     try:
+        # a string is compared whole, because its preview is clipped
         return bool(_OPERATORS[sign](value if type(value) is str else plain, constant))
     except TypeError:
         return None

@@ -101,6 +101,7 @@ class ServiceFilter:
 
     def methods(self, name: str, methods: Sequence[str]) -> tuple[str, ...] | None:
         """Return the allowed methods of a service, or None if nothing of the service is allowed."""
+        # An empty tuple means allowed, as for a plain function, so callers must test for None.
         if self._patterns.matching(name):
             return tuple(methods)
         passing = tuple(method for method in methods if self._patterns.matching(f"{name}.{method}"))
@@ -134,6 +135,7 @@ def exported(offers: Iterable[Offer], link: FederationSettings, requester: str) 
             offer.version,
             tuple(sorted(offer.capabilities)),
             dict(sorted(offer.labels.items())),
+            # a plain function lists its own name as idempotent
             tuple(sorted({*offer.idempotent} & {*methods, offer.name})),
             clusters,
         )
@@ -149,6 +151,7 @@ def _export_path(beyond: Beyond | None, requester: str) -> tuple[str, ...] | Non
     """Return the clusters between this one and an offered service, or None if it must not be re-exported."""
     if beyond is None:
         return ()
+    # the 2 counts this cluster and the requester
     if not beyond.transit or beyond.cut or requester in beyond.clusters or len(beyond.clusters) + 2 > CLUSTERS_MAX:
         return None
     return beyond.clusters
@@ -185,8 +188,10 @@ def imported(
     """
     wanted = ServiceFilter(link.imports)
     nearest = link.cluster or name
+    # the `range` caps the number of services that a remote summary can bring
     for service, _ in zip(services, range(_SERVICES_MAX), strict=False):
         methods = wanted.methods(service.name, service.methods)
+        # the 2 counts this cluster and the exporting one
         if methods is None or cluster in service.clusters or len(service.clusters) + 2 > CLUSTERS_MAX:
             continue
         beyond = Beyond((nearest, *service.clusters), link.transit)

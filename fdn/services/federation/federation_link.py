@@ -124,9 +124,12 @@ class FederationLink:
         self._gate = ReverseGateway(settings, self.cluster, host)
         # the connection on which the gate is served
         self._gate_connection: FederationClient | ReverseTunnel | None = None
+        # the digest and the services of the last remote summary
         self._digest = ""
         self._services: Sequence[ExportedService] = ()
+        # one task for each pattern of events that is forwarded
         self._listeners: list[asyncio.Task[None]] = []
+        # the background work of `_spawn`
         self._closing = TaskSet()
         self._poll_task: asyncio.Task[None] | None = None
 
@@ -214,6 +217,7 @@ class FederationLink:
             self.offers = {offer.name: (offer, remote_name) for offer, remote_name in found}
         since_s = self.state.since_s if was_up else self._loop.time()
         self.state = FederationLinkState(self.name, self.cluster, "up", since_s, "", gateway, tuple(self.offers), rtt_s)
+        # while some services are refused, each poll tries to offer them again
         if is_new or not was_up or self.refused:
             self._host.offers_changed(self)
         if not was_up:
@@ -232,6 +236,7 @@ class FederationLink:
         if self.state.state == "up" and failures < 2 and len(self._gateways) > 1:
             self._connection = self._dial()  # only that gateway may have failed, so send calls to the next one
             return
+        # a passive link that has never been up is still waiting, and is not cut
         if self.state.state in ("new", "passive") and not self._gateways:
             self.state = FederationLinkState(self.name, self.cluster, "passive", self.state.since_s)
             return
@@ -257,6 +262,7 @@ class FederationLink:
         return self._connection
 
     def _put_last(self, gateway: str) -> None:
+        """Move a gateway to the end of the list, so that the next connection tries the others first."""
         if gateway in self._gateways:
             self._gateways.remove(gateway)
             self._gateways.append(gateway)
@@ -330,6 +336,7 @@ class FederationLink:
                     if not sender.try_send(body):
                         await sender.send(body)
             except Error as error:
+                # Before the first item, the error is the call's reply. After it, the error ends the stream.
                 if not sender.items:
                     raise
                 await sender.end(encode(to_wire(self._link_error(error, job.envelope.to), node=self._host.node)))
@@ -339,6 +346,7 @@ class FederationLink:
 
     def _link_error(self, error: Error, to: str) -> Error:
         """Return a remote error unchanged. For a lost connection, return an error that names the link."""
+        # `error.node` is set on an error that a remote node has raised
         if error.node or not isinstance(error, Unreachable):
             return error
         sent = bool(error.facts.get("maybe_carried_out"))
@@ -355,6 +363,7 @@ class FederationLink:
         entry = self.offers.get(name)
         if entry is None:
             raise self._cut_error(to)
+        # the remote name of the service, followed by ".METHOD" if there is one
         return entry[1] + to[len(name) :]
 
     def _meta(self, visited: Sequence[str], meta: Mapping[int, Any] | None) -> dict[int, Any]:

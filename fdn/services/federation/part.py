@@ -49,6 +49,7 @@ class Federation(Part):
 
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
+        # These public attributes implement `FederationLinkHost`.
         self.node = kernel.identity.node
         self.cluster = kernel.settings.cluster
         self.loop = kernel.loop
@@ -60,6 +61,7 @@ class Federation(Part):
         self._links: Mapping[str, FederationLink] = {}
         # the link that provides each imported service, by local name
         self._offered: dict[str, FederationLink] = {}
+        # the removals of withdrawn services that are still running
         self._ending = TaskSet()
 
     def on_ready(self) -> None:
@@ -79,6 +81,7 @@ class Federation(Part):
         )
 
         link = FederationLink(name, settings, self)
+        # replaced whole, because the control plane reads it
         self._links = {**self._links, name: link}
         link.start()
 
@@ -89,7 +92,7 @@ class Federation(Part):
         link.offers = {}
         self.offers_changed(link)
 
-    # -- `Host`, for the links
+    # -- `FederationLinkHost`, for the links
 
     def offers_changed(self, link: "FederationLink") -> None:
         """Offer a link's current services on this node, and withdraw the others.
@@ -105,11 +108,13 @@ class Federation(Part):
             served = self._dispatcher.service(name)
             if isinstance(served, ImportedService) and self._offered.get(name) is link:
                 changed |= served.announced != offer
+                # with the same methods, the offer is updated in place; otherwise the service is added anew
                 if served.announced.methods == offer.methods:
                     served.announced = offer
                     continue
                 self._withdraw(name)
             try:
+                # the free space in this node's record, read only when the first new service needs it
                 bytes_left = self.kernel.offer_bytes_left() if bytes_left is None else bytes_left
                 bytes_left -= len(msgspec.msgpack.encode(offer))
                 if bytes_left < 0:

@@ -140,6 +140,7 @@ class ReverseTunnel:
         self._cluster = cluster
         self._gate = gate_of(cluster)
         self._host = host
+        # one timeout without a deadline for each call; `abandon` ends a call by making its timeout expire
         self._in_flight: set[asyncio.Timeout] = set()
 
     async def call(self, target: str, payload: Any, *, channel: str, timeout: float) -> Any:
@@ -149,6 +150,7 @@ class ReverseTunnel:
     async def ask(self, target: str, payload: Any, left_s: float, meta: Mapping[int, Any]) -> Any:
         """Forward a call with one reply."""
         async with self._detecting_loss():
+            # the arguments of `ReverseGateway.handle_call`, by position
             request = [target, payload, meta, left_s]
             return await self._host.caller.call(f"{self._gate}.ask", request, left_s, PLAIN, _NO_RETRY)
 
@@ -156,6 +158,7 @@ class ReverseTunnel:
         self, target: str, payload: Any, items: AsyncIterable[Any] | None, left_s: float, meta: Mapping[int, Any]
     ) -> "_TunnelReplyStream":
         """Forward a call whose request (`items`) or reply may be a stream."""
+        # the arguments of `ReverseGateway.handle_stream`, by position
         request = [target, payload, meta, left_s, items is not None]
         return _TunnelReplyStream(self, f"{self._gate}.converse", request, items, left_s)
 
@@ -243,6 +246,7 @@ class _TunnelReplyStream:
             found = await _next_item(self._call, self._left_s)
         if found is None:
             raise StopAsyncIteration
+        # The outer flag describes the gate's own reply. The inner pair is the one that `handle_stream` has yielded.
         _, (self.one, item) = found
         return item
 
@@ -252,6 +256,7 @@ async def _next_item(call: OpenCall, left_s: float) -> tuple[bool, Any] | None:
     try:
         body = await call.next_body(left_s)
     except TimeoutError as late:
+        # fdn's own timeout errors pass; a bare `TimeoutError` is turned into the call's error
         if isinstance(late, Error):
             raise
         raise call.time_out(left_s) from None
@@ -259,5 +264,6 @@ async def _next_item(call: OpenCall, left_s: float) -> tuple[bool, Any] | None:
 
 
 async def _empty_stream() -> AsyncIterator[Any]:
+    """Yield nothing. The gate's streaming handler always takes a request stream, even for a call without one."""
     return
     yield

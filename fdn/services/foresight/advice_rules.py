@@ -48,7 +48,9 @@ _NO_HANDLER: Final = ("<frozen importlib", "(selectors.py:", "send (socket.py:")
 _QUEUED_SHARE: Final = 0.8  # share of the samples in which messages must be waiting for a worker
 _BUSY_SHARE: Final = 0.85  # share of the workers' time from which they count as all busy
 _BUSY_MIN_S: Final = 15.0
+# cores in use from which a process counts as CPU-bound
 _CORE_FULL: Final = 0.8
+# the advised workers are this multiple of the demand, kept between 2 and 8 times the present workers
 _HEADROOM: Final = 1.5
 _KEY_CALLS_MIN: Final = 3  # calls in flight
 _KEY_BUSY: Final = 0.7
@@ -177,6 +179,7 @@ def _blocking(profile: NodeProfile) -> Iterator[Advice]:
 
 
 def _function_of(place: str) -> str:
+    """Return `function (file:` for the place `function (file:line)`: a prefix of all places in that function."""
     return place.rpartition(":")[0] + ":"
 
 
@@ -191,6 +194,8 @@ def _blocking_line(node: str, place: str, measured: str, numbers: dict[str, floa
 def _few_workers(profile: NodeProfile) -> Iterator[Advice]:
     """Yield advice for each saturated service: more workers, or more instances if the process is CPU-bound."""
     for it in profile.workers:
+        # A step is (seconds, busy workers, cores). The evidence is a queue during the watch, or else busy workers in
+        # the history.
         full = [step for step in it.steps if step[1] >= _BUSY_SHARE * it.workers]
         if it.demands and sum(demand > it.workers for demand in it.demands) >= _QUEUED_SHARE * len(it.demands):
             demand, cores, span_s = statistics.median(it.demands), profile.cores, profile.watch_s
@@ -297,4 +302,5 @@ def _waiting_tasks(
 
 def _peaks(found: Iterable[MetricSeries], label: str) -> Mapping[str, float]:
     """Return the highest value for each value of `label`."""
+    # in ascending order, so that the highest value is the last one written
     return {it.labels[label]: it.max or 0 for it in sorted(found, key=lambda it: it.max or 0)}

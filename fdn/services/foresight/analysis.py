@@ -37,6 +37,7 @@ def period_for(ahead_s: float) -> tuple[float, float]:
 
 def forecast_of(series: SignalSeries, step_s: float, ahead_s: float, *, peak: bool) -> SeriesForecast:
     """Forecast a series at several steps up to the horizon."""
+    # the index of the first value that is not zero
     first_active = next((at for at, it in enumerate(series.values) if it), len(series.values) - 1)
     if first_active and series.signal.unit == "per_s":
         history_s = series.times[-1] - series.times[first_active - 1]  # a counter reads 0 before its service exists
@@ -44,6 +45,7 @@ def forecast_of(series: SignalSeries, step_s: float, ahead_s: float, *, peak: bo
             times=series.times[first_active:], values=series.values[first_active:], history_s=history_s
         )
     steps = max(1, round(ahead_s / step_s))
+    # the past to display: `_PAST_HORIZONS` times the horizon, and at least 12 points
     past = list(zip(series.times, series.values, strict=True))[-max(_PAST_HORIZONS * steps, 12) :]
     result = SeriesForecast(
         signal=series.signal.name,
@@ -67,6 +69,7 @@ def forecast_of(series: SignalSeries, step_s: float, ahead_s: float, *, peak: bo
     count = max(_FUTURE_POINTS, round(2 * ahead_s / DAY_S))  # at least two points a day, to show day and night
     for step in sorted({max(1, round(steps * (it + 1) / count)) for it in range(count)}):
         nearer = found if step == steps else forecast(values, step_s, step * step_s, peak=peak) or found
+        # each point is (time, median, high)
         future.append((series.times[-1] + step * step_s, max(0.0, nearer.median), max(0.0, nearer.high)))
     figures = msgspec.structs.asdict(found) | {"median": future[-1][1], "high": future[-1][2]}
     return msgspec.structs.replace(result, future=future, **figures)
@@ -117,6 +120,7 @@ def sibling_anomalies(by_signal: Iterable[Sequence[SignalSeries]], now: float) -
     groups: dict[object, dict[str, SignalSeries]] = collections.defaultdict(dict)
     for series in found:
         node = series.labels["node"]
+        # an instance's siblings have the same service, and a node's siblings the same set of services
         if family := series.labels.get("service") or frozenset(services[node]):
             groups[series.signal, family][node] = series
     for members in groups.values():

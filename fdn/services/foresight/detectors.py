@@ -30,6 +30,7 @@ _RELATIVE_FLOOR: Final = 0.2  # least width of a range, as a share of the median
 # distance from the range, in widths of that range, that makes a smoothed value anomalous
 _SMOOTHED_WIDTHS: Final = 0.15
 _FLAT_SHARE: Final = 1 / 16  # share of the full range that replaces an interquartile range of 0
+# the weights of a new value in the moving averages of the level, the residual and the daily profile
 _LEVEL_GAIN: Final = 1 / 4
 _RESIDUAL_GAIN: Final = 1 / 2
 _PROFILE_GAIN: Final = 1 / 4
@@ -81,6 +82,7 @@ class _Range(SortedWindow):
 
     def _in_widths(self, value: float, origin: float, width: float, floor: float) -> float:
         width *= max(1.0, _SETTLED_COUNT / len(self.ordered))
+        # the last two bounds keep rounding noise and a zero width from giving a huge score
         return abs(value - origin) / max(width, floor, 1e-5 * abs(origin), 1e-12)
 
 
@@ -96,10 +98,13 @@ class SeriesDetector:
         self._floor = floor
         size = max(_SETTLED_COUNT, min(_WINDOW_MAX, int(LOOKBACK_S / step_s)))
         self._values = _Range(size, min(1 / 4, _TAIL_VALUES_PER_DAY * step_s / DAY_S))
+        # Past smoothed levels, and past smoothed residuals. A residual is a value less the usual one at its time of
+        # day.
         self._levels = _Range(size)
         self._residuals = _Range(size)
         self._slot_s = max(step_s, DAY_S / _SLOTS_MAX)
         self._profile: dict[int, float] = {}  # the usual value at each time of day
+        # the time of the first value
         self._since: float | None = None
         self._level = self._residual = 0.0
         self._last_anomaly_at = -math.inf
@@ -115,6 +120,7 @@ class SeriesDetector:
             self._since, self._level = at, value
         median = self._values.quantile(0.5)
         floor = max(self._floor, _RELATIVE_FLOOR * abs(median))
+        # Each of the three scores is in multiples of its threshold, so 1 or more is anomalous.
         outlier = self._outlier(at, value, floor)
         self._level += _LEVEL_GAIN * (value - self._level)
         level = self._levels.excess(self._level, floor) / _SMOOTHED_WIDTHS
@@ -124,6 +130,7 @@ class SeriesDetector:
         usual = self._profile.get(slot, value)
         if outlier < 1:  # an outlier in the profile would make tomorrow's normal value look unusual
             self._profile[slot] = usual + _PROFILE_GAIN * (value - usual)
+        # the profile needs a whole day before it can be compared
         if at - self._since >= DAY_S:
             self._residual += _RESIDUAL_GAIN * (value - usual - self._residual)
             seasonal = self._residuals.excess(self._residual, floor) / _SMOOTHED_WIDTHS

@@ -63,6 +63,7 @@ class NodeProfiler:
         while (seen_at := loop.time()) < end:
             sample = start_task(self._run_on_user_loop(self._sample, end - seen_at))
             try:
+                # while the sample is overdue, the loop is blocked; charge the time to the line that it is running
                 while not (await asyncio.wait([sample], timeout=_SAMPLE_S))[0]:
                     if place := self._blocking_line():
                         blocked_s[place] = blocked_s.get(place, 0.0) + loop.time() - seen_at
@@ -91,6 +92,7 @@ class NodeProfiler:
             self._profile.inline = self._inline_handlers()
         for name, load in dispatcher.loads().items():
             service = dispatcher.service(name)
+            # skip a service that only relays its calls
             if service is None or any(it.relay for it in service.methods.values()):
                 continue
             if name not in self._workers:
@@ -99,6 +101,7 @@ class NodeProfiler:
                     self._workers[name] = WorkerLoad(name, "threads", threads)
                 else:
                     self._workers[name] = WorkerLoad(name, "concurrency", service.concurrency)
+            # `load` is the running and waiting messages as a share of `concurrency`
             self._workers[name].demands.append(round(load * service.concurrency))
 
     async def _last_sample(self) -> None:
@@ -108,6 +111,7 @@ class NodeProfiler:
             calls, unanswered = self._actors.get((name, key), (0, 0))
             if self._thread is not None and it.calls > calls:
                 totals[name] += it.calls - calls
+                # the 0 is `all_calls`, which is filled in below
                 keys.append(KeyLoad(name, key, min(unanswered, it.open_calls), it.calls - calls, 0, it.load))
         self._profile.keys = heapq.nlargest(_KEYS_MAX, keys, key=lambda it: (it.unanswered, it.busy))
         for each in self._profile.keys:
@@ -138,6 +142,7 @@ class NodeProfiler:
         frame, of_library = current_frames().get(self._thread or 0) if is_other_thread else None, ""
         while frame is not None and not (file := frame.f_code.co_filename).endswith(_LOOP_FILES):
             if is_user_file(file) and _OWN_LIBRARY not in file:
+                # a file in site-packages or dist-packages belongs to a library
                 if "-packages" not in file:
                     return _place_of(frame.f_code, frame.f_lineno)
                 of_library = _place_of(frame.f_code, frame.f_lineno)
@@ -149,6 +154,7 @@ class NodeProfiler:
         for series in filter(is_handled, history):
             if load := self._workers.get(series.labels["service"]):
                 load.steps = [
+                    # handler time per second is the mean number of busy workers
                     (it.seconds, it.distribution.sum / it.seconds, cores.get(it.at, 0.0))
                     for it in series.points
                     if it.distribution and it.seconds

@@ -42,7 +42,9 @@ __all__ = ("ForesightPart",)
 _T = TypeVar("_T")
 _Row = TypeVar("_Row", SeriesForecast, Anomaly, Advice)
 _PROBLEMS_S: Final = 2.0
+# the step of the fine history; also the longest reuse of anomalies, and of an incomplete result
 _DETAIL_S: Final = 10.0
+# the period over which siblings are compared
 _SIBLINGS_S: Final = 60.0
 _REUSE_FACTOR: Final = 20  # a result is cached for this many times the time that it took
 _CHEAP_S: Final = 0.1  # a result that took less time is not cached
@@ -75,6 +77,7 @@ class ForesightPart(Part):
         def work(is_own: bool) -> Awaitable[Findings[SeriesForecast]]:
             make = functools.partial(self._forecast, query, is_own=is_own)
             return self._run_shared(
+                # a forecast is reused for at most a sixth of its step
                 (query.NAME, query.ahead_s, query.peak, is_own), make, analysis.period_for(query.ahead_s)[1] / 6
             )
 
@@ -177,8 +180,10 @@ class ForesightPart(Part):
             (LOOKBACK_S + query.last_s, analysis.COARSE_STEP_S),
             (analysis.DETAIL_SPAN_S, _DETAIL_S),
         ):
+            # `omitted` and `young` describe only the last pass, so that no series counts twice
             found.omitted = 0
             tracks = await self._read_signals(chosen, last_s, step_s, query, found, is_own=is_own)
+            # the series whose history is too short for the detectors
             found.young = sum(it.history_s <= WARM_UP * _DETAIL_S for it in tracks)
             for track in tracks:
                 if it := await self._compute(functools.partial(analysis.anomaly_of, track, step_s, now - query.last_s)):
@@ -212,6 +217,7 @@ class ForesightPart(Part):
             MetricsQuery([*advice_rules.CLUSTER_METRICS], by=labels, last_s=advice_rules.PERIOD_S), query, found
         )
         without_node = set()
+        # fetch the list of problems only if some task is waiting
         if any(it.name == "fdn_task_oldest_waiting_seconds" and it.value for it in series):
             request = ListProblems(_PROBLEMS_S)
             problems = request.read_reply(

@@ -82,6 +82,7 @@ def read_json(body: bytes, nesting_max: int) -> Any:
 def input_of(signature: Schema, body: Any) -> Any:
     """Return the schema of a request's body. An array may hold the arguments by position."""
     schema = signature.get("input", {})
+    # a closed object is taken as a handler's parameters, in their order
     if isinstance(body, list) and schema.get("additionalProperties") is False:
         return {"type": "array", "prefixItems": list(schema["properties"].values())}
     return schema
@@ -138,6 +139,7 @@ def _subschemas(schema: Any, definitions: Mapping[str, Schema]) -> Iterator[Mapp
 def write_reply(value: Any, warn: Warn, place: str) -> bytes:
     """Return the JSON of a result, as `write_json` does, and warn if NaN or an infinity becomes null."""
     written = write_json(value)
+    # the cheap test first: without null, no number was lost
     if b"null" in written and _loses_number(value):
         warn(NUMBER_BECOMES_NULL, place, "NaN or an infinity becomes null")
     return written
@@ -202,6 +204,7 @@ class _SchemaWalker:
         chosen = members[0] if len(members) == 1 else max(members, key=lambda it: self._score(value, it))
         if type(value) is dict:
             return self._map(value, chosen, path)
+        # a list for a numpy array (`x-array`) is a leaf, which `_scalar` converts whole
         if type(value) is list and "x-array" not in chosen:
             return self._list(value, chosen, path)
         try:
@@ -221,6 +224,7 @@ class _SchemaWalker:
     def _members(self, value: Any, schema: Any) -> list[Schema]:
         """Return the schema, or each member of a union, that has the value's JSON type."""
         if (key := (id(schema), type(value))) not in self._unions:
+            # the entry keeps `schema` alive, so that its `id` is not reused
             self._unions[key] = schema, [it for it in self._flattened(schema) if _admits(it, value)]
         return self._unions[key][1]
 
@@ -260,6 +264,7 @@ class _SchemaWalker:
         else:
             return -math.inf
         for it, part in inner:
+            # the schema False forbids the field, and so scores minus infinity; an absent schema scores nothing
             if isinstance(part, dict) or part is False:
                 score += max([self._score(it, each) for each in self._members(it, part)], default=-math.inf)
         if any(type(it) in (dict, list) for it, _ in inner):
@@ -272,6 +277,7 @@ class _RequestConverter(_SchemaWalker):
 
     def __init__(self, definitions: Mapping[str, Schema]) -> None:
         super().__init__(definitions)
+        # the cache of `_converts_nothing`, by the schema's `id`
         self._is_plain: dict[int, bool] = {}
 
     def convert(self, value: Any, schema: Any, path: str) -> Any:
@@ -331,6 +337,7 @@ class _RequestConverter(_SchemaWalker):
         if type(value) is list:
             import numpy as np
 
+            # numpy's kinds for boolean, signed, unsigned and float
             if (array := np.array(value)).dtype.kind not in "biuf":
                 raise ValueError("an array holds more than numbers")
             return array
@@ -339,6 +346,7 @@ class _RequestConverter(_SchemaWalker):
         if _is_decimal(schema):
             return str(value)
         if schema.get("type") == "integer" and type(value) is not int and value.is_integer():
+            # convert through the number's text, because a float would round a large integer
             exact = decimal.Decimal(str(value))
             value = int(exact) if exact == int(exact) else value
         if not _is_sendable(value):
@@ -413,6 +421,7 @@ def _item(schema: Schema, at: int) -> Any:
 
 
 def _hashable(key: Any, text: str) -> Any:
+    """Return a converted key in a hashable form: a list becomes a tuple, and a map or an array stays `text`."""
     if isinstance(key, list):
         return tuple(_hashable(it, text) for it in key)
     return text if isinstance(key, dict) or is_array(key) else key

@@ -69,6 +69,7 @@ _GATEWAY_SCHEMAS: Final = [
     _object("FdnSignalled", id=_TEXT),
     _object("FdnPublished", duplicate=_FLAG),
 ]
+# By route name, the response's schema in `_GATEWAY_SCHEMAS`, without the prefix "Fdn".
 _RESPONSE_SCHEMAS: Final = {
     "submit": "Submitted",
     "signal": "Signalled",
@@ -78,6 +79,7 @@ _RESPONSE_SCHEMAS: Final = {
     **dict.fromkeys(("cancel", "renew", "succeed", "fail"), "Cancelled"),
 }
 _OPTIONS: Final = {"type": "object", "description": "The worker's options, such as `retries`."}
+# By route name, the request bodies that come from no signature. `is_optional` allows a request without a body.
 _INPUTS: Final[dict[str, Schema]] = {
     "fetch_task": {"input": _or_null(_OPTIONS), "is_optional": True},
     "fetch_event": {"input": _OPTIONS | {"properties": {"pattern": _TEXT}, "required": ["pattern"]}},
@@ -97,6 +99,7 @@ def openapi_of(document: Schema, cluster: str, may: Callable[[str, str], bool], 
     }
     document = published(merge([document | visible]))
     paths: dict[str, Schema] = {}
+    # the operation ids so far, in lower case; each id must be unique
     taken: set[str] = set()
     for route in ROUTES:
         for path, name, signature in _variants(route, document):
@@ -115,6 +118,7 @@ def openapi_of(document: Schema, cluster: str, may: Callable[[str, str], bool], 
         "components": {"schemas": schemas, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
         "security": [{"token": []}] if has_tokens else [],
     }
+    # point the `$ref`s at OpenAPI's components instead of `$defs`
     return dict(rename_references(found, {}, _COMPONENTS))
 
 
@@ -125,6 +129,7 @@ def _variants(route: GatewayRoute, document: Schema) -> Iterator[tuple[str, str,
     for name, signature in document.get(route.section, {}).items():
         if route.section == "actors":
             actor, _, method = name.rpartition(".")
+            # `{key}` stays a parameter of the path
             yield route.path.format(name=actor, key="{key}", method=method), name, signature
         elif re.fullmatch(r"[\w.-]+", name, re.ASCII):  # a pattern with wildcards has no path
             yield route.path.replace("{name}", name), name, signature
@@ -137,6 +142,7 @@ def _operation(route: GatewayRoute, path: str, operation_id: str, signature: Sch
     ]
     for it in msgspec.structs.fields(route.query):
         schema = describer.describe(it.type)
+        # for an optional parameter, show its type without null
         parameters.append({"name": it.name, "in": "query", "schema": schema.get("anyOf", [schema])[0]})
     if route.is_idempotent:
         parameters.append({"name": "Idempotency-Key", "in": "header", "schema": _TEXT})

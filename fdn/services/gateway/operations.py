@@ -95,11 +95,13 @@ class GatewayOperations:
         self._node: Any = kernel.node  # a `Node`, which is a layer above
         self._has_tokens = has_tokens
         self.workers = PollingWorkers(kernel)
+        # the cluster's signatures by section, such as "services"; empty until `_schema` fetches them
         self._document = merge(())
         self._has_base64 = False  # whether any model encodes base64 itself; only then do results need converting
         self._secrets: set[tuple[str, str]] = set()  # the section and name of each result with a secret
         # the node and generation of each member whose signatures were requested
         self._described: set[tuple[str, int]] = set()
+        # the loop time at which missing signatures are fetched again; None if none is missing
         self._retry_at: float | None = None
         self._fetch_lock = asyncio.Lock()
 
@@ -150,6 +152,7 @@ class GatewayOperations:
         name = incoming.path["name"]
         task = NewTask(incoming.idempotency_key, **msgspec.structs.asdict(incoming.query))
         task.at = incoming.query.at.timestamp() if incoming.query.at else 0.0
+        # "true" and "false" become flags, and any other text is passed on as it is
         task.unique = {"true": True, "false": False}.get(incoming.query.unique, task.unique)
         request = self._authorize(incoming, SubmitTasks(name, [task]))
         task.packed = pack_arguments(name, *_arguments(await self._convert_body("tasks", name, incoming.body)))
@@ -178,6 +181,7 @@ class GatewayOperations:
 
     async def follow(self, incoming: GatewayRequest) -> Events:
         last_update = None
+        # the first read returns at once, and each later one waits briefly for the task's end
         while not (info := await self._task(incoming, _PROGRESS_S if last_update else 0.0)).is_finished:
             if (update := {"state": info.state, "attempts": info.attempts, "progress": info.progress}) != last_update:
                 yield "progress", (last_update := update)
@@ -251,6 +255,7 @@ class GatewayOperations:
             incoming.requester = incoming.identify()
             self.check(incoming)  # the token or the rules may have changed during the wait
         except Exception:
+            # give the run back as never begun, so that it counts as no crash
             leased.end(WorkerGone(f"worker {incoming.peer} is refused", is_crash=False, is_begun=False))
             raise
         return {"run": leased.id, "lease_s": leased.lease_s, **leased.body}
@@ -281,6 +286,7 @@ class GatewayOperations:
     def _leased(self, incoming: GatewayRequest) -> LeasedRun:
         """Return the requester's leased run that the path names, if the key is still allowed to work on it."""
         leased = self.workers.find(incoming.path["run"], incoming.peer)
+        # `rule` is the permission that the worker needs, if it has one
         self.check(incoming, *filter(None, [leased.worker.rule]))
         return leased
 
@@ -298,6 +304,7 @@ class GatewayOperations:
         self.check(incoming, (act, subject.format(name=valid_task_name(incoming.path["name"]))))
         if self._kernel.audit is not None and is_audited(request.NAME):
             self._kernel.audit(
+                # the last rule is the one that was just checked
                 "request allowed", incoming.peer, f"{request.NAME}: {' '.join(incoming.rules[-1])}", always=True
             )
         return request
@@ -372,6 +379,7 @@ def _arguments(body: Any) -> tuple[list[Any], dict[str, Any]]:
 
 
 def _matches(pattern: str, subject: str) -> bool:
+    """Return whether a subject matches a pattern, in which `*` is one token and a final `>` is one or more."""
     wanted, tokens = pattern.split("."), subject.split(".")
     fits = len(tokens) >= len(wanted) if wanted[-1] == ">" else len(tokens) == len(wanted)
     return fits and all(it in ("*", ">", token) for it, token in zip(wanted, tokens, strict=False))

@@ -44,6 +44,7 @@ class _SubmitQuery(msgspec.Struct):
     after_s: _Seconds = 0.0
     at: Annotated[datetime.datetime, msgspec.Meta(tz=True)] | None = None
     priority: Annotated[int, msgspec.Meta(ge=-1000, le=1000)] | None = None
+    # text rather than a flag, because the handler passes values other than "true" and "false" on
     unique: str = "false"
     debounce_s: _Seconds | None = None
     expires_s: _Seconds = 0.0
@@ -121,6 +122,7 @@ ROUTES: Final = (
     GatewayRoute("succeed", "POST", "/v1/runs/{run}/result", "End a run with its result.", reports=True),
     GatewayRoute("fail", "POST", "/v1/runs/{run}/error", "End a run with an error.", reports=True),
 )
+# each route's path as a regular expression, in which `{name}` becomes a named group for one segment
 _PATTERNS: Final = [(re.compile(re.sub(r"\\\{(\w+)\\\}", r"(?P<\1>[^/]+)", re.escape(it.path))), it) for it in ROUTES]
 
 
@@ -150,6 +152,7 @@ def read_query(route: GatewayRoute, query: Mapping[str, str]) -> Any:
     """
     known = route.query.__struct_fields__
     hint = f"this route takes {', '.join(known) or 'none'}"
+    # raises for the first unknown parameter
     for key in query.keys() - known:
         raise BadRequest(f"the query parameter {key!r:.100} is unknown", hint=hint)
     try:

@@ -32,6 +32,7 @@ _log = logging.getLogger(__name__)
 _HEARTBEAT_S: Final = 10.0
 _KEEPALIVE_S: Final = 30.0
 _KEY_CHARACTERS_MAX: Final = 128
+# the HTTP status for each `Error.wire_code`; any other code gives 500
 _STATUS: Final = {
     **dict.fromkeys(("bad_request", "config"), 400),
     "denied": 403,
@@ -145,6 +146,7 @@ class GatewayServer:
                 "Access-Control-Expose-Headers": "*",
                 "Vary": "Origin",
             }
+        # Only browsers send these headers. "none" means that the user has typed the address.
         elif origin is not None or request.headers.get("Sec-Fetch-Site", "none") != "none":
             raise _Refused(403, "denied", "a web page may not use this gateway", "list its origin in gateway.origins")
         if self._tokens is None and not is_this_machine(request.headers.get("Host", "")):
@@ -167,6 +169,7 @@ class GatewayServer:
             raise _Refused(405, "bad_request", error.message, error.hint) from None
         query = read_query(route, request.query)
         key = _idempotency_key(request, route)
+        # streams and polls count against `streams_max`, and all other requests against `requests_max`
         is_long = route.streams or route.polls
         self._check_capacity(route, is_long, requester)
         task = asyncio.current_task()
@@ -178,6 +181,7 @@ class GatewayServer:
             incoming = GatewayRequest(requester, path, query, await self._body(request), key, identify)
             parent = request.headers.get("traceparent")
             with trace(parent, request.headers.get("tracestate")) if parent else contextlib.nullcontext():
+                # an async generator for a streaming route, and otherwise a coroutine
                 work = getattr(self._operations, route.name)(incoming)
                 if route.streams:
                     return await self._send_events(request, incoming, work, headers)
@@ -194,6 +198,7 @@ class GatewayServer:
             return response
         finally:
             del self.open[task]
+            # subtracting a `Counter` also drops the entry when it reaches zero
             self._open_counts -= collections.Counter([(is_long, requester)])
 
     def _check_capacity(self, route: GatewayRoute, is_long: bool, requester: str) -> None:
@@ -258,6 +263,7 @@ class GatewayServer:
                 incoming.requester = incoming.identify()
                 self._operations.check(incoming)
                 if not next_event.done():
+                    # a comment line in server-sent events, which clients ignore
                     await write(b": alive\n\n")
                 elif (event := next_event.result()) is None:
                     return response
@@ -291,6 +297,7 @@ def _event(kind: str, data: Any) -> bytes:
 
 def _fields(error: Error) -> dict[str, Any]:
     texts = {"code": error.wire_code, "message": str(error).removesuffix(f"; {error.hint}"), "hint": error.hint}
+    # replace lone surrogates, which JSON cannot encode
     return {key: it.encode(errors="replace").decode() for key, it in texts.items()} | {"retryable": error.retryable}
 
 

@@ -37,9 +37,11 @@ __all__ = ("command",)
 class _BackupGroup(click.Group):
     """A command group that treats `fdn backup FILE` as `fdn backup create FILE`."""
 
+    # the subcommand for arguments that name none
     default_command = "create"
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        # Options come first: move the subcommand to the front, or put the default there.
         if args and args[0].startswith("-") and args[0] not in ctx.help_option_names:
             named = [word for word in args if word in self.commands][:1]
             args = [*(named or [self.default_command]), *(word for word in args if word not in named)]
@@ -72,9 +74,11 @@ def create(invocation: Invocation, /, file: str, passphrase_file: str | None, fo
     with connected(invocation) as client:
         try:
             id = send_request(client, BeginBackup(), timeout=backup_io.REQUEST_TIMEOUT_S)
+        # an older node does not know the request
         except NotFound:
             hint = "stop one voter, copy its data_dir, and start it again; docs/reference/upgrades.md has the steps"
             raise VersionMismatch(f"node {client.node['name']} is too old for backups", hint=hint) from None
+        # Without a file name, the request only ends the run. With one, the cluster notes the backup as its last.
         end = EndBackup(id)
         try:
             with _target(file, force) as stream:
@@ -119,6 +123,7 @@ def _target(file: str, force: bool) -> Iterator[BinaryIO]:
     if path.exists() and path.stat().st_size and not force:
         with path.open("rb") as former:
             try:
+                # raises unless the file has a backup's header
                 BackupReader(former, file)
             except Error:
                 raise Conflict(f"{file} exists, and is no backup", hint="name another file, or pass --force") from None
@@ -190,6 +195,7 @@ def status(invocation: Invocation, /) -> None:
         shown |= {"size": format_size(last.size), "node": last.node}
         if last.holds is not None:
             shown["holds"] = ", ".join(f"{kind} {count:,}" for kind, count in last.holds.items()) or "nothing"
+    # None from a node of version 0.2.0
     if found.schedules is not None:
         shown["schedule"] = "; ".join(map(_described, found.schedules)) or "none on the members that answered"
     if found.schedules and not last.is_running:

@@ -88,6 +88,7 @@ class TransferProgress:
 
     def __exit__(self, *exception: object) -> None:
         if self._is_live:
+            # return to the start of the line, and erase it
             sys.stderr.write("\r\x1b[K")
 
     def show(self, size: int, item: str = "") -> None:
@@ -128,6 +129,7 @@ def verified(reader: BackupReader, passphrase: bytes, only: Collection[str] = ()
         Corrupt: The file is damaged or cut short.
         NotFound: A pattern for keys selects none.
     """
+    # `unmatched` has the patterns for single keys that no key has matched yet.
     parser, unmatched = RecordParser(), {it for it in only if it.startswith(f"{KEYS}/")}
     # `key_patterns` has the patterns for single keys. It is empty if another pattern selects all keys.
     key_patterns, count, size = set() if any(is_named(KEYS, it) for it in only) else {*unmatched}, 0, 0

@@ -65,6 +65,7 @@ def handler_breaks(
         general_reasons += ["the new build does not have it"] * (not successors and kind != "subscription")
         affected, unaffected = list[CodeCaller](), list[CodeCaller]()
         for caller, site in lookup.cluster_calls(versions[0]):
+            # ANY stands for a payload that the source does not spell out
             payload = ANY if kind == "actor" else site.payload
             # why the new handler rejects the payload that this call site spells out, if the old handler accepts it
             literal_reasons = [
@@ -92,6 +93,8 @@ def _request_changes(old: Contract, new: Contract) -> Iterator[str]:
     before, after = ([it.name for it in each.parameters] for each in (old, new))
     if before == after and old.parameters == new.parameters:
         return
+    # The cases: parameters filled by name or position on both sides; several parameters that become one or none; one
+    # untyped parameter that becomes several or none; any other change of at most one parameter.
     if old.kind in ("task", "actor") or (len(before) > 1 and len(after) > 1):
         yield from shape_mismatches(
             WireShape("record", fields=old.parameters), WireShape("record", fields=new.parameters), ""
@@ -120,6 +123,7 @@ def _changes_for_all(old: Contract, new: Contract) -> Iterator[str]:
         return
     for side in sorted({*old.streams} ^ {*new.streams}):
         yield f"the {side} is {'a stream' if side in new.streams else 'a single value instead of a stream'}"
+    # the reply travels the other way: the new handler sends it, and old callers read it
     if old.reply != NONE and old.reply != new.reply:
         yield from shape_mismatches(new.reply, old.reply, "the reply")
 
@@ -128,11 +132,13 @@ def _is_literal_unaffected(payload: WireShape, pairs: Sequence[tuple[Contract, C
     """Return whether the source spells out enough of a payload to show that the changes do not affect it."""
     for old, new in pairs:
         if len(old.parameters) < 2 or len(new.parameters) < 2 or payload.kind not in ("record", "tuple"):
+            # only a constant is known exactly, and `handler_breaks` has already checked it against the new handler
             if payload.kind not in ("choice", "None"):
                 return False
             continue
         for field in payload.fields:
             before, after = (
+                # the fields of a tuple are named by their positions: "0", "1" and so on
                 next((it for place, it in enumerate(each.parameters) if field.name in (it.name, str(place))), None)
                 for each in (old, new)
             )

@@ -43,6 +43,7 @@ def compare(client: "Client", build: NewBuild, stored_max: int) -> BuildReport:
     members, report = described.rows, BuildReport(incomplete=gaps_of(described))
     with build.importing(), mock.patch.object(App, "run"):  # a script may end with a bare `app.run()`
         apps = _new_apps(build, members)
+        # only the keys of the injectables matter here, because no handler runs
         new = [each for app in apps for each in contracts_of(app, {Node: None})]
         running = _replaced_contracts(build, members, {app.name for app in apps})
         running = _without_moved(running, [it for it, _ in new], members)
@@ -53,13 +54,16 @@ def compare(client: "Client", build: NewBuild, stored_max: int) -> BuildReport:
                 f"no node runs a module of this build, which has {some_names(sorted(build.packages))}",
                 hint=_NAME_THE_APP,
             )
+        # search for the last two components of each changed name, such as a class and its method
         words = sorted({word for change in changes for word in change.obj.path.split(".")[-2:]})
         # `verbs` adds all calls over the cluster, such as `node.call` and `node.publish`
         found = query_code(client, SearchCode(words, verbs=True))
+        # missing members make the report incomplete; warnings are only notes
         report.incomplete += gaps_of(msgspec.structs.replace(found, warnings=[]))
         report.notes += found.warnings
         report.breaks += handler_breaks(running, [it for it, _ in new], CodeLookup(found.rows), members)
         if changes:
+            # a row is (outline, member names); keep the modules that the build does not replace
             staying = [row for row in found.rows if _package(row[0].name) not in packages]
             report.breaks += function_breaks(changes, CodeLookup([*staying, *_outlines(build, packages)]))
         if stored_max:
@@ -87,6 +91,7 @@ def classify_findings(report: BuildReport, allow: Sequence[str], *, strict: bool
             unmatched = {it: None for it in unmatched if it not in matched}
             report.allowed.append(finding)
         else:
+            # a finding without callers and without stored values (`count`) is unused
             (report.breaks if strict or finding.callers or finding.count else report.unused).append(finding)
     report.notes += [f"--allow {name} matches no finding" for name in unmatched]
     if strict:
@@ -122,6 +127,7 @@ def _new_apps(build: NewBuild, members: Collection[NodeApps]) -> list[App]:
 
 def _replaced_contracts(build: NewBuild, members: Collection[NodeApps], apps: Collection[str]) -> list[Contract]:
     """Return the running contracts that the build replaces. Apps of other builds may have the same name."""
+    # keyed by encoding, to merge the equal contracts of several members
     declared = list({msgspec.msgpack.encode(it): it for each in members for it in each.contracts if it.app}.values())
     of_packages = [it for it in declared if _package(it.definition) in build.packages]
     if not build.apps and not build.only_module:

@@ -151,6 +151,7 @@ class StoredValueCheck:
                 else:
                     yield task.id, verdict.mismatch
         for position, (doubt, ids) in enumerate(doubts.items()):
+            # all doubts beyond the limit share one last line
             if position == _SHOWN_MAX:
                 ids, doubt = [it for each in [*doubts.values()][position:] for it in each], "other reasons"
             if position <= _SHOWN_MAX:
@@ -172,6 +173,7 @@ class StoredValueCheck:
 
     def _state_verdicts(self, name: str, declared: Any, alarms: list[_Verdict]) -> Iterator[_Verdict]:
         """Yield a verdict on each saved state of an actor class. Append the verdicts on its alarms to `alarms`."""
+        # an empty page whose cursor `next` points at the start
         page = SavedStates([], (0, ""))
         while page.next is not None:
             page = send_request(self._client, ReadActorStates(name, page.next, has_alarms=True))
@@ -187,16 +189,19 @@ class StoredValueCheck:
 
     def _read_state(self, name: str, declared: Any, state: bytes, version: int) -> None:
         """Raise if a state cannot be read, or if it would lose the value of a field that seems renamed."""
+        # `unknown` has the stored fields that the new class does not declare
         value, unknown = declared.read_state(name, state, version)
         if unknown:
             fields = getattr(value, "__struct_encode_fields__", None) or PLAIN.decode(encode_inline(value))
             text = f"the stored field {min(map(str, unknown))} is neither declared nor migrated"
+            # the class also has a field that the state lacks, which suggests a rename
             if not set(fields) <= set(PLAIN.decode(state)):
                 raise BadRequest(text)
             self._report.notes.append(f"in the states of {name}, {text}; it is carried along")
 
     def _check_events(self) -> None:
         """Check the events of each durable subscription, and report a removed consumer group that has a backlog."""
+        # a subscription's `owner` is its consumer group, and is empty unless it is durable
         durable = [(it, handler) for it, handler in self._new if it.kind == "subscription" and it.owner]
         for contract, handler in durable:
             self._tally("stored events", contract.name, self._event_verdicts(contract, handler))

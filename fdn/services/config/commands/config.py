@@ -89,6 +89,7 @@ def explain(invocation: Invocation, /, key: str, config: Path | None, node: str)
     fdn.calls.timeout_s, is read from a running node, with its release, author, reason and lower layers.
     """
     field = field_of(key)
+    # Ask a running node: either one is named, or the key is no setting and may be a path of the live configuration.
     if node or (field is None and "." in key):
         try:
             read_commands.explain(invocation, key if field is None else f"fdn.{key}", node)
@@ -96,6 +97,8 @@ def explain(invocation: Invocation, /, key: str, config: Path | None, node: str)
             names = [name for name, _ in setting_fields()]
             is_setting = any(name.startswith(f"{key.partition('.')[0]}.") for name in names)
             is_typo = is_setting or difflib.get_close_matches(key, names, n=1, cutoff=0.9)
+            # Keep the cluster's error if a live path was clearly meant. A likely typo of a setting falls through to the
+            # hint below.
             if node or key.startswith("fdn.") or (not is_typo and (invocation.join or isinstance(error, NotFound))):
                 raise
             if not is_typo:
@@ -131,6 +134,7 @@ def validate(invocation: Invocation, /, file: Path | None) -> None:
     _note_ignored(loaded)
     for part in PARTS:
         if part.validate and part.name in loaded.settings.parts:
+            # `part.validate` names a function, which `resolve` imports
             resolve(part.validate)(loaded.settings)
     changed = [key for key, origin in loaded.origins.items() if origin != "default"]
     row = {"valid": True, "files": [str(path) for path in loaded.files], "set": changed}

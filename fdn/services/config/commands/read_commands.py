@@ -48,6 +48,7 @@ __all__ = (
 
 RELEASE: Final = click.IntRange(0, 2**32 - 1)
 node_option = click.option("--node", default="", metavar="NAME", help="Address only this node.")
+# the columns that hold a configuration value, and are shown as JSON
 _VALUES: Final = ("value", "before", "after", "running", "expected")
 _ORIGIN: Final = ("value", "layer", "source", "author", "why")
 
@@ -82,6 +83,7 @@ def note_incomplete(reply: Mapping[str, Any], consequence: str = "") -> None:
     """Print notes about an incomplete reply: members that did not reply, or a node that has not met its cluster."""
     if reply.get("cut_off"):
         note("note: the node has not met its cluster, so it shows the defaults instead of the cluster's release")
+    # leave out the members that this command has already warned of
     if silent := [name for name in reply["silent"] if name not in warned_members()]:
         note(printable(f"note: no answer from {', '.join(silent)}{consequence}"))
 
@@ -116,6 +118,7 @@ def get(invocation: Invocation, /, path: str, node: str, reveal: bool) -> None:
         try:
             reply = request(invocation, GetConfig(path=path, node=node))
         except (NotFound, Unreachable) as error:
+            # A setting named without its prefix, such as `log.level`, is tried again as `fdn.log.level`.
             if field_of(path) is None:
                 raise
             if isinstance(error, Unreachable):
@@ -126,6 +129,7 @@ def get(invocation: Invocation, /, path: str, node: str, reveal: bool) -> None:
         rows = reply["values"]
     if not rows:
         note("no node declares an fdn.Config; `fdn config get fdn` lists a node's own settings")
+    # a table for a prefix; the bare value if `path` names exactly one field
     if not rows or rows[0]["path"] != path:
         emit_rows(invocation, rows, "path", *_ORIGIN)
     elif invocation.is_json:
@@ -133,6 +137,7 @@ def get(invocation: Invocation, /, path: str, node: str, reveal: bool) -> None:
     else:
         value = rows[0]["value"]
         text = value if isinstance(value, str) else format_json(value)
+        # a pipe gets the value unchanged; `color=True` stops click from stripping escape sequences
         click.echo("\n".join(map(printable, text.split("\n"))) if sys.stdout.isatty() else text, color=True)
 
 
@@ -209,6 +214,7 @@ def watch(invocation: Invocation, /, path: str, node: str, count: int | None) ->
     token, seen, lines = "", dict[str, Any](), 0
     with connected(invocation, reconnect=True) as client:
         while True:
+            # with a token, the request is a long poll that waits for a change
             read = functools.partial(_send_request, client, GetConfig(path=path, node=node, after=token))
             reply = retry_read(read, NotFound) if token else read()
             token = reply["token"]
@@ -275,6 +281,7 @@ def suggest(invocation: Invocation, /, path: str) -> None:
 
 def _send_request(client: Any, message: ConfigQuery | ConfigWrite) -> Any:
     """Send a request, and explain the error of a node that is too old for the live configuration."""
+    # below the client's own timeout, so that the node's reply or error arrives first
     message.timeout_s = 0.8 * client.timeout
     try:
         return send_request(client, message.NAME, message.to_payload())  # the commands print plain values

@@ -40,6 +40,7 @@ from fdn.values.units import parse_share
 
 __all__ = ("COMMANDS",)
 
+# the closing line for each `state` of a write's reply
 _OUTCOMES: Final = {
     "stable": "release {number} is in force on {nodes}",
     "trial": "release {number} is on trial on {nodes}; `fdn config history` shows the outcome",
@@ -117,6 +118,7 @@ def edit(invocation: Invocation, /, path: str, base: int | None, **options: Any)
     """Edit the values under PATH in $EDITOR. Others' later changes stay; a change of the same path is refused."""
     reply = request(invocation, GetConfig(path=path))
     base = reply["release"] if base is None else base
+    # release 0 is empty, so this difference lists all released values
     released = {it["path"]: it["after"] for it in request(invocation, DiffConfig(old=0, new=base, path=path))}
     # each path's strongest local layer, which is the first one without a time `at`
     local = {row["path"]: next(it for it in (row, *row["below"]) if not it["at"])["value"] for row in reply["values"]}
@@ -135,6 +137,7 @@ def edit(invocation: Invocation, /, path: str, base: int | None, **options: Any)
             _send_write(invocation, SetConfig(values=values, unset=tuple(removed), base=base, **options))
         except Error as error:
             if not _confirm_reedit(error):
+                # a secret is listed by its path only
                 public = {row["path"] for row in reply["values"] if not row["secret"]}
                 edits = [f"{key} = {format_json(it)}" if key in public else key for key, it in values.items()]
                 if edits := edits + [f"unset {key}" for key in removed]:
@@ -288,6 +291,7 @@ def _parse_edited(text: str, before: Mapping[str, Any]) -> tuple[dict[str, Any],
         if not sign or path in values:
             problems.append(f"line {number} {'repeats a path' if sign else 'is not PATH = VALUE'}")
             continue
+        # Take the value as plain text, unless it parses as JSON that only blanks or a comment follow on its last line.
         values[path], rest = unquote(plain), "\n".join((plain, *lines[number:]))
         with contextlib.suppress(ValueError, RecursionError):
             parsed, end = json.JSONDecoder().raw_decode(rest)

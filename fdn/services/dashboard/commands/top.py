@@ -30,6 +30,7 @@ _INTERVAL_S: Final = 1.0
 _HELP: Final = "q quit  1 changes  2 services  3 nodes  4 needs  0 all  j k scroll  p pause"
 _ENTER: Final = "\x1b[?1049h\x1b[?25l\x1b[?7l"  # the alternate screen, without cursor and line wrap
 _LEAVE: Final = "\x1b[?7h\x1b[?25h\x1b[?1049l"
+# up, down, page up and page down, each with the keys that it stands for
 _ARROWS: Final = {"\x1b[A": "k", "\x1b[B": "j", "\x1b[5~": "k" * 10, "\x1b[6~": "j" * 10}
 
 
@@ -48,6 +49,7 @@ def command(invocation: Invocation, /, block: str | None, once: bool, last: floa
     is_terminal = sys.stdout.isatty() and sys.stdin.isatty() and invocation.env.get("TERM") != "dumb"
     once = once or not (is_terminal or invocation.is_json)
     with connected(invocation, reconnect=not once) as client:
+        # the first request waits for fresh figures, but less long than the command's timeout
         overview = send_request(client, _REQUEST, {"last": last, "wait_s": min(3600, invocation.timeout_s * 0.7)})
 
         def fetch() -> Any:
@@ -80,10 +82,14 @@ class _Screen:
     def __init__(self, overview: Any, only: str, color: bool) -> None:
         self._overview = overview
         self._color = color
+        # the only block that is shown; empty for all
         self._only = only
+        # the footer's text while fetching fails
         self._problem = ""
+        # the lines that are scrolled off the top
         self._offset = 0
         self._is_paused = False
+        # the inputs of the last drawing, so that an unchanged screen is not drawn again
         self._drawn: object = None
         self._ended = threading.Event()
 
@@ -97,7 +103,9 @@ class _Screen:
                 while not self._ended.is_set() and not suspended:
                     self._draw()
                     if select.select([sys.stdin], [], [], 0.1)[0]:
+                        # the end of input quits
                         self._press(os.read(sys.stdin.fileno(), 256).decode("latin-1") or "q")
+            # the terminal is restored now, so stop the process; the loop goes on after `fg`
             if suspended:
                 signal.raise_signal(signal.SIGTSTP)
 
@@ -112,6 +120,7 @@ class _Screen:
     def _press(self, keys: str) -> None:
         for sequence, meant in _ARROWS.items():
             keys = keys.replace(sequence, meant)
+        # Escape alone acts as "0". An unknown escape sequence is dropped, with all that follows it. "\x04" is Ctrl-D.
         for key in "0" if keys == "\x1b" else keys.partition("\x1b")[0].lower():
             if key in "q\x04":
                 self._ended.set()
@@ -138,6 +147,7 @@ class _Screen:
             *(lines[self._offset :] + [""] * height)[:height],
             fit([footer if footer[0] else (_HELP, "bold")], width),
         ]
+        # move the cursor to the top left, and erase each line before writing it
         _write("\x1b[H" + "\n".join(f"\x1b[K{line if self._color else click.unstyle(line)}" for line in lines))
 
 

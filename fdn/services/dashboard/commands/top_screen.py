@@ -39,6 +39,7 @@ def draw(overview: Mapping[str, Any], width: int, height: int | None, only: str 
         "nodes": _nodes(overview, width),
     }
     if height is not None and not only:  # each problem gets a line before any gets its details
+        # the problems may take two fifths of the screen, or else their heading and one line each
         lines_max = max(1 + len(overview["needs"]), (height - len(head)) * 2 // 5)
         detailed = len(overview["needs"])
         while len(drawn["needs"]) > lines_max and detailed:
@@ -49,6 +50,7 @@ def draw(overview: Mapping[str, Any], width: int, height: int | None, only: str 
     # Reserve lines in two blocks: the problems, which are truncated last, and the changes, which begin with charts.
     reserved = [(height or 0) // 3, 2, 0, 0]
     while height is not None and len(head) + len(blocks) + sum(sizes) > height and max(sizes) > 2:
+        # take one line from the block that is longest beyond its reserve; a block keeps at least two
         sizes[max(range(len(sizes)), key=lambda index: (sizes[index] > 2, sizes[index] - reserved[index]))] -= 1
     for block, size in zip(blocks, sizes, strict=True):
         head += [
@@ -68,6 +70,7 @@ def fit(line: _Line, width: int) -> str:
     for text, style in line:
         kept = ""
         for character in printable(text):
+            # wide and full-width characters take two columns
             width -= 1 + (unicodedata.east_asian_width(character) in "WF")
             if width < 0:
                 break
@@ -80,6 +83,7 @@ def fit(line: _Line, width: int) -> str:
 def _changes(overview: Mapping[str, Any], width: int, bars: str) -> list[_Line]:
     axis, figures = overview["timeline"], overview["figures"]
     span_s = axis["end"] - axis["start"]
+    # the first 20 columns hold the labels
     columns = max(1, min(width - 20, span_s // axis["step_s"]))
 
     def column(at: float) -> int:
@@ -122,6 +126,7 @@ def _services(overview: Mapping[str, Any], bars: str) -> list[_Line]:
     row = (
         f"{{:<{min(40, max(map(len, ['SERVICE', *services])))}}} {{:>10}} {{:>8}} {{:>7}} {{:>9}} {{:>9}}  {{}}".format
     )
+    # two more spaces align the heading with the rows, which start with a symbol
     lines = [[(row("SERVICE", "INSTANCES", "CALLS/S", "ERRORS", "P50", "P99", "").replace(" ", "   ", 1), "bold")]]
     for name, it in services.items():
         figures = _number(it["rate"]), _share(it["errors"]), _number(it["p50_ms"], " ms"), _number(it["p99_ms"], " ms")
@@ -162,6 +167,7 @@ def _needs(overview: Mapping[str, Any], width: int, detailed: float = math.inf) 
             lines.append(_with_symbol(need["level"], need["title"]))
             continue
         first, *more = wrapped(need["title"], "  ") or [""]
+        # the symbol replaces the two spaces of indentation
         lines.append(_with_symbol(need["level"], first[2:]))
         for text in (need["reason"], *(f"also: {it}" for it in need.get("below", ())), f"look: {need['look']}"):
             more += wrapped(text, "    ")

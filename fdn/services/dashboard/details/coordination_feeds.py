@@ -24,6 +24,7 @@ __all__ = ("claims", "consensus", "delete", "key", "keys", "lock_history", "put"
 
 _KINDS: Final = ("lock", "semaphore", "election", "barrier", "queue")
 _RESERVED: Final = ("fdn.", "fdn/")  # adjacent in sort order, so one jump skips both
+# the first key after both prefixes, because "0" follows "/"
 _AFTER_RESERVED: Final = "fdn0"
 _AGES: Final = {"fdn_queue_oldest_age_seconds": "oldest_s", "fdn_lock_held_seconds": "held_s"}
 _CLAIMS_MAX: Final = 200
@@ -45,6 +46,7 @@ async def consensus(send_request: SystemRequester, parameters: Parameters) -> di
     )
     names = {each["node"]: each["name"] for each in members}
     roles = [{"at": int(info["time"] - each.pop("age_ms") / 1000), **each} for each in status.get("history", ())]
+    # `missing` in the Raft status is the reason why there is no quorum
     leader, trouble, peers = names.get(status["leader"]), status["missing"], list[Any]()
     if leader:
         with contextlib.suppress(Error, TimeoutError):
@@ -89,6 +91,7 @@ async def claims(send_request: SystemRequester, parameters: Parameters) -> dict[
     for each in ages["series"]:
         labels = each["labels"]
         rows = result["queues" if "queue" in labels else "claims"]
+        # the key is "NAME KIND"; a series without a row updates a throwaway dict
         row = rows.get(f"{labels.get('queue') or labels['lock']} {labels.get('kind', 'queue')}", {})
         row[_AGES[each["name"]]] = each["value"]
     return result
@@ -124,6 +127,7 @@ async def keys(send_request: SystemRequester, parameters: Parameters) -> dict[st
         "rows": {
             row["key"]: _describe_entry(row, _PREVIEW_CHARS_MAX) for row in rows if not row["key"].startswith(_RESERVED)
         },
+        # the smallest key after the last one
         "next": rows[-1]["key"] + "\0" if is_full else None,
     }
 
@@ -161,6 +165,7 @@ def _describe_entry(entry: Mapping[str, Any], chars_max: int) -> dict[str, Any]:
         "form": f"{form} excerpt".strip() if len(text) > chars_max else form,
         "size": len(data),
         "modified": entry["modified"],
+        # an entry that belongs to a session ends with it
         "ephemeral": bool(entry["session"]),
     }
 

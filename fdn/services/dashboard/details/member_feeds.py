@@ -106,6 +106,7 @@ async def node(send_request: SystemRequester, parameters: Parameters) -> dict[st
     named = [each for each in await send_request("fdn.node.members") if name in (each["name"], each["node"])]
     if not named:
         raise NotFound(f"no member is named {name!r}")
+    # of several members with this name, take the living one, or else the one that went last
     member = min(named, key=lambda each: (each["status"] not in _LIVING, each.get("gone_s", 0)))
     info, evidence, usage = await asyncio.gather(
         send_request("fdn.node.info"),
@@ -123,6 +124,7 @@ async def node(send_request: SystemRequester, parameters: Parameters) -> dict[st
         "endpoint": member["endpoints"].get("coordination"),
         "tags": [f"{key}={value}" for key, value in member["tags"].items()],
         "usage": {_USAGE[each.name]: _figure(each) for each in usage.series},
+        # convert each entry's age into a wall time on the serving node's clock
         "evidence": [{"at": int(info["time"] - each.pop("age_ms") / 1000), **each} for each in evidence],
         "box": boxes[0] if boxes else None,
     }
@@ -169,6 +171,7 @@ def _links(links: list[Any], is_selected: bool) -> dict[str, Any]:
 
     On-demand links, such as those for the dashboard's own requests, would hide the overlay's shape.
     """
+    # closed links first, so that the limit does not cut them off
     kept = sorted((link for link in links if link["neighbour"] or is_selected), key=lambda link: link["open"])
     return {link["name"]: {"open": link["open"], "why": link["why"]} for link in kept[:_ROWS_MAX]}
 

@@ -86,6 +86,7 @@ async def metrics(
     """Query metrics over the selected range, or over the last 20 s, with the same intervals as the overview."""
     start, end = selection(parameters)
     period = {"last_s": _RECENT_S}
+    # `selection` gives a start of 0 if no range is selected.
     if start:  # whole intervals of 10 s, with a margin that keeps their neighbours out
         first = round(start, -1)
         last = max(first + 10, round(end, -1))
@@ -99,6 +100,7 @@ async def call_figures(
     """Return `rate`, `errors`, `p50_ms` and `p99_ms` for each value of the label `by`."""
     names = ("fdn_messages_total", "fdn_message_duration_seconds", "fdn_message_errors_total", HANDLER_FAULTS)
     series = (await metrics(send_request, parameters, names, where=where, by=[by, "error"])).series
+    # the first two `names` are the count and the durations, and the last two count errors
     counts, times = ({each.labels[by]: each for each in series if each.name == name} for name in names[:2])
     errors: dict[str, float] = collections.defaultdict(float)
     for each in (it for it in series if it.name in names[2:] and is_in_share(it.name, it.labels["error"])):
@@ -106,6 +108,7 @@ async def call_figures(
     return {
         label: {
             "rate": rounded(count.rate),
+            # a share of the calls, and no count
             "errors": rounded(errors[label] / count.value) if label in errors else 0,
             **{f"p{q}_ms": rounded(times[label].quantile(q / 100), 1000) for q in (50, 99) if label in times},
         }
@@ -126,6 +129,7 @@ async def history(
     """
     last_s = float(parameters.get("last", _PERIOD_S))
     stored_s = 10 if last_s <= 3600 else 1800  # the intervals of the history
+    # the smallest multiple of the stored interval that gives at most `_POINTS_MAX` points
     step_s = stored_s * math.ceil(last_s / _POINTS_MAX / stored_s)
     query |= {"names": list(charts), "by": [by] if by else [], "last_s": last_s, "step_s": step_s}
     result = msgspec.convert(await send_request(QUERY, query), MetricsResult)

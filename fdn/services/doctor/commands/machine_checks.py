@@ -119,6 +119,7 @@ def _packages() -> CheckResult:
     """Check that no other distribution installs a package named `fdn`."""
     from importlib import metadata  # slow to import, and `fdn members` loads this module
 
+    # "fdn-cluster" is fdn's own distribution
     others = sorted({*metadata.packages_distributions().get("fdn", [])} - {"fdn-cluster"})
     if others:
         hint = "pip uninstall that distribution, then reinstall fdn-cluster: both write to the same folder"
@@ -144,6 +145,7 @@ def _clock() -> CheckResult:
         return CheckResult("clock", Verdict.WARN, f"monotonic, in steps of {resolution * 1e3:g} ms", hint)
     if not hasattr(time, "CLOCK_BOOTTIME"):
         return CheckResult("clock", Verdict.OK, "monotonic; no boottime here, so time asleep is not seen")
+    # the boottime clock runs on during a suspend, and the monotonic clock does not
     asleep = time.clock_gettime(time.CLOCK_BOOTTIME) - time.monotonic()
     return CheckResult("clock", Verdict.OK, f"monotonic and boottime; {max(asleep, 0.0):.0f} s asleep since boot")
 
@@ -235,6 +237,7 @@ def _configuration(env: Mapping[str, str]) -> Iterator[CheckResult]:
         "configuration", Verdict.OK, f"{read}; {given} of {len(loaded.origins)} settings given, the rest default"
     )
     for check in path_checks(loaded.settings):
+        # each check maps a setting to its fault, which is empty if there is none
         for key, fault in check().items():
             if fault:  # only a warning: the node may run as another user, or on another machine
                 yield CheckResult(key, Verdict.WARN, fault, "mend that for the node's user, or change the setting")

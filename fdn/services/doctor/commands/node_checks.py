@@ -36,6 +36,7 @@ _SHARED_SECTIONS: Final = (
     "links",
     "relay",
 )
+# Settings in those sections that may differ between nodes.
 _PER_NODE_SETTINGS: Final = (
     "consensus.witness",
     "streaming.stores",
@@ -53,6 +54,7 @@ def fetch_checkup(client: "Client", *, with_history: bool = False) -> "ClusterCh
     from fdn.services.doctor.requests import ExamineCluster
 
     try:
+        # the node's timeout is below the client's, so that a partial result still arrives
         return send_request(client, ExamineCluster(with_history, min(0.8 * client.timeout, 3600.0)))
     except NotFound:
         hint = "upgrade it, or name an upgraded node with --join"
@@ -66,6 +68,7 @@ def evaluate_checkup(found: "ClusterCheckup", now: float) -> list[CheckResult]:
     versions = next((it.versions for it in nodes.values()), {})
     topics = (
         ("answers", _unexamined(found.missing), f"{len(nodes)} node(s) were examined"),
+        # adding 0.005 rounds the bound up
         ("clocks", _clocks(found.clocks), f"no difference is measurable; each is below {widest + 0.005:.2f} s"),
         ("versions", _versions(nodes), ", ".join(map(" ".join, versions.items()))),
         ("limits", _limits(nodes), "descriptors, memory and shared memory have room"),
@@ -119,6 +122,7 @@ def _clocks(clocks: Mapping[str, tuple[float, float]]) -> Iterator[_Fault]:
 
     Each clock's offset is known only as an interval, so the smallest possible skew counts.
     """
+    # `usual` and `latest` are the lower and the upper bound of the median clock.
     usual = statistics.median_low(it for it, _ in clocks.values()) if clocks else 0.0
     latest = statistics.median_low(it for _, it in clocks.values()) if clocks else 0.0
     skews = {name: max(low - latest, 0.0) or min(high - usual, 0.0) for name, (low, high) in clocks.items()}
@@ -134,6 +138,7 @@ def _versions(nodes: _Nodes) -> Iterator[_Fault]:
         found = {name: ".".join(it.versions.get(program, "").split(".")[:digits]) for name, it in nodes.items()}
         if len({*found.values()}) > 1:
             yield Verdict.WARN, f"{program} {_format_by_value(found)}", f"install one version of {program} on all nodes"
+    # `data_mode` holds the permission bits of the data_dir, and is None without one
     old = [name for name, it in nodes.items() if it.data_mode is not None and _is_old(it.versions.get("SQLite", "0"))]
     if old:
         yield Verdict.WARN, f"SQLite is older than 3.31 on {_format_names(old)}", "run fdn there with a newer Python"
@@ -189,6 +194,7 @@ def _keys(nodes: _Nodes, now: float) -> Iterator[_Fault]:
     if len({it.digest for it in keyed.values()}) > 1:
         sets = _format_by_value({name: f"revision {it.revision} ({it.digest})" for name, it in keyed.items()})
         yield Verdict.WARN, f"the authorised sets differ: {sets}", "run `fdn keys push` where the keys are issued"
+    # `until` and `utc` give times as text that sorts in order of time
     if ending := {name: it.until for name, it in keyed.items() if it.until and it.until <= utc(now + _EXPIRY_WARN_S)}:
         hint = f"run `fdn keys rotate NAME` for {_format_names(ending)}, and `fdn keys push`"
         yield Verdict.WARN, f"authorisations end within two weeks: {_format_by_value(ending)}", hint
@@ -201,6 +207,7 @@ def _settings(nodes: _Nodes) -> Iterator[_Fault]:
         values = {
             name: str(it.settings.get(key, "the default"))
             for name, it in nodes.items()
+            # a stateless node stores nothing, so its storage settings do not matter
             if not (is_of_stores and it.role == "stateless")
         }
         if (section in _SHARED_SECTIONS or key == "data.body_bytes_max") and len({*values.values()}) > 1:

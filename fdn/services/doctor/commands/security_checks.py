@@ -122,6 +122,7 @@ def _audit(path: Path) -> CheckResult:
     if not path.exists():
         return CheckResult(name, Verdict.OK, f"{path} is not there yet")
     try:
+        # `good` counts the intact entries, and `damaged` is the number of the first damaged line, if any
         good, damaged, _ = verify(path)
     except Error as error:
         return CheckResult(name, Verdict.FAIL, error.message, error.hint)
@@ -150,6 +151,7 @@ def _expiries(authorized: Authorized, now: float) -> CheckResult:
     """Check for authorisations that expire within two weeks. For a name with several keys, the latest expiry counts."""
     name = "ends of authorisations"
     last = {
+        # times are compared as text, and "forever" sorts after every date
         entry.name: max((each.until or "forever") for each in authorized.entries_of(entry.name))
         for entry in authorized.expiring
     }
@@ -201,6 +203,7 @@ def _check_cluster(invocation: Invocation, settings: Settings) -> Iterator[Check
         if "act" not in error.facts:  # with `act`, the key was accepted and only lacks a permission
             yield CheckResult(name, Verdict.FAIL, error.message, "`fdn keys push` where this key was issued lets it in")
     except Unreachable as error:
+        # Only the hint tells a failed key handshake from a node that is not running.
         if "key" in error.hint:
             remedy = "name its key in key_file" if not settings.key_file else "give every node a key, or none"
             yield CheckResult(
