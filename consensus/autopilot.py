@@ -116,7 +116,10 @@ def choose_extra_voters(
     missing = count - len(voters)
     added = _spread_over_zones(
         # Volatile members qualify only if all voters are volatile, and too few members have a disk.
-        eligible if is_volatile and len(stored) < missing else stored, voters, missing, candidates
+        eligible if is_volatile and len(stored) < missing else stored,
+        voters,
+        missing,
+        candidates,
     )
     return frozenset(added if len(added) == missing else ())
 

@@ -223,7 +223,10 @@ class Assembly:
         metrics = settings.section("metrics")
         self._recorder = Recorder(
             # The limit on recorded targets is 0 while message metrics are off.
-            self._loop, metrics.targets_max if metrics.messages else 0, self._span_ring(), self._warnings
+            self._loop,
+            metrics.targets_max if metrics.messages else 0,
+            self._span_ring(),
+            self._warnings,
         )
         # These three are shared by all nodes of the process.
         warning_logs.add(self._warnings)
@@ -368,7 +371,8 @@ class Assembly:
             handlers[kind] = guard.wrap(act, handlers[kind])
         handlers[Kind.RUN] = by_channel(
             # `by_channel` picks its first handler for the `data` channel, and its second for `events`.
-            guard.wrap("call", self._dispatcher.on_run), guard.wrap("publish", self._event_gateway.on_run)
+            guard.wrap("call", self._dispatcher.on_run),
+            guard.wrap("publish", self._event_gateway.on_run),
         )
         self._late_subscribers.subscribe = by_channel(
             guard.wrap("serve", self._client_services.on_subscribe),

@@ -203,7 +203,9 @@ class Core(ConnectionListener):
             send_queue = self._send_queues["data"]
             send_queue.is_throttled = self._throttle.should_stall(
                 # The first argument estimates the calls in flight: all calls, less the messages that are still queued.
-                len(self._calls) - len(send_queue), len(send_queue.waiters), now
+                len(self._calls) - len(send_queue),
+                len(send_queue.waiters),
+                now,
             )
         if self._logs_drops_at and now >= self._logs_drops_at:
             self._log_drops()

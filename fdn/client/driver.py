@@ -47,7 +47,6 @@ class Driver:
     _BLOCKS = False
 
     if TYPE_CHECKING:  # each subclass implements these methods
-
         # Runs an operation: a coroutine on the asyncio client, and a blocking call otherwise. Shared code uses
         # `_await_steps`.
         def _run_steps(self, steps: Steps[Any]) -> Any: ...

@@ -399,6 +399,7 @@ class HandledSubscription(Subscription[Any]):
 
     def _retried(self, job: _EventJob, delivery: Delivery, scope: Scope) -> Coroutine[Any, Any, Any]:
         """Return the coroutine that runs the handler, and runs it again after a failure, up to `retries` times."""
+
         def begin(envelope: Envelope) -> Coroutine[Any, Any, Any]:
             return self._coroutine(job, msgspec.structs.replace(delivery, envelope=envelope), scope)
 

@@ -177,7 +177,9 @@ class KeyFolder:
         try:
             _write_atomically(
                 # The key file has no expiry: only the authorised set states it.
-                path, f"{_HEAD.format(name=name)}{entry._replace(until='')} {secret.hex()}\n{storage}", 0o600
+                path,
+                f"{_HEAD.format(name=name)}{entry._replace(until='')} {secret.hex()}\n{storage}",
+                0o600,
             )
         except OSError as error:
             raise _unusable(path, error) from error

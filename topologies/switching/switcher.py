@@ -586,7 +586,9 @@ class OverlaySwitcher:
         leading.why_not = why_not
         leading.decided = TopologyDecision(
             # the revision orders decisions as consensus has committed them; a rollback decides for the old layer
-            leading.layer.epoch + revision, self._me, self._settled.layer if why_not else leading.layer
+            leading.layer.epoch + revision,
+            self._me,
+            self._settled.layer if why_not else leading.layer,
         )
         leading.until = now + _CONFIRM_ROUNDS * self._settings.round_s
         leading.next_round_at = now

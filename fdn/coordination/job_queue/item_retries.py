@@ -150,7 +150,9 @@ class ItemRetries:
             finally:
                 self._requester.execute(
                     # `is_copied` is `done`: a copied item is deleted, and any other stays in the dead-letter queue.
-                    RemoveClaim(ClaimKind.QUEUE, failed, claim.number, is_copied), _HELD_ITEM_TIMEOUT_S, lambda _: None
+                    RemoveClaim(ClaimKind.QUEUE, failed, claim.number, is_copied),
+                    _HELD_ITEM_TIMEOUT_S,
+                    lambda _: None,
                 )
         if moved:
             _log.info("queue %r: %d failed items are tried again", name, moved, extra={"queue": name})

@@ -171,7 +171,11 @@ class KvReadReplica:
         future: asyncio.Future[ConsensusReply] = self._loop.create_future()
         self._send_request(
             # `COPY` is a catch-up request. The last argument is the staleness that the replying node may have.
-            ConsensusRequestKind.COPY, _encode(request), _TIMEOUT_S, lambda reply: settle(future, reply), _POLL_S
+            ConsensusRequestKind.COPY,
+            _encode(request),
+            _TIMEOUT_S,
+            lambda reply: settle(future, reply),
+            _POLL_S,
         )
         reply = await future
         assert isinstance(reply.result, CatchUpReply)

@@ -127,7 +127,9 @@ class NodeClaimService(ClaimService):
         reply = await self.bridge.send_request(
             # `LINE` is a request about a wait queue. 0.5 keeps only half of the reserve before the deadline, as the
             # wait is shortened already.
-            ConsensusRequestKind.LINE, _encode(request), before_deadline(limit_s, 0.5)
+            ConsensusRequestKind.LINE,
+            _encode(request),
+            before_deadline(limit_s, 0.5),
         )
         assert isinstance(reply.result, WaitQueueReply)
         return reply.result

@@ -148,7 +148,8 @@ class Responder:
                     outcome = catch_up_page(
                         # A replica that is ahead of the cluster has outlived a restore. Revision 0 gives it a full
                         # load.
-                        self._group.machine, CatchUpRequest(0) if await self._is_ahead(catch_up.revision) else catch_up
+                        self._group.machine,
+                        CatchUpRequest(0) if await self._is_ahead(catch_up.revision) else catch_up,
                     )
                 case ConsensusRequestKind.LINE:
                     poll = _wait_queue_requests.decode(request.body)

@@ -120,6 +120,7 @@ class PatternWatch:
 
     def _handler(self, index: int) -> Callable[..., None]:
         """Return the handler for the subscription to the pattern's first (0) or second (1) subject."""
+
         def take(payload: Any, context: Context) -> None:
             if index == 0 or 0 not in self._matcher.steps_of(context.target):  # both subscriptions may get one event
                 event = _LiveEvent(context.target, payload, context.caller, context.headers, context.trace_id)

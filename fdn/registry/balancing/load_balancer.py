@@ -122,7 +122,8 @@ class LoadBalancer:
         members = self._view.members
         backends = [
             # All members of a queue group have the same weight.
-            pool.backend(node, BackendTraits(1.0, members[node].tags if node in members else {}), now) for node in nodes
+            pool.backend(node, BackendTraits(1.0, members[node].tags if node in members else {}), now)
+            for node in nodes
         ]
         return InstancePicker(pool, backends, policy, self._local_tags, self._now, self._rng)
 

@@ -78,7 +78,9 @@ class ForesightPart(Part):
             make = functools.partial(self._forecast, query, is_own=is_own)
             return self._run_shared(
                 # a forecast is reused for at most a sixth of its step
-                (query.NAME, query.ahead_s, query.peak, is_own), make, analysis.period_for(query.ahead_s)[1] / 6
+                (query.NAME, query.ahead_s, query.peak, is_own),
+                make,
+                analysis.period_for(query.ahead_s)[1] / 6,
             )
 
         return await self._gather(query, work, lambda it: (_ORDER.index(it.signal), -it.now, it.subject))

@@ -305,7 +305,10 @@ class GatewayOperations:
         if self._kernel.audit is not None and is_audited(request.NAME):
             self._kernel.audit(
                 # the last rule is the one that was just checked
-                "request allowed", incoming.peer, f"{request.NAME}: {' '.join(incoming.rules[-1])}", always=True
+                "request allowed",
+                incoming.peer,
+                f"{request.NAME}: {' '.join(incoming.rules[-1])}",
+                always=True,
             )
         return request
 

@@ -299,7 +299,9 @@ class HealingPart(Part):
         able = [it for it in able if allows is None or allows(it.node, "admin", "heal.act")]
         return min(
             # Of several members that claim to lead, the one with the highest term wins.
-            able, key=lambda it: (-it.standing.term if it.standing and _is_leader(it) else 0, it.name), default=None
+            able,
+            key=lambda it: (-it.standing.term if it.standing and _is_leader(it) else 0, it.name),
+            default=None,
         )
 
     def _is_healer(self) -> bool:

@@ -177,6 +177,7 @@ class LogsBackup(PartBackup):
 
     async def hold(self) -> None:
         """Hold every log, and record its epoch and position in `held`."""
+
         async def hold(metadata: LogMetadata) -> None:
             epoch, position = await self.request_log(metadata, "hold", timeout_s=_CUT_TIMEOUT_S)
             self.held[metadata.name] = msgspec.structs.replace(metadata, epoch=epoch), position
@@ -187,6 +188,7 @@ class LogsBackup(PartBackup):
 
     async def release(self) -> bool:
         """Release every log. Return whether the cut is valid."""
+
         async def release(metadata: LogMetadata) -> bool:
             with contextlib.suppress(Error):
                 return bool(await self.request_log(metadata, "release", timeout_s=_CUT_TIMEOUT_S))

@@ -128,7 +128,12 @@ def with_survivors(metadata: LogMetadata, up: Collection[str]) -> LogMetadata | 
         return None
     return metadata.next_version(
         # `committed` is cleared, because it would keep a survivor with a shorter log from leading.
-        epoch=metadata.epoch + 1, leader="", boot=0, copies=survivors, moving_to=(), committed=(0, 0)
+        epoch=metadata.epoch + 1,
+        leader="",
+        boot=0,
+        copies=survivors,
+        moving_to=(),
+        committed=(0, 0),
     )
 
 

@@ -50,7 +50,9 @@ class _TenantTable:
     def reply_cache(self) -> LogReplyCache:
         return LogReplyCache(
             # All stored replies: `~` is the last printable ASCII character, and the limit is never reached.
-            REPLY_CACHE_PREFIX, self.scan(REPLY_CACHE_PREFIX, REPLY_CACHE_PREFIX + "~", 2**31), self._reply_cache_bytes
+            REPLY_CACHE_PREFIX,
+            self.scan(REPLY_CACHE_PREFIX, REPLY_CACHE_PREFIX + "~", 2**31),
+            self._reply_cache_bytes,
         )
 
     def get(self, key: str) -> bytes | None:

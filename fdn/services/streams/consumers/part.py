@@ -249,7 +249,15 @@ class ConsumersPart(Part):
         consumer = f"{kernel.identity.node}/{kernel.identity.generation}/{kernel.rng.getrandbits(40):x}"
         subscription = DurableSubscription[Any](
             # The last three arguments are `siblings`, `is_declared` and `is_on_member`.
-            self.port, checked, consumer, handler, payload, self._on_closed, self._subscriptions, is_declared, True
+            self.port,
+            checked,
+            consumer,
+            handler,
+            payload,
+            self._on_closed,
+            self._subscriptions,
+            is_declared,
+            True,
         )
         self._by_pattern.add(subscription.pattern, subscription)
         self._subscriptions[subscription] = None

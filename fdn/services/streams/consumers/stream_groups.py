@@ -189,7 +189,10 @@ class StreamGroups:
                 )
             position = GroupPosition(
                 # The random number is the group's id.
-                valid_pattern(join.pattern), join.ordered_by, self._kernel.rng.getrandbits(52), cursor
+                valid_pattern(join.pattern),
+                join.ordered_by,
+                self._kernel.rng.getrandbits(52),
+                cursor,
             )
             group = DurableGroup(position, (), 0.0)
             self.coordinators[name] = GroupCoordinator(name, group, leader, self._store, self._tail, self._kernel)

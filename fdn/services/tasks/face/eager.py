@@ -227,6 +227,7 @@ def _off_loop(work: Callable[[], None]) -> None:
 
 def _await_call(*call: Any) -> Any:
     """Run `call_with_hooks` with these arguments on an event loop, and block until it has its result."""
+
     async def run() -> Any:
         result = call_with_hooks(*call)
         return await result if inspect.isawaitable(result) else result
