@@ -92,7 +92,6 @@ class TaskWorker(ServedName):
 
     def validate(self, job: ClientJob) -> None:
         """Accept a job with or without a request stream, because large arguments arrive as one."""
-        return None
 
     def on_confirmed(self) -> None:
         super().on_confirmed()
