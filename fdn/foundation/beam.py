@@ -48,6 +48,7 @@ class BEAM:
             """
             if strategy not in ("drop", "queue", "redirect") or (strategy == "redirect" and redirect_to is None):
                 raise ValueError(f"strategy={strategy!r}; expected drop, queue, or redirect with redirect_to=")
+            # A target that is no pid is a via tuple, which ends with the pair (namespace, service).
             found = Ok(to) if isinstance(to, Pid) else process_registry.lookup(*to[2][1])
             if isinstance(found, Err) or not found.value.is_alive():
                 return Err("process_dead")

@@ -107,6 +107,7 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
     @property
     def pending(self) -> int:
         """The number of events that wait to be read or handled."""
+        # `_runs` exists only for concurrent handlers; `held` counts the events that `ordered_by` holds back.
         return self._subscription.pending + len(self._fetched) + (0 if self._runs is None else self._runs.order.held)
 
     @property

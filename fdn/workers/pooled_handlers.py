@@ -26,7 +26,8 @@ __all__ = ("ChunkOutcome", "PooledTarget")
 _CHUNK_S_MAX: Final = 1.0
 
 Call = tuple[Sequence[Any], Mapping[str, Any]]
-ChunkOutcome = tuple[list[Any], dict[int, dict[str, Any]], float]  # results, errors by index, and seconds
+# The results of the successful calls in order, the errors by call index, and the seconds taken.
+ChunkOutcome = tuple[list[Any], dict[int, dict[str, Any]], float]
 
 
 class _PoolFunction:

@@ -15,7 +15,7 @@ __all__ = ("AlertsBackup",)
 
 
 class AlertsBackup(MetadataBackup):
-    """Backs up the alerts' metadata records, plus one record of the kind `rules`.
+    """Adds one record of the kind `rules`. `ConsensusBackup` exports the alerts' metadata records.
 
     That record has one entry for each rule, pattern and rules file. The entry's key is the name of the setting:
     `rules`, `patterns` or `rules_file`.

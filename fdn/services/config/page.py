@@ -83,7 +83,7 @@ async def change(kind: type[ConfigWrite], send_request: SystemRequester, fields:
         ):
             raise BadRequest("the new secret is empty", hint="enter it, or remove it with `fdn config unset`")
         request["values"] = {request.pop("path"): fields["value"]}
-    if "first" in fields:
+    if "first" in fields:  # the share of the nodes in a trial's canary group
         try:
             request["first"] = parse_share(str(fields["first"]))
         except ValueError:
@@ -93,6 +93,7 @@ async def change(kind: type[ConfigWrite], send_request: SystemRequester, fields:
         status = await request_typed(send_request, ConfigStatus())
         if (status["trial"] or {}).get("release") != fields["trial"]:
             raise Conflict(f"the trial of release {fields['trial']} has ended", hint="look at the releases")
+        # This names the stable release, so a rollback only ends the trial and cannot undo an earlier release.
         request["release"] = status["release"]
     await request_typed(send_request, kind(**request))
 

@@ -71,7 +71,7 @@ class Replicated(_ReplicaMessageHeader, tag=4, frozen=True):
     """Acknowledges everything on a replica's disk. `ends` maps each epoch to the index of its last batch there."""
 
     round: int
-    version: int
+    version: int  # the `LogMetadata.version` that the replica holds
     ends: dict[int, int]
     applied: int = 0  # the index of the newest state that the replica has taken from a base
 
@@ -107,7 +107,7 @@ class Submission(msgspec.Struct, array_like=True, frozen=True):
     """The request `submit`: events of the process `boot`. The result lists the positions of duplicates."""
 
     boot: int
-    number: int
+    number: int  # rises with each submission of this `boot`; the leader recognises a retry by it
     events: list[NewEvent]
 
 

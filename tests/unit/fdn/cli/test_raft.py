@@ -77,7 +77,7 @@ def test_verify_gives_up_while_indexes_differ(capsys):
         raft_commands,
         connected=mock.MagicMock(),
         members_of=mock.Mock(),
-        ask=lambda *args: [{"node": 1}, {"node": 2}],
+        send_request=lambda *args: [{"node": 1}, {"node": 2}],
         find_member=lambda members, node: {"status": "alive", "index": node},
         _digest=lambda client, holder: holder,
         _PAUSE_S=0,
@@ -92,7 +92,7 @@ def test_verify_gives_up_while_indexes_differ(capsys):
 def test_recovery_needs_a_log_and_no_dry_run(tmp_path, has_log, flag, code, runs):
     remains = mock.Mock(best=mock.Mock() if has_log else None, why_none="no log", survey=list, others=list)
     with mock.patch.multiple(
-        "fdn.coordination.raft_group.recovery", Remains=mock.DEFAULT, recover_from=mock.DEFAULT
+        "fdn.coordination.raft_group.recovery", SurvivingLogs=mock.DEFAULT, recover_from=mock.DEFAULT
     ) as fakes:
         fakes["SurvivingLogs"].return_value.__enter__.return_value = remains
         assert run(["raft", "recover", str(tmp_path), flag]) == code

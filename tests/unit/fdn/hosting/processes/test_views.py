@@ -63,6 +63,6 @@ def test_polling_ends_with_the_time_or_the_last_view(last, wanted):
     eye, stop = mock.Mock(), mock.Mock()
     eye.fetch.side_effect = [Unreachable("gone"), [{"name": "n1", "status": last}]]
     stop.is_set.side_effect = [False, False, True]
-    with mock.patch.multiple(member_views, Eye=lambda *args: eye, time=mock.Mock(monotonic=lambda: 5.0)):
+    with mock.patch.multiple(member_views, MemberViewClient=lambda *args: eye, time=mock.Mock(monotonic=lambda: 5.0)):
         assert member_views._poll("", "c", lambda rows: rows[0]["status"] == "alive", 9.0, stop, "") == wanted
     eye.close.assert_called_once()

@@ -25,7 +25,7 @@ FORK = """
 import logging, os
 from fdn.runtime.diagnostics.log_ring import LOG_RING
 
-LOG_RING.hold(5)
+LOG_RING.start(5)
 logging.warning("of the parent")
 if os.fork():
     os.wait()

@@ -27,7 +27,7 @@ class UserLoop:
     def beat(self) -> None:
         self.beats += 1
 
-    def where(self) -> str:
+    def blocking_code(self) -> str:
         return "shop.py:7"
 
 

@@ -17,7 +17,7 @@ class DamagedServer(LogBackupServer):
 @virtual
 async def test_damage_is_final_for_a_backup_only_in_the_sole_copy(copies, raised):
     copy = SimpleNamespace(metadata=SimpleNamespace(uid="u", copies=copies))
-    holder = SimpleNamespace(leaders={"orders": SimpleNamespace(is_ready=True, ended=False, epoch=1, copy=copy)})
+    holder = SimpleNamespace(leaders={"orders": SimpleNamespace(is_ready=True, ended=False, epoch=1, replica=copy)})
     body = msgspec.Raw(msgspec.msgpack.encode(LogBackupRequest("events", "u", 1, "", msgspec.Raw(b"\x00"))))
 
     with pytest.raises(raised, match="fails its checksum"):

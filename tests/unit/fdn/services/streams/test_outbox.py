@@ -12,7 +12,7 @@ from fdn.testing import virtual
 
 
 def leader_requests(**methods):
-    return Mock(request=lambda stream, name, submission: Mock(body=b"", submission=submission), **methods)
+    return Mock(build_request=lambda stream, name, submission: Mock(body=b"", submission=submission), **methods)
 
 
 @virtual
