@@ -67,7 +67,6 @@ MODULES: Final = {
     "consensus.lines": "fdn.consensus.claims",
     "consensus.lines.line": "fdn.consensus.claims.wait_queue",
     "consensus.lines.lines": "fdn.consensus.claims.table",
-    "fdn.assembly": "fdn.assembly.builder",
     "fdn.calls.streams": "fdn.calls.reply_stream",
     "fdn.carried_deadlines": "fdn.scopes.cross_process_deadlines",
     "fdn.cli.checks": "fdn.services.doctor.commands.machine_checks",

@@ -334,7 +334,9 @@ PARTS: Final = [
         settings=("fdn.services.tasks.settings:TaskSettings",),
         decorators={"task": "fdn.services.tasks.face.decorator:task"},
         declared=lambda app: [it for it in app.tasks.values() if not it.is_workflow],
-        commands={"task": ("fdn.services.tasks.commands", "List, inspect, submit and steer tasks and workflows.")},
+        commands={
+            "task": ("fdn.services.tasks.commands", "List, inspect, submit, retry and cancel tasks and workflows.")
+        },
         subcommands={"task": "fdn.services.tasks.commands.task_name_commands"},
         page="fdn.services.tasks.page",
         backup="fdn.services.tasks.backup:TasksBackup",

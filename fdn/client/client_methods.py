@@ -13,7 +13,7 @@ from fdn.client.client_operations import node_timeout_s, resolved
 from fdn.client.decoded import Decoded
 from fdn.client.driver import Driver, converter
 from fdn.client.scopes import meta_of, remaining_s
-from fdn.coordination.shared_methods import SharedCoordinationMethods
+from fdn.client.shared_methods import SharedCoordinationMethods
 from fdn.events.handler_options import OrderedBy, SubscribeOptions, check_concurrency, limited_handler
 from fdn.messages.retries_argument import subscription_retries
 from fdn.system_requests.api_variants import add_handles

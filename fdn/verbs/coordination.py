@@ -1,6 +1,6 @@
 """The coordination methods of a node: `kv`, `lock` and `once`.
 
-`fdn.coordination.shared_methods` holds those shared with clients.
+`fdn.client.shared_methods` holds those shared with clients.
 """
 
 import functools
@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 from fdn.assembly.builder import Assembly
-from fdn.coordination.shared_methods import SharedCoordinationMethods
+from fdn.client.shared_methods import SharedCoordinationMethods
 from fdn.values.durations import Duration
 
 if TYPE_CHECKING:

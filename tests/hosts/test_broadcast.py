@@ -11,13 +11,13 @@ from tools.testing.hosts import Network, missing
 MEMBERS = """
 import asyncio, random
 from fdn.discovery.gossip import MulticastDiscovery
-from fdn.discovery.strategy import Surroundings
+from fdn.discovery.strategy import DiscoveryContext
 from fdn.values.discovery_sources import parse_source
 async def main():
     source = parse_source("gossip://255.255.255.255?interface=10.77.0.1")
-    one, two = (MulticastDiscovery(source, Surroundings("fdn", f"tcp://{name}:1", random.Random())) for name in "ab")
-    await one.look()
-    while "tcp://a:1" not in (await two.look()).nodes:
+    one, two = (MulticastDiscovery(source, DiscoveryContext("fdn", f"tcp://{name}:1", random.Random())) for name in "ab")
+    await one.lookup()
+    while "tcp://a:1" not in (await two.lookup()).nodes:
         pass
 asyncio.run(main())
 """

@@ -17,7 +17,7 @@ POINT_DOWN = "Imports point down"
 LOWER_PACKAGES = "The lower packages do not know fdn"
 PURE = "The cores are pure"
 ZEROMQ = "Only fdn.transports.zmq talks ZeroMQ"
-CLIENT = "The client's core is pure and light"
+CLIENT = "The client's protocol core is pure"
 TERMINAL = "Only the command line draws on the terminal"
 
 # (package, what is imported there, the contracts that forbid it)
@@ -60,8 +60,9 @@ def lint_imports(root: Path) -> tuple[int, str]:
     return done.returncode, done.stdout
 
 
-def plant_name(imported: str) -> str:
-    return f"planted_{imported.replace('.', '_')}"
+def planted_module(package: str, imported: str) -> str:
+    """A new module, except in the client, whose contract names its pure modules one by one."""
+    return "fdn.client.core" if package == "fdn.client" else f"{package}.planted_{imported.replace('.', '_')}"
 
 
 @pytest.fixture(scope="module")
@@ -70,9 +71,10 @@ def findings(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     root = tmp_path_factory.mktemp("planted")
     copy_packages(root)
     for package, imported, _ in PLANTS:
-        file = root.joinpath(*package.split("."), f"{plant_name(imported)}.py")
+        file = root.joinpath(*planted_module(package, imported).split(".")).with_suffix(".py")
         # Inside a function: an import that runs late is an import all the same.
-        file.write_text(f"def late() -> None:\n    import {imported}\n", encoding="utf-8")
+        with file.open("a", encoding="utf-8") as stream:
+            stream.write(f"def late() -> None:\n    import {imported}\n")
     status, output = lint_imports(root)
     assert status == 1, output
     sections: dict[str, str] = {}
@@ -96,5 +98,5 @@ def test_contracts_hold(tmp_path: Path):
     ids=[f"{package} imports {imported}" for package, imported, _ in PLANTS],
 )
 def test_planted_violation_is_caught(package: str, imported: str, contracts: set[str], findings: dict[str, str]):
-    edge = f"{package}.{plant_name(imported)} -> {imported} "
+    edge = f"{planted_module(package, imported)} -> {imported} "
     assert {name for name, section in findings.items() if edge in section} == contracts

@@ -21,7 +21,7 @@ def test_no_part_imports_the_inside_of_another():
         ("services/timers", "from fdn.coordination.locks.singleton_timer import SingletonTimer", 0),
         ("services/timers", "from fdn.runtime.membership.view import View", 0),
         ("services/actors", "from fdn.services.tasks.decisions.task_queue import TaskQueue", 1),
-        ("services/actors", "from fdn.services.tasks.face.definition import define_task, read_span", 1),
+        ("services/actors", "from fdn.services.tasks.face.definition import define_task, parse_duration_option", 1),
         ("services/dns", "from fdn.services.http.catalog import Catalog", 0),
     ],
 )

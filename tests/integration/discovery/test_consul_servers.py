@@ -127,7 +127,7 @@ def test_nodes_that_hold_sessions_are_seen(against):
         await consul.grant(*KEEP)
         looks, node = consul.strategy("of=sessions"), consul.strategy("of=sessions", endpoint="tcp://10.0.0.1:7400")
         await sees(looks)
-        await node.look()
+        await node.lookup()
         await sees(looks, 1)
         await node.close()
         await sees(looks)

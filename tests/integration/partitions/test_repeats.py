@@ -20,6 +20,7 @@ from fdn.services.supervision.messages import TreeRequest, TreeStoreMessage
 from fdn.services.tasks import messages
 from fdn.services.tasks.part import TasksPart
 from fdn.services.tasks.requests import CancelTasks, NewTask
+from fdn.system_requests.typed import Request
 from fdn.testing import Cluster, until, virtual
 
 READS = "it changes nothing that is stored"
@@ -319,7 +320,7 @@ async def test_a_client_does_not_call_its_own_repeated_event_a_duplicate(monkeyp
 
 @virtual
 async def test_a_client_omits_the_id_for_a_node_of_an_earlier_release(monkeypatch):
-    class Earlier(fdn.typed.Request[list[str]]):
+    class Earlier(Request[list[str]]):
         NAME = CancelTasks.NAME
         name: str
         ids: list[str]

@@ -172,7 +172,7 @@ def test_verdicts_on_the_replies_of_a_cluster(answers, wanted):
     with mock.patch.multiple(
         security_checks,
         connected=mock.MagicMock(),
-        ask=mock.Mock(side_effect=answers),
+        send_request=mock.Mock(side_effect=answers),
         time=mock.Mock(time=lambda: 100.0),
         read_authorized=lambda folder: mock.Mock(lines=["a"], revision=1),
         Authorized=mock.Mock(parse=lambda parsed: parsed),

@@ -69,7 +69,7 @@ print(before, len(gc.get_objects()))
 def test_retained_memory_of_all_threads_is_released() -> None:
     code = """
 import threading, types
-from fdn.hosting import own_process
+from fdn.hosting import process_tuning
 def resident():
     with open("/proc/self/statm") as file:
         return int(file.read().split()[1]) * 4 // 1024
@@ -81,13 +81,13 @@ def work():
     bytes(100_000)
     went_on.set()
 full, goes_on, went_on = threading.Event(), threading.Event(), threading.Event()
-own_process.settle_process()
+process_tuning.settle_process()
 before = resident()
 threading.Thread(target=work).start()
 full.wait()
 kept = resident()
-own_process.time = types.SimpleNamespace(sleep=lambda _: (goes_on.set(), went_on.wait()))
-own_process.give_back()
+process_tuning.time = types.SimpleNamespace(sleep=lambda _: (goes_on.set(), went_on.wait()))
+process_tuning.trim_heaps()
 print(kept - before, resident() - before)
 """
     run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60)
