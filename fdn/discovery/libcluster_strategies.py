@@ -20,7 +20,7 @@ __all__ = ("STRATEGIES", "LibclusterOptions")
 
 _PORTS: Final = 4  # consecutive ports that one node uses
 # The next three texts are reasons why an option is not needed.
-_NO_NAMES: Final = "nodes are dialled by address, and report their own names"
+_NO_NAMES: Final = "nodes are dialled by address, and say their names themselves"
 _ALWAYS: Final = "fdn looks for as long as a node runs"
 _WATCHED: Final = "changes are told as they happen"
 _SECRET_FILE: Final = "gossip.secret"

@@ -15,7 +15,7 @@ from fdn.discovery.strategy import DiscoveryContext
 from fdn.values.discovery_sources import parse_source
 async def main():
     source = parse_source("gossip://255.255.255.255?interface=10.77.0.1")
-    one, two = (MulticastDiscovery(source, DiscoveryContext("fdn", f"tcp://{name}:1", random.Random())) for name in "ab")
+    one, two = (MulticastDiscovery(source, DiscoveryContext("fdn", f"tcp://{it}:1", random.Random())) for it in "ab")
     await one.lookup()
     while "tcp://a:1" not in (await two.lookup()).nodes:
         pass
