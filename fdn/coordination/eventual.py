@@ -51,8 +51,8 @@ class Eventual(Handle):
 
 
 class _CrdtHandle(Handle):
-    def __init__(self, send_request: SendRequest, kind: str, name: str) -> None:
-        self._send_request = send_request
+    def __init__(self, ask: SendRequest, kind: str, name: str) -> None:
+        self._send_request = ask
         self._fields = {"kind": kind, "name": name}
 
     def __repr__(self) -> str:

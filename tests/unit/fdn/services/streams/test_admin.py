@@ -57,7 +57,7 @@ async def test_events_after_the_recovery_of_a_lagging_copy_are_readable_on_every
         await cluster.advance(1)
         for part in lost:
             del part._driver.on_metadata, part._driver.on_message
-            part._driver.on_metadata(part._driver.replicas["s"].row, part.catalog.metadata("s"))
+            part._driver.on_metadata(part._driver.replicas["s"].metadata, part.catalog.metadata("s"))
         await cluster.advance(4)
         assert [event.payload async for event in node.replay("s")] == list(range(5))
         await node.stop()

@@ -25,7 +25,7 @@ def now() -> float:
 
 
 def rows_of(node: fdn.Node) -> list[str]:
-    leaders = node._parts.get("partitions").led("tasks").values()
+    leaders = node._parts.get("partitions").local_tenants("tasks").values()
     keys = (key for leader in leaders for key, _ in leader._table.scan("a", "z", 1000))
     return sorted(key for key in keys if not key.startswith(("order/", "runner/")))  # no task owns these rows
 
@@ -268,7 +268,7 @@ async def test_names_in_different_partitions_share_a_limit_over_a_failover():
         groups = [tasks.group(name, await tasks.submit_many(name, [()] * 20)) for name in app.tasks]
         await asyncio.sleep(3)
         cluster.kill(
-            next(it for it in cluster.nodes if partition_of("gateway") in it._parts.get("partitions").led("tasks"))
+            next(it for it in cluster.nodes if partition_of("gateway") in it._parts.get("partitions").local_tenants("tasks"))
         )
         await asyncio.gather(*(it.results(30) for it in groups))
     times = [at for at, _ in starts]

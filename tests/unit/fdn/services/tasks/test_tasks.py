@@ -334,7 +334,7 @@ async def test_large_values_are_stored_with_the_task_and_limits_refuse_clearly()
         with pytest.raises(fdn.BadRequest, match="value_bytes_max"):
             await overflows.result()
         await cluster.skip("2h")
-        (leader,) = node._parts.get("partitions").led("tasks").values()
+        (leader,) = node._parts.get("partitions").local_tenants("tasks").values()
         assert [key for key, _ in leader._table.scan("a", "z", 100)] == ["n/repeat", f"runner/repeat\x01{node.id}"]
 
 
