@@ -268,7 +268,11 @@ async def test_names_in_different_partitions_share_a_limit_over_a_failover():
         groups = [tasks.group(name, await tasks.submit_many(name, [()] * 20)) for name in app.tasks]
         await asyncio.sleep(3)
         cluster.kill(
-            next(it for it in cluster.nodes if partition_of("gateway") in it._parts.get("partitions").local_tenants("tasks"))
+            next(
+                it
+                for it in cluster.nodes
+                if partition_of("gateway") in it._parts.get("partitions").local_tenants("tasks")
+            )
         )
         await asyncio.gather(*(it.results(30) for it in groups))
     times = [at for at, _ in starts]
