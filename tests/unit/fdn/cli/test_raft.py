@@ -80,7 +80,7 @@ def test_verify_gives_up_while_indexes_differ(capsys):
         send_request=lambda *args: [{"node": 1}, {"node": 2}],
         find_member=lambda members, node: {"status": "alive", "index": node},
         _digest=lambda client, holder: holder,
-        _PAUSE_S=0,
+        _VERIFY_BACKOFF_S=0,
     ):
         assert run(["raft", "verify"]) != 0
     assert "never at the same index" in capsys.readouterr().err
