@@ -1,8 +1,8 @@
 """Rejects a retry loop outside the port: a loop that both catches errors and sleeps.
 
 Use `Port.send_request`, `Port.poll` or `fdn.system_requests.retry.with_retries` instead. A loop that repeats no request
-may join `STAYING`. The check reads one function at a time. It takes a call for a sleep if its name has the word `sleep`
-or `pause`.
+may join `STAYING`. The check reads one function at a time. It takes a call for a sleep if its name has the word
+`sleep`, `pause` or `back_off`.
 """
 
 import ast
@@ -15,75 +15,75 @@ __all__ = ("STAYING", "retry_loops", "violations")
 
 # Each kind with its reason. An entry is a folder below `fdn/`, or `module:function`.
 STAYING: Final = {
-    "The one retry loop.": ("repetition:repeat",),
+    "The one retry loop.": ("system_requests/retry:with_retries",),
     "The lower packages may not import fdn.": ("consensus/", "transports/"),
     "Harnesses wait for other programs, and measure or cause the failures.": ("bench/", "demo/", "soak/", "testing/"),
     "Calls, casts and events keep their own paths and policies.": (
         "calls/caller:call",
         "calls/gateway:_call",
-        "client/verbs:call",
-        "client/verbs:_learn_streams",
-        "client/verbs:_hand_over",
-        "events/delivery/pump:_carry",
-        "registry/resilience/service:_insist",
+        "client/client_operations:call",
+        "client/client_operations:_fetch_stream_subjects",
+        "client/client_operations:_send_until_acknowledged",
+        "events/delivery/transmitter:_send_when_ready",
+        "registry/resilience/resilient_caller:_with_retries",
     ),
     "These run a user's handler again, or restart a process or a task, after any exception.": (
         "client/event_reader:_handle",
-        "handlers/reruns:run_with_retries",
-        "hosting/processes/node_supervisor:_tend",
-        "services/config/part:_forever",
+        "handlers/handler_retries:run_with_retries",
+        "hosting/processes/node_supervisor:_supervise_worker",
+        "services/config/part:_supervise",
         "workers/pool:_start_for_calls",
     ),
     "These wait for the operating system, whose errors are no `fdn.Error`.": (
         "bridge/tunnel:_accept",
-        "coordination/founding/service:_resolve_join",
+        "coordination/founding/bootstrap_driver:_resolve_join",
         "hosting/restarts:feed",
         "runtime/parts/part_host:_imported",
     ),
     "These locate a holder or a replica: each answer or failure chooses the next node.": (
-        "blobs/fetching:_request",
-        "coordination/leaderless/registers:_see_to_one",
-        "services/actors/host:_route",
+        "blobs/download:_request",
+        "coordination/leaderless/registers:_send_with_retries",
+        "services/actors/actor_host:_route",
     ),
     "Commands observe a cluster until it reaches a state, or run a user's command again and again.": (
         "cli/claim_commands:run_held",
         "cli/leave:_await_end",
-        "cli/watching:watch_rows",
+        "cli/watch_loop:watch_rows",
         "services/upgrade/commands/restart:command",
-        "services/upgrade/commands/rolling/driver:_compare",
-        "services/upgrade/commands/rolling/driver:_until",
+        "services/upgrade/commands/rolling/rolling_restart:_verify_health",
+        "services/upgrade/commands/rolling/rolling_restart:_poll_until",
     ),
     "Reconcilers derive each step from the present state, and go on after a success too.": (
-        "bridge/ends:persist",
-        "coordination/key_value/desired:follow",
+        "bridge/bridge_end:run_until_stopped",
+        "coordination/key_value/metadata_store:follow",
         "coordination/leaderless/registers:_hand_over",
-        "coordination/leaderless/rollback:_catch_up",
+        "coordination/leaderless/replica_rollback:_catch_up",
         "coordination/raft_group/departure:give_up_vote",
         "services/config/part:_keep_encrypted",
         "services/config/rollout:run",
         "services/log/catalog:propose_forever",
-        "services/log/logs:_run",
-        "services/partitions/hosting:_resume",
-        "services/partitions/steward:create",
-        "services/partitions/steward:run",
+        "services/log/part:_run",
+        "services/partitions/tenant_host:_resume",
+        "services/partitions/controller:create",
+        "services/partitions/controller:run",
         "services/streams/admin:declare_own",
-        "services/supervision/host:_follow",
-        "services/tasks/worker/runner:_pull_all",
+        "services/supervision/child_host:_reconcile",
+        "services/tasks/worker/task_runner:_pull_all",
     ),
     "Periodic rounds and heartbeats skip a failed round.": (
         "calls/client_workers:_probe",
         "services/streams/consumers/holdups:watch",
-        "coordination/key_value/keys_copy:_keep",
-        "coordination/key_value/resting:_poll",
-        "discovery/finder:_follow",
+        "coordination/key_value/read_replica:_run",
+        "coordination/key_value/idle_watches:_poll",
+        "discovery/discovery_loop:_poll",
         "services/alerts/notifier:_loop",
-        "services/backup/export:_keep_alive",
-        "services/backup/schedule:_show_life",
+        "services/backup/backup_export:_keep_alive",
+        "services/backup/backup_schedule:_send_heartbeats",
         "services/capacity/part:_export",
         "services/dashboard/feeds:_run",
-        "services/federation/link:_keep",
+        "services/federation/federation_link:_poll_loop",
         "services/healing/part:_heal",
-        "services/log/holder:_sweep_forever",
+        "services/log/replica_driver:_sweep_forever",
         "services/metrics/part:_keep_history",
         "services/tasks/worker/deadlocks:watch",
         "services/traces/part:_keep_forever",
@@ -110,7 +110,7 @@ def violations(package: Path) -> Iterator[str]:
     for file in sorted(package.rglob("*.py")):
         module = file.relative_to(package).with_suffix("")
         source = file.read_text(encoding="utf-8")
-        if f"{module.parts[0]}/" not in staying and ("sleep" in source or "pause" in source):
+        if f"{module.parts[0]}/" not in staying and any(it in source for it in ("sleep", "pause", "back_off")):
             for function, line in retry_loops(source):
                 if f"{module}:{function}" not in staying:
                     yield f"{file}:{line}: {function} has a retry loop of its own"
@@ -135,7 +135,7 @@ def _catches(node: ast.AST) -> bool:
 
 
 def _sleeps(node: ast.AST) -> bool:
-    return not {"sleep", "pause"}.isdisjoint(_called(node).split("_"))
+    return not {"sleep", "pause"}.isdisjoint(_called(node).split("_")) or "back_off" in _called(node)
 
 
 if __name__ == "__main__":
