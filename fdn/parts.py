@@ -166,7 +166,7 @@ MEMBERS: Final = Permission("", "<member>")  # admits every member, even one tha
 ADMIN: Final = Permission("admin")
 # Prefixes of system services that no node forwards for a client, because that would bypass a permission check.
 MEMBERS_ONLY: Final = ("fdn.replica.",)
-# What the part `client_workers` accepts from a client on the `data` channel: SUBSCRIBE messages with these two
+# The part `client_workers` accepts these from a client on the `data` channel: SUBSCRIBE messages with these two
 # prefixes, and the requests that carry large values.
 TASK_PREFIX: Final = "fdn.task."
 DURABLE_PREFIX: Final = "fdn.durable."

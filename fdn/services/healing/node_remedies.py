@@ -180,7 +180,7 @@ class ReplaceRemedy(Remedy):
             curable = [it for it in under_replicated if self._has_spare_store(it)]
             has_vote = member.node in _voters(situation)
             has_learner = any(it.role == "learner" for it in raft_statuses)
-            # What other members can take over. Each list is empty if its factor is false.
+            # The duties that other members can take over. Each list is empty if its factor is false.
             movable = ["vote"] * (has_vote and has_learner) + ["copies"] * bool(curable)
             if movable or under_replicated or (has_vote and "consensus:margin" in situation.problems):
                 what = " and ".join(movable or ["vote"] * has_vote + ["copies"] * bool(under_replicated))
