@@ -13,6 +13,9 @@ SIZE = 300_000
 @pytest.fixture(autouse=True)
 def small_queues(monkeypatch):
     monkeypatch.setattr(sockets, "_QUEUE_BYTES", 4 * SIZE)
+    # Linux would grow a connection's buffers by itself, up to 32 MiB, which is 110 of these messages.
+    monkeypatch.setitem(sockets._COMMON, zmq.RCVBUF, SIZE)
+    monkeypatch.setitem(sockets._COMMON, zmq.SNDBUF, SIZE)
 
 
 def numbered(count):
