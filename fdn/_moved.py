@@ -1,7 +1,8 @@
 """Import aliases for the module names of earlier releases. `fdn._old_names` lists them.
 
-An alias is an empty module that forwards attribute look-ups, so the old and the new name give the same classes. The
-finder is last in `sys.meta_path`, so a real module of the same name hides the alias.
+An alias is an empty module that forwards attribute look-ups and assignments. So the old and the new name give the same
+classes, and a program that patches the old module changes the new one. The finder is last in `sys.meta_path`, so a
+real module of the same name hides the alias.
 """
 
 import importlib
@@ -41,6 +42,34 @@ class AliasFinder:
         _forward(module)
 
 
+class _AliasModule(ModuleType):
+    """The class of an alias, which passes assignments on to the current module.
+
+    `del` restores the value that the assignments replaced, because mock and pytest undo a patch in that way.
+    """
+
+    def __setattr__(self, name: str, value: object) -> None:
+        # The import system sets the alias's own special names, and its submodules.
+        is_submodule = isinstance(value, ModuleType) and value.__name__ == f"{self.__name__}.{name}"
+        if name.startswith("__") or is_submodule or not hasattr(*self._current(name)):
+            super().__setattr__(name, value)
+        else:
+            vars(self)["__replaced__"].setdefault(name, getattr(*self._current(name)))
+            setattr(*self._current(name), value)
+
+    def __delattr__(self, name: str) -> None:
+        if name in (replaced := vars(self)["__replaced__"]):
+            setattr(*self._current(name), replaced.pop(name))
+        else:
+            super().__delattr__(name)
+
+    def _current(self, name: str) -> tuple[ModuleType, str]:
+        """Return the current module, and the current name of an attribute."""
+        from fdn._old_names import CLASSES
+
+        return sys.modules[vars(self)["__alias_of__"]], CLASSES.get(self.__name__, {}).get(name, name)
+
+
 def forward_top_level(name: str) -> None:
     """Make the top-level package `name` an alias, unless the user has a folder of that name.
 
@@ -66,7 +95,7 @@ def _current_name(name: str) -> str:
 
 
 def _forward(alias: ModuleType) -> None:
-    """Make `alias` forward attribute look-ups to the current module, and translate renamed classes."""
+    """Make `alias` forward to the current module, and translate renamed classes."""
     from fdn._old_names import CLASSES
 
     target = importlib.import_module(_current_name(alias.__name__))
@@ -84,4 +113,6 @@ def _forward(alias: ModuleType) -> None:
         __dir__=lambda: [*dir(target), *renamed],
         __doc__=target.__doc__,
         __getattr__=look_up,
+        __replaced__={},
     )
+    alias.__class__ = _AliasModule

@@ -302,6 +302,7 @@ CLASSES: Final = {
     "fdn.messaging.proxy": {"Verbs": "ProxyTarget"},
     "fdn.messaging.ways": {"Ways": "Connector"},
     "fdn.messaging.workers": {"Job": "WorkItem"},
+    "fdn.own_process": {"give_back": "trim_heaps"},
     "fdn.repetition": {"repeat": "with_retries"},
     "fdn.services.balancing.seat": {"Seat": "Backend", "Seats": "Backends"},
     "fdn.services.outside": {"Outside": "HttpDns"},

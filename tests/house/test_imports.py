@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -55,6 +56,17 @@ def test_every_alias_gives_the_objects_of_its_target():
         target = importlib.import_module(alias.__alias_of__)
         for name in alias.__all__:
             assert getattr(alias, name) is getattr(target, _old_names.CLASSES.get(old, {}).get(name, name))
+
+
+def test_a_patch_of_an_alias_changes_its_target_until_it_is_undone():
+    alias, target = map(importlib.import_module, ("fdn.config_file", "fdn.settings.config_file"))
+    original = target.DEFAULT_FILES
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(alias, "DEFAULT_FILES", ())
+        assert target.DEFAULT_FILES == ()
+    with mock.patch("fdn.config_file.DEFAULT_FILES", ()):
+        assert target.DEFAULT_FILES == ()
+    assert alias.DEFAULT_FILES is target.DEFAULT_FILES is original
 
 
 @pytest.mark.parametrize("name", ["fdn.nothing", "fdn.messaging.nothing", "transports.nothing"])

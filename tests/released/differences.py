@@ -28,6 +28,15 @@ DIFFERENCES = {
         "`strict` refused a correct program: a map of a task with `retries`. That only warns.": [
             "test_state_warnings.py::test_a_map_tells_of_the_options_that_it_ignores[option2-True]",
         ],
+        "The test names an inner class, method or constant in a string.": [
+            "test_broadcast.py::test_a_broadcast_leaves_by_the_named_interface",
+            "test_log_ring.py::test_a_forked_child_starts_without_lines",
+            "test_memory.py::test_an_actor_is_freed_when_it_leaves[cancelled]",
+            "test_raft.py::test_recovery_needs_a_log_and_no_dry_run",
+        ],
+        "The test's fixture patches an inner constant. Today's suite has the same test.": [
+            "test_consul_sessions.py::test_nodes_find_each_other",
+        ],
         "The test compares the version of the release's C library with that of today's product.": [
             "test_c_library.py::test_the_library_has_fdns_version_and_exports_exactly_its_headers_functions",
         ],
