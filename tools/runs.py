@@ -10,7 +10,7 @@ import math
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 __all__ = (
     "MEASURED",
@@ -20,6 +20,7 @@ __all__ = (
     "RunParser",
     "Target",
     "Targets",
+    "announce",
     "at_least",
     "at_most",
     "below",
@@ -31,6 +32,8 @@ __all__ = (
 )
 
 Misses = dict[str, str]  # the name of each missed target, and a sentence that says why
+
+_Figures = TypeVar("_Figures")
 
 _STANDARD_OUTPUT: Final = Path("-")
 _CELL_WIDTH_MAX: Final = 32  # a longer cell gets a line of its own below its row
@@ -160,6 +163,13 @@ class RunParser(argparse.ArgumentParser):
 def say(text: str) -> None:
     """Print a line of progress to standard error."""
     print(text, file=sys.stderr, flush=True)
+
+
+def announce(title: str, figures: _Figures) -> _Figures:
+    """Print figures to standard error at once, so that a later crash does not lose them. Return the figures."""
+    sys.stderr.write(f"{title}: {_text(figures)}\n")  # one write, because several threads may announce
+    sys.stderr.flush()
+    return figures
 
 
 def table(result: Any) -> list[str]:

@@ -221,7 +221,7 @@ RUNS = {
         {
             "dashboard": {"kill": {"longest_s": 1}},
             "demand": {"saved_at_equal_p99": 0.2},
-            "erlang": {"to_fdn": {"small": {"outage": 10, "idle_bytes": 2}}},
+            "erlang": {"to_fdn": {"small": {"outage": 10, "idle_bytes": 2}}, "calls": {"6": {"avoid_s": 3}}},
             "memory": {"large": {"peak_ratio": 0.5, "after_ratio": 0.5}},
             "race": {"skewed": ones("lost_updates pairs_in_order")},
             "routing": {"few": {"saved": 0.5, "lost": 0}},

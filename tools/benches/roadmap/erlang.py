@@ -1,6 +1,7 @@
-"""Idle traffic, and recovery from a partition, of fdn and of Distributed Erlang. It needs root.
+"""Idle traffic, and recovery from a partition, of fdn and of Distributed Erlang. Real clusters need root.
 
 Each cluster has two hosts, which are network namespaces. Each node is a process that prints its view at each change.
+All clusters run at the same time, because they are idle for most of it. Each figure is printed as soon as it is known.
 """
 
 import asyncio
@@ -15,29 +16,32 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import fdn
 from fdn.bench import erlang
 from fdn.hosting.processes.launcher import launch
-from fdn.testing import Cluster, until, virtual
-from tools.runs import say
+from fdn.testing import Cluster
+from fdn.testing.clock import VirtualLoop
+from tools.runs import announce, say
 from tools.testing import hosts
 
-__all__ = ("measure",)
+__all__ = ("FIGURES", "SYSTEMS", "ErlangPlan", "measure")
 
-_SIZES: Final = (6, 36)  # a full mesh, and a cluster that fdn gives HyParView
+FIGURES: Final = ("idle", "cut", "simulated")
+# `net_ticktime`, which is four heartbeats, and the seconds between two attempts to connect.
+_ERLANG_PACES: Final = {"erlang-default": (60, 5), "erlang-equal": (4, 1)}
+SYSTEMS: Final = ("fdn", *_ERLANG_PACES)
 _HOSTS: Final = ("h1", "h2")
 _PORT: Final = 7400
-_ROUNDS: Final = 3
+_SERVICE: Final = "echo"
+_AVOIDED: Final = "?"  # in a printed view, it follows each live member that gets no calls
 _CALM_S: Final = 15.0
-_IDLE_S: Final = 60.0
 _GIVES_UP_S: Final = 180.0
-_LOOK_S: Final = 0.1
-# `net_ticktime`, which is four heartbeats, and the seconds between two attempts to connect.
-_ERLANG_PACES: Final = {"erlang, default tick": (60, 5), "erlang, equal heartbeat": (4, 1)}
+_POLL_S: Final = 0.1
+_SIMULATED_CPU_S_MAX: Final = 600.0  # the default of `VirtualLoop` is meant for a test of a few nodes
 # Erlang does not reconnect by itself. This program dials all missing nodes at once, at a fixed interval.
 _ERLANG: Final = """
 spawn(fun Dial() ->
@@ -50,102 +54,162 @@ net_kernel:monitor_nodes(true),
 end)()."""
 
 
-def measure() -> dict[str, Any]:
+class ErlangPlan(NamedTuple):
+    """The figures to measure, and the clusters to measure them on.
+
+    Attributes:
+        sizes: The nodes of each cluster. By default these are a full mesh, and a cluster that fdn gives HyParView.
+        rounds: The cuts of each cluster.
+        idle_s: The seconds over which idle bytes are counted.
+        side: The nodes on the first side of a cut; 0 stands for half of them.
+    """
+
+    figures: Collection[str] = FIGURES
+    systems: Collection[str] = SYSTEMS
+    sizes: Sequence[int] = (6, 36)
+    rounds: int = 3
+    idle_s: float = 60.0
+    side: int = 0
+
+    def first_side(self, count: int) -> list[int]:
+        """Return the numbers of the nodes on the first side of a cut. They are spread over the order of starts."""
+        size = min(self.side, count - 1) or count // 2
+        return [place * count // size for place in range(size)]
+
+
+def measure(plan: ErlangPlan) -> dict[str, Any]:
     """Return the figures of each cluster, and Erlang's figures divided by fdn's."""
-    if reason := erlang.skip_reason() or hosts.missing():
-        say(reason)
-        return {}
-    rows: dict[str, Any] = {}
-    ratios = {}
-    for count in _SIZES:
-        say(f"erlang: {count} nodes")
-        with concurrent.futures.ThreadPoolExecutor(3) as pool:
-            runs = {system: pool.submit(_measure, system, count) for system in ("fdn", *_ERLANG_PACES)}
-        rows |= {f"{count}, {system}": run.result() for system, run in runs.items()}
-        ours = runs.pop("fdn").result()
-        for system, run in runs.items():
-            theirs = run.result()
-            ratios[f"{count}, {system}"] = {
-                "outage": round((theirs["detect_s"] + theirs["rejoin_s"]) / (ours["detect_s"] + ours["rejoin_s"]), 2),
-                "idle_bytes": round(theirs["idle_bytes_per_s"] / ours["idle_bytes_per_s"], 3),
+    result: dict[str, Any] = {"rounds": plan.rounds}
+    if {"idle", "cut"} & {*plan.figures}:
+        if reason := (erlang.skip_reason() if {*plan.systems} != {"fdn"} else "") or hosts.missing():
+            say(reason)
+        else:
+            rows = _measure_clusters(plan)
+            result["clusters"] = {f"{count}, {system}": row for (count, system), row in rows.items()}
+            ours = {count: row for (count, system), row in rows.items() if system == "fdn"}
+            result["calls"] = {count: {"avoid_s": row["avoid_s"]} for count, row in ours.items() if "avoid_s" in row}
+            result["to_fdn"] = {
+                f"{count}, {system}": _ratios(row, ours[count])
+                for (count, system), row in rows.items()
+                if system != "fdn" and ours
             }
-    simulated: dict[int, dict[str, float]] = {}
-    for count in _SIZES:
-        _simulate(count, simulated.setdefault(count, {}))
-    return {"rounds": _ROUNDS, "clusters": rows, "to_fdn": ratios, "simulated_fdn": simulated}
+            announce("Erlang to fdn", result["to_fdn"])
+    if "simulated" in plan.figures:
+        result["simulated_fdn"] = {count: _simulate(count, plan) for count in plan.sizes}
+    return result
 
 
-@virtual
-async def _simulate(count: int, row: dict[str, float]) -> None:
-    """Cut a cluster in virtual time, and also note when the other half becomes unreachable."""
-    half, loop = count // 2, asyncio.get_running_loop()
-    async with Cluster(count, preset="lan") as cluster:
-        await cluster.advance(_IDLE_S)
-        cluster.partition(range(half), range(half, count))
-        began = loop.time()
-        await until(lambda: all(len(node.reachable()) == half for node in cluster.nodes), timeout_s=_GIVES_UP_S)
-        row["unreachable_s"] = round(loop.time() - began, 1)
-        await until(lambda: all(len(_living(node)) == half for node in cluster.nodes), timeout_s=_GIVES_UP_S)
-        row["dead_s"] = round(loop.time() - began, 1)
-        cluster.heal()
+def _ratios(theirs: dict[str, Any], ours: dict[str, Any]) -> dict[str, float]:
+    ratios = {}
+    if "outage_s" in ours:
+        ratios["outage"] = round(theirs["outage_s"] / ours["outage_s"], 2)
+    if "idle_bytes_per_s" in ours:
+        ratios["idle_bytes"] = round(theirs["idle_bytes_per_s"] / ours["idle_bytes_per_s"], 3)
+    return ratios
 
 
-def _living(node: fdn.Node) -> list[str]:
-    return [member.name for member in node.members() if member.status in ("alive", "suspect")]
+def _medians(cuts: Sequence[dict[str, float]]) -> dict[str, Any]:
+    """Return the median of each figure over the cuts. An outage is a cut's detection and its rejoin together."""
+    medians = {figure: round(statistics.median(cut[figure] for cut in cuts), 2) for figure in cuts[0]}
+    outages = [round(cut["detect_s"] + cut["rejoin_s"], 1) for cut in cuts]
+    return medians | {"outage_s": statistics.median(outages), "outages_s": outages}
 
 
-def _measure(system: str, count: int) -> dict[str, Any]:
-    with contextlib.ExitStack() as stack:
-        network = stack.enter_context(contextlib.closing(hosts.Network(_HOSTS)))
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        homes = {f"n{number}": _HOSTS[number % 2] for number in range(count)}
+# -- real clusters
 
-        def start(name: str, host: str, command: Sequence[str]) -> None:
-            # Linux shares the processors among sessions.
-            stack.enter_context(
-                launch(network.on(host, *command), log=folder / name, stderr=None, start_new_session=True)
-            )
 
-        def view(name: str) -> set[str]:
-            lines = [line for line in (folder / name).read_text().split("\n")[:-1] if line.startswith(f"{name}@")]
-            return {member.partition("@")[0] for member in lines[-1].split()} if lines else set()
-
-        def is_whole() -> bool:
-            return all(len(view(name)) == count for name in homes)
-
-        def is_split() -> bool:
-            return all(homes[other] == host for name, host in homes.items() for other in view(name))
-
-        if system != "fdn":
-            for host in _HOSTS:
-                start(host, host, ["epmd"])
-            time.sleep(1)
-        members = [f"{name}@{network.addresses[host]}" for name, host in homes.items()]
-        cookie = secrets.token_hex(16)
-        for number, (name, host) in enumerate(homes.items()):
-            start(name, host, _command(system, number, members, cookie))
-            _seconds_until(functools.partial(view, name))  # simultaneous starts would starve the other clusters
-        if _seconds_until(is_whole) >= _GIVES_UP_S:
-            raise AssertionError(f"{count} nodes of {system} have not formed a cluster")
+def _measure_clusters(plan: ErlangPlan) -> dict[tuple[int, str], dict[str, Any]]:
+    """Form all clusters, and then measure them together. A cluster that fails does not interrupt the others."""
+    clusters = [_TwoHostCluster(system, count, plan) for count in plan.sizes for system in plan.systems]
+    with contextlib.ExitStack() as stack, concurrent.futures.ThreadPoolExecutor(len(clusters)) as pool:
+        for cluster in clusters:
+            stack.callback(cluster.close)
+        for formed in [pool.submit(cluster.form) for cluster in clusters]:
+            formed.result()
         time.sleep(_CALM_S)
-        sent = _sent_bytes(network)
-        time.sleep(_IDLE_S)
-        idle = (_sent_bytes(network) - sent) / count / _IDLE_S
-        detections, rejoins, rng = [], [], random.Random(count)
-        for _ in range(_ROUNDS):
-            network.cut(_HOSTS[:1], _HOSTS[1:])
-            detections.append(_seconds_until(is_split))
-            time.sleep(rng.uniform(5, 15))  # so that no timer keeps in step with the cut
-            network.heal()
-            rejoins.append(_seconds_until(is_whole))
-            time.sleep(_CALM_S + rng.uniform(0, 15))
-    return {
-        "idle_bytes_per_s": round(idle),
-        "detect_s": statistics.median(detections),
-        "rejoin_s": statistics.median(rejoins),
-        "detections_s": detections,
-        "rejoins_s": rejoins,
-    }
+        runs = {(cluster.count, cluster.system): pool.submit(cluster.measure) for cluster in clusters}
+        return {key: run.result() for key, run in runs.items()}
+
+
+class _TwoHostCluster:
+    """The processes of one system, on two hosts of their own."""
+
+    def __init__(self, system: str, count: int, plan: ErlangPlan) -> None:
+        self.system = system
+        self.count = count
+        self._plan = plan
+        self._title = f"{count} nodes, {system}"
+        first_side = plan.first_side(count)
+        self._homes = {f"n{number}": _HOSTS[number not in first_side] for number in range(count)}
+        self._stack = contextlib.ExitStack()
+        self.close = self._stack.close
+
+    def form(self) -> None:
+        """Start the nodes, and wait until each sees all others."""
+        self._network = self._stack.enter_context(contextlib.closing(hosts.Network(_HOSTS)))
+        self._folder = Path(self._stack.enter_context(tempfile.TemporaryDirectory()))
+        if self.system != "fdn":
+            for host in _HOSTS:
+                self._start(host, host, ["epmd"])
+            time.sleep(1)
+        members = [f"{name}@{self._network.addresses[host]}" for name, host in self._homes.items()]
+        cookie = secrets.token_hex(16)
+        for number, (name, host) in enumerate(self._homes.items()):
+            self._start(name, host, _command(self.system, number, members, cookie))
+            _seconds_until(functools.partial(self._view, name))  # simultaneous starts would starve the other clusters
+        if _seconds_until(self._is_whole) >= _GIVES_UP_S:
+            raise AssertionError(f"{self._title}: no cluster has formed")
+        say(f"{self._title}: formed")
+
+    def measure(self) -> dict[str, Any]:
+        """Return the figures of the plan."""
+        row: dict[str, Any] = {}
+        if "idle" in self._plan.figures:
+            sent = _sent_bytes(self._network)
+            time.sleep(self._plan.idle_s)
+            idle = (_sent_bytes(self._network) - sent) / self.count / self._plan.idle_s
+            row |= announce(self._title, {"idle_bytes_per_s": round(idle)})
+        if "cut" in self._plan.figures:
+            rng = random.Random(self.count)
+            row |= announce(self._title, _medians([self._cut(number, rng) for number in range(self._plan.rounds)]))
+        return row
+
+    def _cut(self, number: int, rng: random.Random) -> dict[str, float]:
+        """Time one cut: until calls avoid the other side, until that side is dead, and from the healing until whole."""
+        time.sleep(rng.uniform(0, 15) + _CALM_S if number else 0)  # so that no timer keeps in step with the cut
+        title = f"{self._title}, cut {number + 1}"
+        self._network.cut(_HOSTS[:1], _HOSTS[1:])
+        began = time.monotonic()
+        cut = announce(title, {"avoid_s": _seconds_until(self._is_avoided)})
+        _seconds_until(self._is_split)
+        cut |= announce(title, {"detect_s": round(time.monotonic() - began, 1)})
+        time.sleep(rng.uniform(5, 15))
+        self._network.heal()
+        return cut | announce(title, {"rejoin_s": _seconds_until(self._is_whole)})
+
+    def _start(self, name: str, host: str, command: Sequence[str]) -> None:
+        # Linux shares the processors among sessions.
+        process = launch(self._network.on(host, *command), log=self._folder / name, stderr=None, start_new_session=True)
+        self._stack.enter_context(process)
+
+    def _view(self, name: str) -> dict[str, bool]:
+        """Return the members that a node believes alive, each with whether it gets that node's calls."""
+        lines = [line for line in (self._folder / name).read_text().split("\n")[:-1] if line.startswith(f"{name}@")]
+        members = lines[-1].split() if lines else ()
+        return {member.partition("@")[0].rstrip(_AVOIDED): not member.endswith(_AVOIDED) for member in members}
+
+    def _is_whole(self) -> bool:
+        return all(len(self._view(name)) == self.count for name in self._homes)
+
+    def _is_split(self) -> bool:
+        return all(self._homes[other] == host for name, host in self._homes.items() for other in self._view(name))
+
+    def _is_avoided(self) -> bool:
+        return all(
+            self._homes[other] == host or not is_called
+            for name, host in self._homes.items()
+            for other, is_called in self._view(name).items()
+        )
 
 
 def _command(system: str, number: int, members: Sequence[str], cookie: str) -> list[str]:
@@ -161,7 +225,7 @@ def _seconds_until(condition: Callable[[], object]) -> float:
     """Return the seconds until the condition holds, or the time limit."""
     began = time.monotonic()
     while (waited_s := time.monotonic() - began) < _GIVES_UP_S and not condition():
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_S)
     return round(waited_s, 1)
 
 
@@ -180,14 +244,69 @@ async def _run_node(member: str, port: str, seed: str) -> None:
     name, address = member.split("@")
     join = [f"tcp://{seed.partition('@')[2]}:{_PORT}"]
     async with fdn.Node(
-        name=name, bind=f"tcp://{address}:{port}", join=join, join_timeout_s=120, insecure=True
+        _app(), name=name, bind=f"tcp://{address}:{port}", join=join, join_timeout_s=120, insecure=True
     ) as node:
         facts, printed = node.facts(), None
         while True:
-            if (living := _living(node)) != printed:
-                print(member, *living, flush=True)
-                printed = living
+            called = _called(node)
+            if (view := [it if it in called else it + _AVOIDED for it in _living(node)]) != printed:
+                print(member, *view, flush=True)
+                printed = view
             await anext(facts)
+
+
+def _app() -> fdn.App:
+    app = fdn.App()
+
+    @app.service(_SERVICE)
+    async def echo() -> None:
+        """Do nothing: only the choice of an instance is measured."""
+
+    return app
+
+
+def _living(node: fdn.Node) -> list[str]:
+    return [member.name for member in node.members() if member.status in ("alive", "suspect")]
+
+
+def _called(node: fdn.Node) -> set[str]:
+    """Return the members among which a node balances its calls."""
+    return {instance.node_name for instance in node.registry.instances(_SERVICE) if instance.is_well}
+
+
+# -- simulated clusters
+
+
+def _simulate(count: int, plan: ErlangPlan) -> dict[str, Any]:
+    """Return the figures of the same cuts of fdn in virtual time."""
+    logging.disable(logging.WARNING)  # each node warns of each accusation
+    with asyncio.Runner(loop_factory=lambda: VirtualLoop(_SIMULATED_CPU_S_MAX)) as runner:
+        return _medians(runner.run(_simulated_cuts(count, plan)))
+
+
+async def _simulated_cuts(count: int, plan: ErlangPlan) -> list[dict[str, float]]:
+    loop, rng, cuts = asyncio.get_running_loop(), random.Random(count), []
+
+    async def seconds_until(holds: Callable[[fdn.Node], bool], began: float) -> float:
+        while loop.time() - began < _GIVES_UP_S and not all(map(holds, cluster.nodes)):  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
+        return round(loop.time() - began, 1)
+
+    async with Cluster(count, app=_app(), preset="lan") as cluster:
+        first = {cluster[number].name for number in plan.first_side(count)}
+        second = {node.name for node in cluster.nodes} - first
+        sides = {name: side for side in (first, second) for name in side}
+        for number in range(plan.rounds):
+            await asyncio.sleep(_CALM_S + rng.uniform(0, 15))
+            cluster.partition(first, second)
+            began = loop.time()
+            cut = {"avoid_s": await seconds_until(lambda node: _called(node) <= sides[node.name], began)}
+            cut["detect_s"] = await seconds_until(lambda node: sides[node.name].issuperset(_living(node)), began)
+            await asyncio.sleep(rng.uniform(5, 15))
+            cluster.heal()
+            cut["rejoin_s"] = await seconds_until(lambda node: len(_living(node)) == count, loop.time())
+            cuts.append(announce(f"{count} nodes, simulated fdn, cut {number + 1}", cut))
+    return cuts
 
 
 if __name__ == "__main__":

@@ -13,6 +13,7 @@ from typing import Any, Final
 import psutil
 
 import fdn
+from tools.runs import announce
 
 __all__ = ("measure",)
 
@@ -35,6 +36,7 @@ def measure() -> dict[str, Any]:
             "one_process_after_mb": one_after,
             "after_ratio": round(after / one_after, 2),
         }
+        announce(f"memory, {records:,} records", rows[f"{records:,} records"])
     return rows
 
 

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import fdn
 from fdn.testing import Cluster, virtual
+from tools.runs import announce
 
 __all__ = ("measure",)
 
@@ -23,7 +24,9 @@ def measure() -> dict[str, Any]:
     """Return the figures with equal wall clocks, and with clocks that differ by seconds."""
     rows: dict[str, Any] = {}
     for skew_s in _SKEWS_S:
-        _race(skew_s, rows.setdefault(f"clocks {skew_s} s off", {}))
+        title = f"clocks {skew_s} s off"
+        _race(skew_s, rows.setdefault(title, {}))
+        announce(f"race, {title}", rows[title])
     return rows
 
 

@@ -5,6 +5,7 @@ from typing import Any, Final
 
 import fdn
 from fdn.testing import Cluster, virtual
+from tools.runs import announce
 
 __all__ = ("measure",)
 
@@ -18,7 +19,9 @@ def measure() -> dict[str, Any]:
     """Return the bytes of all channels from the first subscription on, and the share saved."""
     rows: dict[str, Any] = {}
     for subscribers in _SUBSCRIBERS:
-        _publish(subscribers, rows.setdefault(f"{subscribers} subscribers", {}))
+        title = f"{subscribers} subscribers"
+        _publish(subscribers, rows.setdefault(title, {}))
+        announce(f"routing, {title}", rows[title])
     to_all = rows.pop(f"{_NODES - 1} subscribers")["bytes"]
     return {name: row | {"to_all": to_all, "saved": round(1 - row["bytes"] / to_all, 3)} for name, row in rows.items()}
 
