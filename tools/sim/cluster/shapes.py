@@ -337,17 +337,17 @@ class ShapeNemesis(Nemesis):
 
     async def late_requests(self, blow: ActiveFault) -> None:
         """Deliver each request to its partition's leader again, after later requests, as a delayed retry would."""
-        on_ask = TenantHost.on_request
+        on_request = TenantHost.on_request
 
-        def ask_again(host: TenantHost, sender: str, ask: TenantRequest) -> None:
-            if ask.partition in host.hosted:
-                on_ask(host, sender, ask)
+        def deliver_late(host: TenantHost, sender: str, request: TenantRequest) -> None:
+            if request.partition in host.hosted:
+                on_request(host, sender, request)
 
-        def ask_twice(host: TenantHost, sender: str, ask: TenantRequest) -> None:
-            self._loop.call_later(blow.rng.uniform(0, _LATE_S_MAX), ask_again, host, sender, ask)
-            on_ask(host, sender, ask)
+        def deliver_twice(host: TenantHost, sender: str, request: TenantRequest) -> None:
+            self._loop.call_later(blow.rng.uniform(0, _LATE_S_MAX), deliver_late, host, sender, request)
+            on_request(host, sender, request)
 
-        await self._change_leaders(blow, on_ask=ask_twice)
+        await self._change_leaders(blow, on_request=deliver_twice)
 
     async def lost_answers(self, blow: ActiveFault) -> None:
         """Let some requests that a partition's leader has carried out end in a timeout, while all nodes stay alive."""
