@@ -35,6 +35,7 @@ from fdn.transports.send_order import HeldMessage, OnExpired, OrderedMessage, Se
 from fdn.transports.send_queue_drain import QueuedBatch, SendQueueDrain
 from fdn.transports.shm.handles import as_handles, handle_weight
 from fdn.transports.transport import ATTACHMENTS, CHUNKS, RUNS, SENT
+from fdn.transports.wire.batch_trace import BATCH_TRACE
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.runs import RUN_BYTES_MAX
 
@@ -200,6 +201,7 @@ class SendQueue(SendQueueDrain):
         self._attaches = ATTACHMENTS in features
         self._chunks = self._attaches and CHUNKS in features
         self._clocks = SENT in features
+        self._shares_traces = BATCH_TRACE in features
         self._runs = RUNS in features and self._batch_bytes_max < RUN_BYTES_MAX
 
     def withdraw(self, kinds: Collection[int], message_id: int) -> None:

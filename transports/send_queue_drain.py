@@ -22,6 +22,7 @@ import abc
 import asyncio
 import logging
 import math
+import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 
@@ -40,6 +41,7 @@ from fdn.transports.send_order import OnExpired, PeerReceivers
 from fdn.transports.shm.handles import Lender, handle_frames, handle_weight
 from fdn.transports.transport import ConnectionStats
 from fdn.transports.wire.batch import encode_batch, encode_fragments
+from fdn.transports.wire.batch_trace import common_trace, set_meta
 from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("QueuedBatch", "SendQueueDrain")
@@ -51,6 +53,7 @@ _CAST = int(Kind.CAST)
 _RUN = int(Kind.RUN)
 _SENT = int(Kind.SENT)
 _EXPIRED = "its deadline has passed in the send queue"
+_UNSENDABLE = sys.maxsize  # the size of a batch that cannot be encoded
 _CLOCK_S = 0.005  # between two clock stamps, for a peer that measures the age of messages
 
 # Each quarter of the replies of one pass leaves as its own batch, if it has at least this many. Otherwise a caller with
@@ -156,6 +159,7 @@ class SendQueueDrain(abc.ABC):
         self._lender: Lender | None = None  # set if the peer is on this host
         self._chunks = False  # whether the peer accepts chunks
         self._clocks = False  # whether the peer accepts clock stamps
+        self._shares_traces = False  # whether the peer accepts a batch's trace context in the clock stamp
         self._runs = False  # whether the peer accepts runs
         # when the last clock stamp, a SENT envelope, left
         self._clocked_at = 0.0
@@ -551,12 +555,15 @@ class SendQueueDrain(abc.ABC):
                 run.kind, run.body = _CAST, run.body[0]
             else:
                 in_runs += len(run.body) - 1
+        unstamped, trace = envelopes, None
         if self._clocks and needs_credit and batch.timed and not batch.attachments:
             now = self._now()
-            if now - self._clocked_at >= _CLOCK_S:
+            if self._shares_traces and len(envelopes) > 1 and (trace := common_trace(envelopes)):
+                set_meta(envelopes, None)
+            if trace or now - self._clocked_at >= _CLOCK_S:
                 self._clocked_at = now
                 # the stamp's `id` carries the loop time in milliseconds
-                envelopes = [Envelope(Kind.SENT, "", int(now * 1000)), *envelopes]
+                envelopes = [Envelope(_SENT, "", int(now * 1000), 0, trace), *envelopes]
         try:
             if batch.joined_bytes_max:
                 fragments = encode_fragments(envelopes)
@@ -565,11 +572,12 @@ class SendQueueDrain(abc.ABC):
                 frame = encode_batch(envelopes)
                 size = len(frame)  # before compression, because credit counts the bytes that the peer must hold
         except LocalProtocolError:
-            self._send_singly(envelopes, needs_credit)
-            return
+            size = _UNSENDABLE
         # the size estimate omits `meta`, which may be far larger than the bodies
         if size > self._limits.frame_bytes_max:
-            self._send_singly(envelopes, needs_credit)
+            if trace:
+                set_meta(unstamped, trace)
+            self._send_singly(unstamped, needs_credit)
             return
         messages = len(envelopes) + in_runs
         if batch.joined_bytes_max:

@@ -98,6 +98,8 @@ class Caller(PendingCalls):
     __slots__ = (
         "_backlogs",
         "_call_meters",
+        "_last_meta",
+        "_last_scope",
         "_n_calls",
         "_now",
         "_routes",
@@ -160,6 +162,9 @@ class Caller(PendingCalls):
         self._run = CLOSED_RUN  # the open run to which the last casts were appended
         self._run_route: Route | None = None  # the route of the casts that may be appended to it
         self._run_counted = 0  # the casts of the open run that `_n_casts` includes
+        # Consecutive calls of one scope share one `meta` object, so that their batch carries its trace context once.
+        self._last_scope: Scope | None = None
+        self._last_meta: dict[int, Any] | None = None
         self.attempts = OpenAttempts(self.route)
         self._n_calls = self._n_casts = self._n_retried = 0
 
@@ -341,8 +346,15 @@ class Caller(PendingCalls):
             tried: Sequence[str] = ()
             while True:
                 route = (self._routes.get(target) if options is None else None) or self.route(target, options)
-                # A call outside any trace sends no trace context: the callee starts the trace. True is `is_call`.
-                meta = None if scope is None else inherited_meta(scope, True)
+                if scope is None:
+                    meta = None  # a call outside any trace sends no trace context: the callee starts the trace
+                elif scope is self._last_scope and options is None:
+                    meta = self._last_meta
+                else:
+                    meta = inherited_meta(scope, True)  # True is `is_call`
+                    # Options are added to `meta` in place, and an expiry counts down.
+                    if options is None and not (scope.expires_at or scope.inherited_expiry_at):
+                        self._last_scope, self._last_meta = scope, meta
                 # `tried` holds the node of each failed attempt, so its length is the number of failures.
                 node = route.next_but(tried) if tried else route.only or route.next()
                 if options is not None and options.key is not None and not tried:

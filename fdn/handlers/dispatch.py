@@ -51,7 +51,7 @@ from fdn.scopes.background import start_task
 from fdn.scopes.context import Scope, end_deadline, get_callees, lift_callbacks, new_span, new_trace, set_scope
 from fdn.scopes.process_exits import from_signal
 from fdn.settings import CallSettings
-from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import split_run
 from fdn.warnings.messages import DELIVERY_ENDS_EARLY
 
@@ -60,6 +60,7 @@ __all__ = ("PING", "ClientForwarder", "DispatchStats", "Dispatcher", "no_longer_
 # Plain numbers: looking up an enum member costs as much as making an envelope.
 _CAST = int(Kind.CAST)
 _REPLY = int(Kind.REPLY)
+_REQUEST_STREAM = int(MetaKey.REQUEST_STREAM)
 _NO_TICKET = NoTicket()
 # MessagePack `true`: the payload of a ping whose reply must wait until the client's queued messages are sent
 _FLUSH_PING_BODY = Raw(b"\xc3")
@@ -275,7 +276,8 @@ class Dispatcher(QueuedJobs):
             self._n_calls += 1
         else:
             method.counts.calls += 1
-            if method.inline and envelope.meta is None and self._accepting:  # the hot path
+            meta = envelope.meta
+            if method.inline and (meta is None or _REQUEST_STREAM not in meta) and self._accepting:  # the hot path
                 self._call_inline(method, origin, envelope)
                 return
         if method is None and envelope.to == PING:

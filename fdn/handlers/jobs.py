@@ -15,6 +15,7 @@ from fdn.messages.delivery_receipt import Receipt
 from fdn.messages.observers import Activity, Observer, observe_instant
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.scopes.context import Scope, new_span, new_trace, received_scope, scope_var
+from fdn.transports.wire.batch_trace import BatchTrace
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("SMALL_JOB_BYTES_MAX", "STREAMED", "CallJob", "Job", "scope_of")
@@ -119,6 +120,10 @@ def scope_of(envelope: Envelope, deadline_at: float) -> Scope:
     """
     meta = envelope.meta
     arrived_at = deadline_at - envelope.deadline_ms / 1000 if envelope.deadline_ms else None
+    if type(meta) is BatchTrace:  # checked once for the whole batch
+        return Scope(
+            meta.trace_id, new_span(), deadline_at, None, 0.0, meta.span_id, meta.flags, "", envelope.id, arrived_at
+        )
     if not meta or (len(meta) == 1 and _WINDOW in meta):  # a gateway adds a window to each call
         if envelope.kind == _CALL:
             # a new trace without parent or headers

@@ -408,7 +408,7 @@ new_span: Final = _id_source(_SPAN_BYTES)
 
 def unpack_trace(packed: Any) -> tuple[bytes, bytes]:
     """Return (trace id, span id) from the value of `MetaKey.TRACE`. Both are empty if the value is malformed."""
-    if type(packed) not in (list, tuple) or len(packed) != 3:
+    if (type(packed) is not list and type(packed) is not tuple) or len(packed) != 3:
         return b"", b""
     trace_id, span_id, flags = packed
     # Not a `match` statement: this runs for every call, and a pattern costs twice as much.

@@ -2,6 +2,7 @@
 
 Each figure comes from a child process that runs this file against one source tree.
 Two identical nodes differ by more than an observer costs, so one pair of nodes runs with and without the observer.
+`--trace` measures the cost of a trace instead: see `tools.benches.trace_cost`.
 """
 
 import asyncio
@@ -53,13 +54,22 @@ def verdict(result: Mapping[str, Any]) -> dict[str, str]:
 
 def run(arguments: Sequence[str]) -> int:
     """Measure both trees in turns, and print the medians."""
+    from tools.benches import trace_cost
     from tools.benches.against import unpacked
-    from tools.runs import RunParser, report, table
+    from tools.runs import RunParser, report, say, table
 
     parser = RunParser("bench parts", __doc__, json_file=True)
     parser.option("--against", _RELEASED, "the commit to compare with")
     parser.option("--rounds", 9, "processes per figure", least=1)
+    parser.names("--trace", trace_cost.FIGURES, "measure only the cost of a trace, for these calls in flight")
+    parser.option("--duration", 15.0, "seconds of each figure of --trace")
     options = parser.parse_args(arguments)
+    if options.trace:
+        traces = {}
+        for name, figure in trace_cost.measure(options.trace, options.duration):
+            traces[name] = figure
+            say(f"{name}: {figure}")
+        return report(options.json, traces, {}, table)
     with unpacked(_ROOT, options.against) as released:
         trees = (_ROOT, released)
         for tree in trees:

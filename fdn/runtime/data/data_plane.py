@@ -49,6 +49,7 @@ from fdn.transports.transport import (
     ListenerStats,
     Transport,
 )
+from fdn.transports.wire.batch_trace import BATCH_TRACE, spread_trace
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Bye, Hello, Refused
 from fdn.transports.wire.runs import run_length
@@ -65,7 +66,7 @@ _TRANSIT_SHARE = 1 / 32  # a margin, as a share of the message's delay: a long d
 _OVERLOAD_SHARE = 1 / 8  # the margin for `_OVERLOAD_S` after an expired message: a busy node replies slowly too
 _OVERLOAD_S = 1.0
 # optional in the protocol
-DATA_FEATURES = (ATTACHMENTS, CHUNKS, ZLIB, SENT, RUNS, DRAINS, DETOURS, WIDE_STRIPES, FLOWS)
+DATA_FEATURES = (ATTACHMENTS, CHUNKS, ZLIB, SENT, RUNS, DRAINS, DETOURS, WIDE_STRIPES, FLOWS, BATCH_TRACE)
 # The reason reported for the messages that `_drop_overtaken` drops.
 OVERTAKEN = "the client has moved to another node, where its newer messages would overtake"
 _MOVED = "moved"  # the code in the BYE of a client that has switched to another node
@@ -408,8 +409,10 @@ class DataPlane:
             envelopes[:] = self.map_shared(session, envelopes)  # in place, because the credit refers to the list
         # A leading SENT envelope carries the sender's clock in its `id`, from which the delay in transit is estimated.
         if envelopes and envelopes[0].kind == _SENT:
-            session.transit.on_clock(envelopes[0].id / 1000, self._loop.time())
-            del envelopes[0]
+            stamp = envelopes.pop(0)
+            session.transit.on_clock(stamp.id / 1000, self._loop.time())
+            if stamp.meta is not None:
+                spread_trace(stamp.meta, envelopes)
         age_s = session.transit.age_s
         deadlines = _DeadlineFilter(age_s, self._loop, self._missed_at) if age_s > _DELAY_MIN_S else None
         for envelope in envelopes:
