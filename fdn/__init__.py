@@ -406,12 +406,19 @@ sys.meta_path.append(AliasFinder())
 
 def __getattr__(name: str) -> object:
     if name in _SUBPACKAGES:
-        return importlib.import_module(f"fdn.{name}")  # the import also makes it an attribute of `fdn`
+        return _import(f"fdn.{name}")  # the import also makes it an attribute of `fdn`
     if name not in __all__:
         raise AttributeError(f"module 'fdn' has no attribute {name!r}; its public names: {', '.join(__all__)}")
-    value = getattr(importlib.import_module(_DEFINING_MODULES.get(name, "fdn.errors")), name)
+    value = getattr(_import(_DEFINING_MODULES.get(name, "fdn.errors")), name)
     globals()[name] = value  # later look-ups bypass `__getattr__`
     return value
+
+
+def _import(module: str) -> object:
+    from fdn.values.collector_pause import collector_paused
+
+    with collector_paused():
+        return importlib.import_module(module)
 
 
 def __dir__() -> list[str]:

@@ -50,6 +50,7 @@ from fdn.scopes.tracing import carry_through_executors
 from fdn.settings import Settings
 from fdn.system_requests.api_variants import add_handles
 from fdn.transports.wire.handshake import Identity
+from fdn.values.collector_pause import collector_paused
 from fdn.values.durations import Duration
 from fdn.verbs.calls import NodeCallMethods
 from fdn.verbs.config import NodeConfigMethods, has_sections
@@ -142,16 +143,17 @@ class Node(
         import_declarations(apps)
         settings = _override(settings or Settings(), overrides)
         self._app_streams = streams_of(apps, settings)
-        super().__init__(
-            with_streams(settings, apps),
-            (*interceptors, *(one for app in apps for one in app.interceptors)),
-            observer=combined((*observers, *(one for app in apps for one in app.observers))),
-            inline=control == "inline",
-            make_transport=transport,
-            rng=rng or random.Random(),
-            wall=wall,
-            injected=NodeInjectables(self),
-        )
+        with collector_paused():
+            super().__init__(
+                with_streams(settings, apps),
+                (*interceptors, *(one for app in apps for one in app.interceptors)),
+                observer=combined((*observers, *(one for app in apps for one in app.observers))),
+                inline=control == "inline",
+                make_transport=transport,
+                rng=rng or random.Random(),
+                wall=wall,
+                injected=NodeInjectables(self),
+            )
         self._runner.node = self
         # `web_imports` has the error text of each earlier import of Django's web modules; empty after a success.
         for place, failure in web_imports.items():
@@ -204,7 +206,8 @@ class Node(
         token = scope_var.set(None)  # the node must not inherit a trace or deadline from the code that starts it
         try:
             self._identity = establish_identity(self._load_credentials(), self.settings.data_dir)
-            await self._assemble(self._identity, self._stop_soon)
+            with collector_paused():  # the first node of a process imports its components here
+                await self._assemble(self._identity, self._stop_soon)
             # Only the command line sets `_loaded`.
             self._consensus.note_purpose(has_app=bool(self._apps), is_command=self._loaded is not None)
             self._closers += [self._close_pools, self._lifespans.leave]

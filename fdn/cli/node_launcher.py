@@ -17,6 +17,7 @@ from fdn.cli.output import note
 from fdn.errors import Error
 from fdn.settings.config_file import LoadedSettings
 from fdn.settings.environments import ENVIRONMENTS
+from fdn.values.collector_pause import collector_paused
 
 if TYPE_CHECKING:
     from fdn.node import Node
@@ -166,13 +167,14 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
         Error: The node could not start.
     """
     # The slow imports come after the settings have been validated.
-    from fdn.cli import log_setup
-    from fdn.hosting.app_loader import load_app
-    from fdn.hosting.init_process import leave_pid_1
-    from fdn.hosting.node_main import run_node
-    from fdn.hosting.process_tuning import settle_process
-    from fdn.hosting.restarts import ProcessRestarter
-    from fdn.node import Node
+    with collector_paused():
+        from fdn.cli import log_setup
+        from fdn.hosting.app_loader import load_app
+        from fdn.hosting.init_process import leave_pid_1
+        from fdn.hosting.node_main import run_node
+        from fdn.hosting.process_tuning import settle_process
+        from fdn.hosting.restarts import ProcessRestarter
+        from fdn.node import Node
 
     leave_pid_1()
     restarter = ProcessRestarter(may_exec=True)

@@ -16,6 +16,8 @@ import threading
 import time
 from typing import Final
 
+from fdn.values.collector_pause import collector_paused
+
 __all__ = ("SWITCH_INTERVAL_S", "settle_process", "trim_heaps")
 
 # How long a thread may hold the GIL while another waits for it. The control plane releases the GIL several times in
@@ -65,9 +67,10 @@ def settle_process() -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
     # A full collection scans every object and blocks all threads: 27 ms with fdn's imports alone, and 1 ms once they
     # are frozen. The objects that exist now live until the exit anyway.
-    importlib.import_module("fdn.assembly.kernel")  # most of what a node would import at its start
     gc.collect()
-    gc.freeze()
+    with collector_paused():
+        importlib.import_module("fdn.assembly.kernel")  # most of what a node would import at its start
+        gc.freeze()
     if gc.get_threshold()[0] == _YOUNG_OBJECTS_DEFAULT:  # keep a threshold that the program has set
         gc.set_threshold(_YOUNG_OBJECTS)
     atexit.register(gc.unfreeze)  # the app's globals may hold a file that only their collection flushes
