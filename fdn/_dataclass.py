@@ -23,10 +23,10 @@ def dataclass(
     """Return a decorator with the effect of `dataclasses.dataclass` and the same options."""
 
     def decorate(cls: Any) -> Any:
-        if not slots or _needs_standard_decorator(cls):
+        if _needs_standard_decorator(cls):
             return dataclasses.dataclass(cls, frozen=frozen, slots=slots, kw_only=kw_only, eq=eq)
         cls.__doc__ = cls.__doc__ or cls.__name__  # else `dataclasses` derives one from the signature, slowly
-        cls = dataclasses.dataclass(cls, init=False, repr=False, eq=False, slots=True, kw_only=kw_only)
+        cls = dataclasses.dataclass(cls, init=False, repr=False, eq=False, slots=slots, kw_only=kw_only)
         options = cls.__dataclass_params__
         # The call above generated no methods. Record the real options, which subclasses and `_make_init` read.
         options.init, options.repr, options.eq, options.frozen = True, True, eq, frozen
@@ -35,7 +35,7 @@ def dataclass(
             methods["__eq__"] = _LazyMethod(cls, _make_eq)
             methods["__hash__"] = _LazyMethod(cls, _make_hash) if frozen else None
         if frozen:
-            methods |= _FROZEN_METHODS
+            methods |= _FROZEN_SLOTS_METHODS if slots else _frozen_dict_methods(cls)
         for name, method in methods.items():
             if name not in vars(cls):
                 setattr(cls, name, method)
@@ -86,7 +86,8 @@ class _FactoryDefault:
 
 def _make_init(cls: Any) -> Any:
     fields = dataclasses.fields(cls)
-    scope: dict[str, Any] = {}
+    has_slots = "__slots__" in vars(cls)
+    scope: dict[str, Any] = {"_set": object.__setattr__}
     # Source text: the two lists of parameters, and the statements of `__init__`.
     positional, keywords, body = ["self"], ["*"], []
     for field in fields:
@@ -95,7 +96,7 @@ def _make_init(cls: Any) -> Any:
         if field.default_factory is not dataclasses.MISSING:
             scope[default], scope[f"_make_{name}"] = _FactoryDefault(), field.default_factory
             value = f"_make_{name}() if {name} is {default} else {name}" if field.init else f"_make_{name}()"
-        elif field.default is not dataclasses.MISSING:
+        elif field.default is not dataclasses.MISSING and (field.init or has_slots):  # else the class holds the value
             scope[default] = field.default
             value = name if field.init else default
         elif not field.init:
@@ -103,9 +104,12 @@ def _make_init(cls: Any) -> Any:
         if field.init:
             (keywords if field.kw_only else positional).append(f"{name}={default}" if default in scope else name)
         if cls.__dataclass_params__.frozen:
-            # The slot's descriptor sets the field without the frozen class's `__setattr__`.
-            scope[f"_set_{name}"] = getattr(cls, name).__set__
-            body.append(f"_set_{name}(self, {value})")
+            # Both statements bypass the frozen class's `__setattr__`. The slot's descriptor is the faster one.
+            if has_slots:
+                scope[f"_set_{name}"] = getattr(cls, name).__set__
+                body.append(f"_set_{name}(self, {value})")
+            else:
+                body.append(f"_set(self, {name!r}, {value})")
         else:
             body.append(f"self.{name} = {value}")
     if hasattr(cls, "__post_init__"):
@@ -153,6 +157,22 @@ def _refuse_deletion(self: object, name: str) -> None:
     raise dataclasses.FrozenInstanceError(f"cannot delete field {name!r}")
 
 
+def _frozen_dict_methods(cls: Any) -> dict[str, object]:
+    """Return the guards of a frozen class without slots. A plain subclass may set attributes that are no fields."""
+
+    def assign(self: object, name: str, value: object) -> None:
+        if type(self) is cls or name in cls.__dataclass_fields__:
+            _refuse_assignment(self, name, value)
+        super(cls, self).__setattr__(name, value)
+
+    def delete(self: object, name: str) -> None:
+        if type(self) is cls or name in cls.__dataclass_fields__:
+            _refuse_deletion(self, name)
+        super(cls, self).__delattr__(name)
+
+    return {"__setattr__": assign, "__delattr__": delete}
+
+
 def _get_state(self: Any) -> list[object]:
     return [getattr(self, field.name) for field in dataclasses.fields(self)]
 
@@ -163,7 +183,7 @@ def _set_state(self: Any, state: list[object]) -> None:
 
 
 # Pickle and `copy` need the state methods, because `__setattr__` refuses.
-_FROZEN_METHODS: Final = {
+_FROZEN_SLOTS_METHODS: Final = {
     "__setattr__": _refuse_assignment,
     "__delattr__": _refuse_deletion,
     "__getstate__": _get_state,

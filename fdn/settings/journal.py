@@ -1,13 +1,12 @@
 """The `journal` section of the settings."""
 
-import dataclasses
-
+from fdn._dataclass import dataclass
 from fdn.settings.fields import within
 
 __all__ = ("JournalSettings",)
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclass(frozen=True)
 class JournalSettings:
     """`journal`: the record of what changed."""
 

@@ -1,14 +1,13 @@
 """The `workers` section of the settings."""
 
-import dataclasses
-
+from fdn._dataclass import dataclass
 from fdn.settings.fields import Seconds, duration, one_of
 from fdn.settings.validation import check_section
 
 __all__ = ("WorkerSettings",)
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclass(frozen=True)
 class WorkerSettings:
     """`workers`: the worker processes behind `processes=`."""
 

@@ -37,7 +37,7 @@ def extend(cls, decorator):
 
 USES = {
     "signature": lambda cls, _: inspect.signature(cls),
-    "options": lambda cls, _: (cls.__dataclass_params__, cls.__match_args__, cls.__slots__),
+    "options": lambda cls, _: (cls.__dataclass_params__, cls.__match_args__, vars(cls).get("__slots__")),
     "positional": lambda cls, _: cls("a", 2, [3]),
     "missing": lambda cls, _: cls(),
     "fresh defaults": lambda cls, _: cls(name="a").tags is cls(name="a").tags,
@@ -51,6 +51,12 @@ USES = {
     "plain subclass": lambda cls, _: type("Plain", (cls,), {})(name="a"),
     "subclass": extend,
 }
+USES_WITHOUT_SLOTS = {
+    "attributes": lambda cls, _: vars(cls(name="a")),
+    "new attribute": lambda cls, _: setattr(cls(name="a"), "other", 3),
+    "new attribute of a subclass": lambda cls, _: setattr(type("Plain", (cls,), {})(name="a"), "other", 3),
+    "field of a subclass": lambda cls, _: setattr(type("Plain", (cls,), {})(name="a"), "size", 3),
+}
 
 
 def outcome(use, decorator):
@@ -61,13 +67,15 @@ def outcome(use, decorator):
 
 
 @pytest.mark.parametrize("options", [{}, {"frozen": True}, {"frozen": True, "kw_only": True}, {"eq": False}])
-def test_a_class_behaves_as_with_the_standard_decorator(options):
-    ours, standard = dataclass(slots=True, **options), dataclasses.dataclass(slots=True, **options)
-    for name, use in USES.items():
+@pytest.mark.parametrize("slots", [True, False])
+def test_a_class_behaves_as_with_the_standard_decorator(options, slots):
+    ours, standard = dataclass(slots=slots, **options), dataclasses.dataclass(slots=slots, **options)
+    for name, use in (USES if slots else USES | USES_WITHOUT_SLOTS).items():
         assert outcome(use, ours) == outcome(use, standard), name
 
 
-def test_only_used_methods_are_compiled():
-    cls = declare(dataclass(frozen=True, slots=True))
+@pytest.mark.parametrize("slots", [True, False])
+def test_only_used_methods_are_compiled(slots):
+    cls = declare(dataclass(frozen=True, slots=slots))
     cls("a")
     assert [name for name in ("__init__", "__eq__", "__hash__") if inspect.isfunction(vars(cls)[name])] == ["__init__"]
