@@ -21,7 +21,6 @@ The driver's duties, in order:
 3. Call `handle(Tick(), now)` when `next_deadline()` has come.
 """
 
-import dataclasses
 import math
 from typing import assert_never
 
@@ -44,8 +43,7 @@ __all__ = (
 )
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class AdvisorSettings:
+class AdvisorSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The cost weights and the hysteresis of the advisor.
 
     Attributes:

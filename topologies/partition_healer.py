@@ -18,7 +18,6 @@ The driver's duties, in order:
 4. Call `handle(Tick(), now)` when `next_deadline()` has come.
 """
 
-import dataclasses
 import math
 import random
 from collections import Counter
@@ -37,8 +36,7 @@ __all__ = ("Dial", "HealerInput", "HealerSettings", "PartitionHealer", "SeedRepl
 _LIVE: Final = (Status.ALIVE, Status.SUSPECT)
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class HealerSettings:
+class HealerSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The intervals and the fan-out of the dialling rounds.
 
     Attributes:

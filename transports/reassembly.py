@@ -125,8 +125,7 @@ class BufferPool:
         return sum(map(len, self._buffers))
 
 
-@dataclass(frozen=True, slots=True)
-class Assembled:
+class Assembled(msgspec.Struct, frozen=True):
     """A reassembled message.
 
     Attributes:
@@ -137,8 +136,7 @@ class Assembled:
     size: int
 
 
-@dataclass(frozen=True, slots=True)
-class TransferRefusal:
+class TransferRefusal(msgspec.Struct, frozen=True):
     """The refusal of a transfer, which the caller must report to the sender."""
 
     transfer: int

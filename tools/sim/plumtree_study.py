@@ -8,11 +8,12 @@ It covers one sender and many, in three variants: plain, with the optimisation o
 sender, which the paper lacks. As in the paper, announcements are not batched. A last run kills nodes in every cycle.
 """
 
-import dataclasses
 import functools
 import statistics
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
+
+import msgspec
 
 from fdn.topologies.hyparview import HyParViewSettings
 from fdn.topologies.identity import NodeId
@@ -73,7 +74,7 @@ def _steady(
     if who == "one":
         senders = senders[:1]
     elif name == "optimised":
-        settings = dataclasses.replace(settings, shared_threshold=_MANY_THRESHOLD)
+        settings = msgspec.structs.replace(settings, shared_threshold=_MANY_THRESHOLD)
     broadcasts = BroadcastNetwork(network, settings)
     nodes = len(network.living())
     first_payload = 0

@@ -1,14 +1,13 @@
 """Settings of anti-entropy, with their units and trade-offs."""
 
-import dataclasses
+import msgspec
 
 from fdn.topologies.range_check import check_positive
 
 __all__ = ("AntiEntropySettings",)
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class AntiEntropySettings:
+class AntiEntropySettings(msgspec.Struct, frozen=True, kw_only=True):
     """The intervals and size limits of replica comparison. All nodes of a cluster should agree.
 
     Attributes:

@@ -1,14 +1,13 @@
 """Settings of the client-server overlay, with their units and trade-offs."""
 
-import dataclasses
+import msgspec
 
 from fdn.topologies.range_check import check_positive
 
 __all__ = ("ClientServerSettings",)
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class ClientServerSettings:
+class ClientServerSettings(msgspec.Struct, frozen=True, kw_only=True):
     """How clients find their servers. All nodes of a cluster should agree.
 
     Attributes:

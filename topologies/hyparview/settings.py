@@ -1,7 +1,8 @@
 """Settings of HyParView, with their units, their trade-offs and the sources of their defaults."""
 
-import dataclasses
 import math
+
+import msgspec
 
 from fdn.topologies.hyparview.messages import PEERS_MAX
 
@@ -10,8 +11,7 @@ __all__ = ("HyParViewSettings",)
 _MAY_BE_INFINITE = ("mix_interval_s", "optimise_interval_s")
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class HyParViewSettings:
+class HyParViewSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The view sizes and timers of HyParView. All nodes of a cluster should agree.
 
     Defaults are the paper's (HyParView, section 5.1) unless stated otherwise.
@@ -80,10 +80,10 @@ class HyParViewSettings:
     gone_max: int = 1024
 
     def __post_init__(self) -> None:
-        for field in dataclasses.fields(self):
-            value = getattr(self, field.name)
-            if not value > 0 or (math.isinf(value) and field.name not in _MAY_BE_INFINITE):
-                raise ValueError(f"{field.name} is {value}; it must be above 0")
+        for name in self.__struct_fields__:
+            value = getattr(self, name)
+            if not value > 0 or (math.isinf(value) and name not in _MAY_BE_INFINITE):
+                raise ValueError(f"{name} is {value}; it must be above 0")
         if self.prwl > self.arwl:
             raise ValueError(
                 f"prwl is {self.prwl}, arwl {self.arwl}; a walk must pass its passive hop before its end, so that "

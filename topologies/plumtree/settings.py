@@ -1,14 +1,13 @@
 """Settings of Plumtree, with their units, their trade-offs and the sources of their defaults."""
 
-import dataclasses
+import msgspec
 
 from fdn.topologies.range_check import check_positive
 
 __all__ = ("PlumtreeSettings",)
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class PlumtreeSettings:
+class PlumtreeSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The timers and limits of broadcasting. All nodes of a cluster should agree.
 
     Attributes:

@@ -1,6 +1,6 @@
 """Settings of relay routing, with their units and trade-offs."""
 
-import dataclasses
+import msgspec
 
 from fdn.topologies.range_check import check_positive
 from fdn.topologies.relay.messages import RELAYS_MAX
@@ -8,8 +8,7 @@ from fdn.topologies.relay.messages import RELAYS_MAX
 __all__ = ("RouteSettings",)
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class RouteSettings:
+class RouteSettings(msgspec.Struct, frozen=True, kw_only=True):
     """When and how a node sends to a member through other members.
 
     Attributes:

@@ -1,6 +1,6 @@
 """Settings of SWIM, with their units, their trade-offs and the sources of their defaults."""
 
-import dataclasses
+import msgspec
 
 from fdn.topologies.cluster_sizes import LARGE_MEMBERS
 from fdn.topologies.range_check import check_positive
@@ -9,8 +9,7 @@ from fdn.topologies.swim.messages import CLAIMS_MAX
 __all__ = ("SwimSettings",)
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class SwimSettings:
+class SwimSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The timers and limits of failure detection and gossip. All nodes of a cluster should agree.
 
     The defaults are `lan()`. They follow memberlist's DefaultLANConfig unless stated otherwise.

@@ -1,14 +1,13 @@
 """Settings of an overlay switch, with their units and trade-offs."""
 
-import dataclasses
+import msgspec
 
 from fdn.topologies.range_check import check_positive
 
 __all__ = ("SwitchingSettings",)
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class SwitchingSettings:
+class SwitchingSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The timeouts and limits of a switch.
 
     Attributes:

@@ -4,7 +4,6 @@ The driver supplies the cluster's size, round trips and rate of updates. It repo
 `overlay.automatic` the coordinator also starts the switch.
 """
 
-import dataclasses
 import logging
 from collections.abc import Callable
 from typing import Any
@@ -87,7 +86,7 @@ class AdvisorDriver:
             "automatic": self._is_automatic,
             "saw": msgspec.structs.asdict(seen),
             "costs": [msgspec.structs.asdict(cost) for cost in ranked],
-            "prices": dataclasses.asdict(self._prices),
+            "prices": msgspec.structs.asdict(self._prices),
         }
 
     def _measure(self) -> ClusterMeasurements:
