@@ -42,7 +42,6 @@ from fdn.services.partitions.messages import (
     TenantRequest,
     TenantRequests,
 )
-from fdn.services.partitions.new_cluster import is_new_cluster
 from fdn.services.partitions.partition_leader import WRITE_BYTES_MAX, PartitionLeader
 from fdn.services.partitions.placement import adjusted_health
 from fdn.services.partitions.problems import replica_problems, tenant_problems
@@ -61,6 +60,7 @@ from fdn.services.partitions.snapshots import RowPageReceiver
 from fdn.services.partitions.store import FILE, PartitionStore, is_volatile
 from fdn.services.partitions.tenant import PARTITIONS, Table, Tenant
 from fdn.services.partitions.tenant_host import TenantHost
+from fdn.settings import Settings
 from fdn.transports.wire.envelope import NIL
 from fdn.warnings.problems import Problem
 
@@ -375,7 +375,7 @@ class PartitionsPart(LogsPart[PartitionLeader]):
         gate = self.kernel.events.gate
         # `founds` marks a member that may bootstrap consensus.
         may_have_missed = gate.lacks_leader if any(it.founds for it in view.raft_statuses()) else gate.is_uninformed
-        return is_new_cluster(view, self.kernel.settings) and not may_have_missed
+        return _shows_new_cluster(view, self.kernel.settings) and not may_have_missed
 
     def _adjust_health(self, health: ReplicaHealth, view: View) -> ReplicaHealth:
         return adjusted_health(health, self.all_metadata(), self.dead_nodes(), visitors(view.members))
@@ -452,3 +452,17 @@ class PartitionsPart(LogsPart[PartitionLeader]):
                 return rows
             raise Unreachable(f"partition {request.stream} has a new leader")
         raise NotFound(f"the leader of partition {request.stream} has no request {request.request[:100]!r}")
+
+
+def _shows_new_cluster(view: View, settings: Settings) -> bool:
+    """Return whether the members show a new cluster, in which a node without consensus may report no partitions.
+
+    After the bootstrap, only a majority of the voters can distinguish "none exist" from "not learned yet".
+    """
+    living = view.raft_statuses()
+    if view.is_bootstrapped or settings.expect or any(it.expect for it in living):
+        return False
+    if any(it.reachable and it.standing is None for it in view.members.values()):  # its record has not arrived yet
+        return False
+    has_seeds = bool(settings.join or settings.discovery.looks)
+    return not has_seeds or len(living) > 1 or any(it.founds for it in living)

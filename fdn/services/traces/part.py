@@ -9,6 +9,7 @@ not in a ring yet.
 import asyncio
 import collections
 import contextlib
+import itertools
 import logging
 import re
 from collections.abc import Collection, Iterable
@@ -18,15 +19,17 @@ import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.errors import BadRequest, NotFound, Unreachable
+from fdn.messages.offers import decode_offers
 from fdn.messages.spans import Symptom
+from fdn.messages.subject_matching import PatternTrie, is_pattern
 from fdn.registry.system.change_recorder import CodeDeployment, own_deployment
 from fdn.runtime.control.cluster_query import ClusterQuery, gather
 from fdn.runtime.control.request_dispatch import responds_to
 from fdn.runtime.diagnostics.loaded_code import LOADED
+from fdn.runtime.membership.view import View
 from fdn.runtime.parts.part import Part
 from fdn.scopes.background import done_within, start_task, stop_task
 from fdn.scopes.context import new_trace
-from fdn.services.traces.receivers import possible_receivers
 from fdn.services.traces.requests import GetTrace, ListErrors, ListTraces, ReadSpans, TraceListing, TraceStory
 from fdn.services.traces.search import RingSearch
 from fdn.services.traces.store import TraceStore, TraceSummary
@@ -270,7 +273,7 @@ class TracesPart(Part):
         receivers = []
         if records and query.receivers:
             casts, events = (list(self.kernel.recorder.tables[it].meters) for it in ("cast.out", "event.out"))
-            receivers = possible_receivers(self.kernel.control.last_view, casts, events)
+            receivers = _possible_receivers(self.kernel.control.last_view, casts, events)
         return _SpansReply(records[: max(_RECORDS_MAX, 2 * self._settings.trace_spans_max)], receivers)
 
     @responds_to(GetTrace)
@@ -407,3 +410,22 @@ def _select_summaries(rows: Iterable[TraceSummary], query: ListTraces) -> list[T
     return sorted(merged.values(), key=lambda row: -(row.duration_ms if query.only == "slow" else row.at))[
         : query.limit
     ]
+
+
+def _possible_receivers(view: View, methods: Collection[str], subjects: Collection[str]) -> list[str]:
+    """Name the members that serve a method or subscribe to a subject. Targets with few receivers come first.
+
+    Sending a cast or event usually records no span, so no record of a trace names these members.
+    """
+    subscribers, servers = PatternTrie[str](), collections.defaultdict[str, list[str]](list)
+    for member in view.members.values() if methods or subjects else ():
+        offers = decode_offers(view.offers.get(member.node, b""))
+        for interest in offers.interests:
+            if is_pattern(interest.pattern):
+                subscribers.add(interest.pattern, member.name)
+        for service in offers.services:
+            servers[service.name].append(member.name)
+    groups = [servers[method] + servers[method.rpartition(".")[0]] for method in methods]
+    groups += map(subscribers.matching, subjects)
+    groups.sort(key=len)
+    return list(dict.fromkeys(itertools.chain.from_iterable(groups)))
