@@ -222,7 +222,10 @@ class InstancePicker:
 
         Unless the policy is `hash`, return None, so that the default hashing of keys applies.
         """
-        return backend_of_key(key, self._usable, self._refresh()).node if self._by_key else None
+        if not self._by_key:
+            return None
+        now = self._refresh()  # it may replace `_usable`
+        return backend_of_key(key, self._usable, now).node
 
     def _refresh(self) -> float:
         """Bring the pool and the eligible instances up to date, and return the time."""

@@ -156,3 +156,12 @@ def test_a_large_pool_shows_its_troubled_backends() -> None:
     cluster.call("n150", failed=True)
     shown = cluster.pool.stats(cluster.now)
     assert (shown[0].node, len(shown)) == ("n150", SHOWN_MAX)
+
+
+def test_the_first_keyed_call_after_an_ejection_avoids_the_ejected_instance() -> None:
+    cluster = Cluster(Policy(balance="hash", eject_after=1), "a", "b", "c")
+    usual = cluster.choice.of_key("k")
+    assert usual is not None
+    cluster.call(usual, failed=True)
+    assert [node for node, _ in cluster.told] == [usual]
+    assert cluster.choice.of_key("k") != usual
