@@ -1,7 +1,7 @@
 """Recent latency percentiles of a service's calls, from which the delay of a hedged call is derived.
 
-The bins of the histogram grow by a tenth each, so a percentile is accurate to 5 %. Two histograms rotate, so that under
-steady traffic samples expire within half a minute.
+The bins of the histogram grow by a tenth each, so a percentile is accurate to 5 %. Two histograms rotate, so that a
+sample expires within a minute, and within half a minute under steady traffic.
 """
 
 import math
@@ -24,22 +24,31 @@ class LatencyHistogram:
         self._current, self._previous = [0] * _BINS, [0] * _BINS
         self._count = 0
         self._rotated_at = -math.inf
-        self._cached: dict[float, tuple[int, float | None]] = {}  # percentile -> (sample count, cached seconds)
+        self._cached: dict[float, tuple[int, float]] = {}  # percentile -> (sample count, cached seconds)
 
     def observe(self, seconds: float, now: float) -> None:
         """Record the latency of a call that got a reply."""
-        if now - self._rotated_at >= _ROTATION_S:
-            self._current, self._previous = [0] * _BINS, self._current
-            self._rotated_at = now
+        self.expire(now)
         index = int(math.log(max(seconds, _LEAST_S) / _LEAST_S) / _GROWTH)
         self._current[min(index, _BINS - 1)] += 1
         self._count += 1
+
+    def expire(self, now: float) -> None:
+        """Drop the old samples."""
+        if (age_s := now - self._rotated_at) < _ROTATION_S:
+            return
+        self._previous = self._current if age_s < 2 * _ROTATION_S else [0] * _BINS
+        self._current = [0] * _BINS
+        self._rotated_at = now
+        self._cached.clear()
 
     def percentile(self, percent: float) -> float | None:
         """Return a percentile in seconds; None while there are too few samples."""
         known = self._cached.get(percent)
         if known is None or self._count - known[0] >= _RECOMPUTE_EVERY:
-            known = self._cached[percent] = self._count, self._compute(percent)
+            if (seconds := self._compute(percent)) is None:
+                return None
+            known = self._cached[percent] = self._count, seconds
         return known[1]
 
     def _compute(self, percent: float) -> float | None:

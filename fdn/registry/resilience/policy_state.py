@@ -154,11 +154,13 @@ class PolicyState:
         else:
             self._adaptive.on_reply(took_s, limit_s, self._in_flight, now)
 
-    def hedge_after_s(self) -> float:
+    def hedge_after_s(self, now: float) -> float:
         """Return how long to wait for the first instance before hedging at a second; 0 for no hedging."""
         policy = self.policy
-        usual_s = self.latencies.percentile(policy.hedge_percentile) if policy.hedge_percentile else None
-        return max(policy.hedge_after_s, usual_s or 0.0)
+        if not policy.hedge_percentile:
+            return policy.hedge_after_s
+        self.latencies.expire(now)
+        return max(policy.hedge_after_s, self.latencies.percentile(policy.hedge_percentile) or 0.0)
 
     def stats(self) -> SafeguardStats:
         """Return the policy's counters for this service."""

@@ -234,7 +234,7 @@ class ResilientCaller:
         while True:
             before = len(call.tried)
             try:
-                hedge_after_s = safeguard.hedge_after_s() if call.guarded.idempotent else 0.0
+                hedge_after_s = safeguard.hedge_after_s(self._now()) if call.guarded.idempotent else 0.0
                 has_retry = may_run_twice and failed_attempts < tries.attempts
                 if hedge_after_s:
                     return await self._hedged(call, hedge_after_s, has_retry)

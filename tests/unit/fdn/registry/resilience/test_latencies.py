@@ -39,3 +39,14 @@ def test_extremes_have_a_place() -> None:
         latencies.observe(seconds, 1.0)
     assert latencies.percentile(1.0) == pytest.approx(1e-5, rel=0.1)
     assert latencies.percentile(99.0) is not None
+
+
+@pytest.mark.parametrize("calls_at", [[3600.0], [16.0, 32.0, 48.0]], ids=["idle", "trickle"])
+def test_samples_expire_without_steady_traffic(calls_at: list[float]) -> None:
+    latencies = LatencyHistogram()
+    for _ in range(100):
+        latencies.observe(1.0, 0.0)
+    assert latencies.percentile(95.0) == pytest.approx(1.0, rel=0.1)
+    for now in calls_at:
+        latencies.observe(0.001, now)
+    assert latencies.percentile(95.0) is None

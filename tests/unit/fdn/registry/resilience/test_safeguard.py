@@ -38,10 +38,11 @@ def test_an_open_breaker_reports_its_retry_time() -> None:
 
 
 def test_the_hedge_delay_follows_the_policy() -> None:
-    assert PolicyState("math", Policy()).hedge_after_s() == 0.0
-    assert PolicyState("math", Policy(hedge_after_s=0.5)).hedge_after_s() == 0.5
+    assert PolicyState("math", Policy()).hedge_after_s(0.0) == 0.0
+    assert PolicyState("math", Policy(hedge_after_s=0.5)).hedge_after_s(0.0) == 0.5
     usual = PolicyState("math", Policy(hedge_percentile=95, hedge_after_s=0.005))
-    assert usual.hedge_after_s() == 0.005, "nothing is known yet"
+    assert usual.hedge_after_s(0.0) == 0.005, "nothing is known yet"
     for number in range(100):
         usual.report(usual.admit(0.0), 0.1 if number % 10 == 0 else 0.01, False, 0.0)
-    assert usual.hedge_after_s() == pytest.approx(0.1, rel=0.1)
+    assert usual.hedge_after_s(0.0) == pytest.approx(0.1, rel=0.1)
+    assert usual.hedge_after_s(3600.0) == 0.005, "the latencies have expired"
