@@ -19,6 +19,7 @@ import msgspec
 from fdn.errors import Denied, NotFound
 from fdn.messages.offers import Beyond, Offer
 from fdn.messages.subject_matching import PatternTrie
+from fdn.registry.versions import version_key
 from fdn.settings.federation import FederationSettings
 
 __all__ = (
@@ -162,7 +163,8 @@ def _merged(one: ExportedService, other: ExportedService) -> ExportedService:
     return ExportedService(
         one.name,
         tuple(sorted({*one.methods, *other.methods})),
-        max(one.version, other.version),
+        # No version is the lowest. The text decides between equal versions, so that the digest stays the same.
+        max(one.version, other.version, key=lambda it: (bool(it), version_key(it), it)),
         tuple(sorted({*one.capabilities, *other.capabilities})),
         {name: value for name, value in one.labels.items() if other.labels.get(name) == value},
         tuple(each for each in one.idempotent if each in other.idempotent),

@@ -226,9 +226,13 @@ class Federation(Part):
         await self._on_data_loop(change)
 
     async def _unlink(self, payload: Any) -> None:
-        if not isinstance(payload, str) or payload not in self._links:
-            raise NotFound(f"this node has no link {str(payload)[:64]!r}", hint="`fdn federation ls` shows them")
-        await self._on_data_loop(lambda: self._close_link(payload))
+        async def change() -> None:
+            # checked on the loop that changes the links, because a concurrent request may close this one
+            if not isinstance(payload, str) or payload not in self._links:
+                raise NotFound(f"this node has no link {str(payload)[:64]!r}", hint="`fdn federation ls` shows them")
+            await self._close_link(payload)
+
+        await self._on_data_loop(change)
 
     async def _on_data_loop(self, change: Callable[[], Any]) -> None:
         try:

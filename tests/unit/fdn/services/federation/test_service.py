@@ -1,3 +1,5 @@
+import asyncio
+
 import pytest
 
 import fdn
@@ -74,6 +76,19 @@ async def test_a_gateway_does_not_import_a_service_that_it_serves_itself(monkeyp
         assert east.registry.instances("math")[0].beyond is None
         await answer_unlink(east)
         assert await east.call("math.add", [2, 3]) == 5
+
+
+@virtual
+async def test_one_of_two_concurrent_unlinks_finds_no_link(monkeypatch: pytest.MonkeyPatch):
+    async def run_later(loop, change, timeout_s):
+        await asyncio.sleep(0)  # the planes of a real node have separate loops
+        return await change()
+
+    monkeypatch.setattr("fdn.services.federation.part.run_on", run_later)
+    async with World(monkeypatch) as world:
+        east = await world.start("east", "e1", west={"exports": [">"]})
+        outcomes = await asyncio.gather(answer_unlink(east), answer_unlink(east), return_exceptions=True)
+        assert [type(it) for it in outcomes] == [type(None), NotFound]
 
 
 async def answer_unlink(node: fdn.Node) -> None:

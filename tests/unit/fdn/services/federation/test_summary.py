@@ -110,3 +110,10 @@ def test_a_method_that_may_run_twice_may_do_so_across_clusters():
     )
     assert [each.idempotent for each in told] == [("add",), ("who",)]
     assert [offer.idempotent for offer, _ in imported(told, link(), "west", "east")] == [("add",), ("west.who",)]
+
+
+@pytest.mark.parametrize("versions", [("1.9", "1.10"), ("2.0-rc1", "2.0"), ("", "0.1"), ("", "beta"), ("1.2", "1.2.0")])
+def test_the_highest_version_is_exported_in_any_order_of_offers(versions: tuple[str, str]):
+    offers = [Offer("math", ("add",), version) for version in versions]
+    for ordered in (offers, offers[::-1]):
+        assert [each.version for each in exported(ordered, link(exports=[">"]), "east")] == [versions[1]]
