@@ -201,6 +201,9 @@ class ClientTaskRunner(TaskRunner):
             body["packed"] = packed
             body["constrained"] = grant.is_constrained
             body["takes_arguments"] = True
+            body["priority"] = grant.priority
+            body["submitted_at"] = grant.submitted_at
+            body["start_at"] = grant.start_at
             if grant.is_unvalidated:
                 body["unvalidated"] = True
         else:

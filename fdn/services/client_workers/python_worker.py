@@ -123,7 +123,7 @@ class TaskWorker(ServedName):
         except Error as error:
             raise _not_retryable(error) from None
         about = FunctionRun("task", definition.name, body["id"], body["attempt"])
-        values |= {key: self._supply(job, about, kind) for key, kind in definition.signature.supplied.items()}
+        values |= {key: self._supply(job, body, about, kind) for key, kind in definition.signature.supplied.items()}
         args, kwargs = definition.signature.call_with(values)
         # the node wants a report when the run begins
         if body.get("announce"):
@@ -191,7 +191,7 @@ class TaskWorker(ServedName):
             joined += chunk
         return msgspec.msgpack.decode(joined)
 
-    def _supply(self, job: ClientJob, about: FunctionRun, kind: type) -> TaskContext | Context:
+    def _supply(self, job: ClientJob, body: dict[str, Any], about: FunctionRun, kind: type) -> TaskContext | Context:
         """Return the value to inject for a parameter of the type `kind`."""
         client = self._client
         if kind is Context:
@@ -210,6 +210,10 @@ class TaskWorker(ServedName):
         context = TaskContext(
             about.id, about.name, about.attempt, report if client._BLOCKS else reporter(self._definition, report)
         )
+        # A node of version 0.4.0 or older sends none of these fields.
+        context.priority = body.get("priority", 0)
+        context.submitted_at = body.get("submitted_at", 0.0)
+        context.start_at = body.get("start_at", 0.0)
 
         def on_signal() -> None:
             # a job that is over while its handler still runs needs no reply any more

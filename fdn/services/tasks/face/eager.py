@@ -172,9 +172,12 @@ class EagerPort(Port):
         """Return the result of the first attempt that succeeds."""
         signature = definition.signature
         packed = new.packed
+        submitted_at = time.time()
         while True:
             context = TaskContext(task.id, task.name, task.attempts + 1)
             context.priority = task.priority
+            context.submitted_at = submitted_at
+            context.start_at = task.at
             context._rule = rule = definition.retry_rule(task.attempts)
             task.attempts += 1
             values = signature.read(packed)

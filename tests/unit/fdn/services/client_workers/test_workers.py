@@ -434,3 +434,16 @@ async def test_a_client_works_with_every_option_that_needs_no_process():
         for number, options in enumerate(combinations):
             await client.work(task(name=f"job{number}", **options)(lambda n=0: n + 1))
             assert await (await client.submit(f"job{number}", 1)).result(30) == 2
+
+
+@virtual
+async def test_a_task_on_a_client_reads_its_priority_and_its_times():
+    @task()
+    async def describe(me: fdn.TaskContext) -> tuple[int, float, float]:
+        return me.priority, me.submitted_at, me.start_at
+
+    async with Cluster(1) as cluster:
+        await cluster.client().work(describe)
+        at = 1_000_000_000.0
+        run = await cluster[0].submit(describe, priority=3, at=at)
+        assert await run.result(10) == (3, (await run.info()).submitted_at, at)

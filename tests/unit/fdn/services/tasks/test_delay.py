@@ -140,6 +140,15 @@ def test_a_bad_call_raises_and_submits_nothing(eager_tasks, call):
     assert eager_tasks == []
 
 
+def test_an_eager_task_reads_its_priority_and_its_times(eager_tasks):
+    @fdn.App().task
+    def describe(me: fdn.TaskContext) -> tuple[int, bool, float]:
+        return me.priority, me.submitted_at > 0, me.start_at
+
+    eta = datetime.datetime(2040, 1, 1, tzinfo=datetime.UTC)
+    assert describe.apply_async(priority=3, eta=eta).get() == (3, True, eta.timestamp())
+
+
 def test_eager_tasks_run_at_once_through_the_encoding(eager_tasks):
     assert [it.delay().result for it in (from_thread, from_loop, through_node)] == [3, 3, 3]
     assert [it.name for it in eager_tasks] == ["from_thread", "add", "from_loop", "add", "through_node", "add"]
