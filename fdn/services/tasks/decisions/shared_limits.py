@@ -30,6 +30,8 @@ _CREDITS_MAX: Final = 256  # credits that one limit issues in one step
 _PULLS_WAIT_S: Final = 1.0  # time within which all task names of a new node send their first pull
 # a name may hold this many seconds of the rate as unused credits, which bounds the burst after an outage
 _UNUSED_S: Final = 0.1
+# The account of a name that has left a limit stays this long. Without it, a late message would let the name rejoin.
+_LEFT_KEPT_S: Final = 30 * 86_400.0
 
 
 class _LimitAccount(msgspec.Struct, array_like=True, eq=False):
@@ -270,10 +272,29 @@ class SharedLimits:
         self.step_at = 0.0
 
     def step(self, now: float) -> None:
-        """Issue the credits that are due."""
+        """Issue the credits that are due, and delete each limit that has no account left."""
         for name in [name for name, at in self._due_at.items() if at <= now]:
-            self._due_at[name] = self._issue_credits(name, now)
+            expires_at = self._expire_accounts(name, now)
+            if self._limits[name].sharers:
+                self._due_at[name] = min(expires_at, self._issue_credits(name, now))
+            else:
+                del self._limits[name], self._due_at[name]
+                self._rows.put(_PREFIX + name, None)
         self.step_at = min(self._due_at.values(), default=math.inf)
+
+    def _expire_accounts(self, name: str, now: float) -> float:
+        """Delete the accounts of the names that left a limit long ago, and return when the next account expires."""
+        limit = self._limits[name]
+        next_at = math.inf
+        for sharer in limit.sharers.keys() - limit.members.keys():
+            # `sequence` is the time of the name's last message, in microseconds.
+            expires_at = limit.sharers[sharer].asked.sequence / 1e6 + _LEFT_KEPT_S
+            if expires_at <= now:
+                del limit.sharers[sharer]
+                self._save(name)
+            else:
+                next_at = min(next_at, expires_at)
+        return next_at
 
     def _check_authors(self, limit: _LimitRow) -> None:
         """Recompute `foreign` for each name from the current access rules.

@@ -109,3 +109,27 @@ def test_a_worker_changes_no_limit_of_a_name_that_it_may_not_serve(authors, opti
         for given in limits.outbox:
             started[given.name] = given.granted
     assert (started["mail"], started["thumb"]) == starts
+
+
+@pytest.mark.parametrize("staying", [[], ["thumb"]], ids=str)
+def test_a_limit_forgets_a_name_a_month_after_it_has_left_and_ends_with_its_last_name(staying):
+    rows = PendingRows(types.SimpleNamespace(scan=lambda *bounds: []))
+    limits = SharedLimits(rows, lambda author, name: True, lambda *warning: None)
+
+    def report(name, shared, sent_at, now):
+        policy = define_task(lambda: None, name="any", shared=shared, concurrency=1).limits
+        running = int(shared == "provider")
+        share = ShareRow("provider", 1)
+        limits.on_request(RequestCredits("provider", name, sent_at * 10**6, share, running, 0, policy, 0), now)
+        limits.step(now)
+
+    for name in ("mail", *staying):
+        report(name, "provider", sent_at=1, now=1)
+    report("mail", "other", sent_at=2, now=2)
+    report("mail", "provider", sent_at=1, now=86_400)  # a late duplicate
+    assert limits.holders("provider") == staying
+    assert b"mail" in rows.get("limit/provider")
+    limits.step(2 + 30 * 86_400)
+    row = rows.take()["limit/provider"]
+    assert b"mail" not in row if staying else row is None
+    assert limits.holders("provider") == staying
