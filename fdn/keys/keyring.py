@@ -29,6 +29,7 @@ __all__ = ("KeyWatch", "Keyring", "name_of")
 
 _log = logging.getLogger(__name__)
 _POLL_S: Final = 0.5  # the interval between two checks of the file
+_POLLS_PER_RETRY: Final = 20  # a failed write is repeated at every 20th check
 _KEY: Final = re.compile(r"(?<= [0-9a-f]{16})[0-9a-f]{48}")  # matches the digits of a key after the 16 that logs show
 
 
@@ -71,7 +72,8 @@ class Keyring:
         # set that this node last tried to write there, or found there.
         self._persisted = self._read()
         self._authorized = self._agreed = self._newest(self._persisted)
-        self._stored: Authorized | None = None  # the set last written to `data_dir`
+        self._stored: Authorized | None = None  # the set that this node last tried to write to `data_dir`
+        self._unwritten: dict[Path, Authorized] = {}  # each folder whose last write has failed, with that write's set
         self._persist_lock = threading.Lock()
         self._expired_count = self._count_expired()
         held = self._authorized.owner(self.public)
@@ -181,24 +183,30 @@ class Keyring:
         return self._replace(after)
 
     def persist(self) -> None:
-        """Write the latest agreed set to disk. It blocks. Any thread may call it, and the newest set always wins."""
+        """Write the latest agreed set to disk, and repeat failed writes.
+
+        It blocks. Any thread may call it, and the newest set always wins.
+        """
         with self._persist_lock:
             is_stored = self._store()
             after = self._agreed
-            if after is self._persisted:
+            if after is not self._authorized:
+                self._unwritten.pop(self._folder, None)  # the file was edited, and a repeated write would undo that
+            if after is self._persisted and self._folder not in self._unwritten:
                 return
-            try:
-                write_authorized(self._folder, after)
-            except OSError as error:
-                level = logging.INFO if is_stored else logging.ERROR
-                _log.log(level, "%s keeps an old set: %s", self._folder / AUTHORIZED, error.strerror or error)
+            if self._write(self._folder, after, logging.INFO if is_stored else logging.ERROR):
+                self._file_stamp = self._read_file_stamp()
             self._persisted = after
-            self._file_stamp = self._read_file_stamp()
 
     @property
     def is_persisted(self) -> bool:
-        """Whether `persist` has nothing to write."""
+        """Whether `persist` has tried to write the latest set."""
         return self._agreed is self._persisted and (self._data_dir is None or self._stored is self._authorized)
+
+    @property
+    def has_failed_write(self) -> bool:
+        """Whether `persist` has a failed write to repeat."""
+        return bool(self._unwritten)
 
     def reload(self) -> bool:
         """Reload the file if it has changed. Return whether the set has changed, or one of its keys has expired."""
@@ -248,16 +256,24 @@ class Keyring:
 
     def _store(self) -> bool:
         """Write the set in force to `data_dir`, if it derives from an agreed set. Return whether it was written."""
-        if self._data_dir is None or self._stored is self._authorized:
+        if self._data_dir is None or (self._stored is self._authorized and self._data_dir not in self._unwritten):
             return False
         self._stored = stored = self._authorized
         if not stored.revision:
             return False
+        return self._write(self._data_dir, stored, logging.ERROR, mode=0o600)
+
+    def _write(self, folder: Path, authorized: Authorized, level: int, **options: int) -> bool:
+        """Write a set to a folder, and return whether that has succeeded. Log a set's first failure at `level`."""
         try:
-            write_authorized(self._data_dir, stored, mode=0o600)
+            write_authorized(folder, authorized, **options)
         except OSError as error:
-            _log.error("%s keeps an old set: %s", self._data_dir / AUTHORIZED, error.strerror or error)
+            if self._unwritten.get(folder) is not authorized:
+                _log.log(level, "%s keeps an old set: %s", folder / AUTHORIZED, error.strerror or error)
+            self._unwritten[folder] = authorized
             return False
+        if self._unwritten.pop(folder, None) is not None:
+            _log.info("%s is up to date again", folder / AUTHORIZED)
         return True
 
     def _read(self) -> Authorized:
@@ -308,6 +324,7 @@ class KeyWatch:
         self._keyring = keyring
         self._loop = loop
         self._on_changed = on_changed
+        self._polls = 0
         self._timer = loop.call_later(_POLL_S, self._poll)
 
     def close(self) -> None:
@@ -320,7 +337,8 @@ class KeyWatch:
         self._keyring.report_failed_handshakes()
         if self._keyring.reload():
             self._on_changed()
-        if not self._keyring.is_persisted:
+        self._polls += 1
+        if not self._keyring.is_persisted or (self._keyring.has_failed_write and self._polls % _POLLS_PER_RETRY == 0):
             offload(self._keyring.persist)
 
 

@@ -1,4 +1,5 @@
 import asyncio
+import errno
 import logging
 from pathlib import Path
 
@@ -6,8 +7,9 @@ import pytest
 
 from fdn.errors import ConfigError
 from fdn.keys.authorized import Authorized, AuthorizedKey, utc
-from fdn.keys.key_files import AUTHORIZED, KeyFolder
+from fdn.keys.key_files import AUTHORIZED, KeyFolder, read_authorized, write_authorized
 from fdn.keys.keyring import Keyring, KeyWatch
+from fdn.testing import virtual
 from fdn.transports.keys import OTHER_KEY
 from fdn.transports.wire.handshake import Role
 
@@ -161,3 +163,28 @@ def test_a_revocation_survives_a_restart_that_resets_the_key_folder(rig, tmp_pat
     (tmp_path / "authorized").write_text("")
     with pytest.raises(ConfigError, match="is damaged"):
         restart()
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+@virtual
+async def test_a_failed_write_is_logged_once_and_repeated_but_spares_a_later_edit(
+    rig, tmp_path, monkeypatch, caplog, is_edited
+):
+    def fail(*args, **options):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr("fdn.keys.keyring.offload", lambda work: work())
+    monkeypatch.setattr("fdn.keys.keyring.write_authorized", fail)
+    ring = Keyring(rig.path, lambda who, reason: None, data_dir=str(tmp_path))
+    watch = KeyWatch(ring, asyncio.get_running_loop(), lambda: None)
+    newest = Authorized([it for it in ring.authorized.entries if it.name != "shop"], 1)
+    ring.adopt_agreed(newest)
+    await asyncio.sleep(60)
+    assert caplog.text.count("keeps an old set") == 2  # the key folder, and the data directory
+    if is_edited:
+        newest = Authorized([it for it in newest.entries if it.name != "n2"], 1)
+        write_authorized(rig.folder.path, newest)
+    monkeypatch.setattr("fdn.keys.keyring.write_authorized", write_authorized)
+    await asyncio.sleep(60)
+    watch.close()
+    assert read_authorized(rig.folder.path).lines == read_authorized(tmp_path).lines == newest.lines
