@@ -55,17 +55,21 @@ def cluster(folder: Path, members: int) -> Iterator[int]:
             command += ["--listen-peer-urls", url, "--initial-advertise-peer-urls", url]
             command += ["--listen-client-urls", client, "--advertise-client-urls", client]
             stack.enter_context(launch(command, log=folder / f"{name}.log"))
-        give_up_at = time.monotonic() + _START_TIMEOUT_S
-        while True:
-            for number in range(members):
-                with contextlib.suppress(OSError, Error), GrpcConnection(ports[2 * number + 1]) as connection:
-                    if connection.is_leader():
-                        yield ports[2 * number + 1]
-                        return
-            if time.monotonic() > give_up_at:
-                end = (folder / "m0.log").read_text(encoding="utf-8", errors="replace")[-2000:]
-                raise Error(f"etcd did not elect a leader within {_START_TIMEOUT_S:g} s; its log ends with\n{end}")
-            time.sleep(_POLL_S)
+        yield _await_leader(ports[1::2], folder / "m0.log")
+
+
+def _await_leader(client_ports: list[int], log: Path) -> int:
+    """Return the leader's client port, once the members have elected one."""
+    give_up_at = time.monotonic() + _START_TIMEOUT_S
+    while True:
+        for port in client_ports:
+            with contextlib.suppress(OSError, Error), GrpcConnection(port) as connection:
+                if connection.is_leader():
+                    return port
+        if time.monotonic() > give_up_at:
+            end = log.read_text(encoding="utf-8", errors="replace")[-2000:]
+            raise Error(f"etcd did not elect a leader within {_START_TIMEOUT_S:g} s; its log ends with\n{end}")
+        time.sleep(_POLL_S)
 
 
 def writer(port: int) -> None:

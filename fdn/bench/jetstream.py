@@ -31,7 +31,7 @@ def find() -> tuple[str, str] | None:
     """
     root = Path(__file__).parents[2]
     found = _installed(Path(sys.executable))
-    if found is None and (root / "tools" / "peers").is_dir():
+    if found is None and (root / "tools" / "benches" / "peers").is_dir():
         subprocess.run([sys.executable, "-c", _INSTALL], cwd=root, stdout=subprocess.DEVNULL, check=False)
         found = _installed(root / ".venv" / "peers" / "bin" / "python")
     return found

@@ -1,6 +1,8 @@
 """What of gRPC is written here, against bytes that are known; a real etcd is met in `test_kv`, where there is one."""
 
+import contextlib
 import shutil
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -21,3 +23,10 @@ def test_a_message_is_taken_apart_as_it_was_made():
 def test_missing_prerequisites_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shutil, "which", lambda name: None)
     assert "etcd-server" in etcd.skip_reason()
+
+
+def test_an_error_of_the_benchmark_reaches_its_caller(monkeypatch: pytest.MonkeyPatch, tmp_path) -> None:
+    monkeypatch.setattr(etcd, "launch", lambda command, log: contextlib.nullcontext())
+    monkeypatch.setattr(etcd, "GrpcConnection", lambda port: contextlib.nullcontext(MagicMock()))
+    with pytest.raises(ConnectionResetError), etcd.cluster(tmp_path, 3):
+        raise ConnectionResetError

@@ -1,7 +1,8 @@
 import asyncio
 import json
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
+from fdn.bench import jetstream
 from fdn.bench.jetstream import servers, timed_publishing
 
 
@@ -18,3 +19,10 @@ def test_even_the_shortest_round_awaits_an_event():
     publish = AsyncMock()
     assert asyncio.run(timed_publishing(publish, "s", 3, 1, 0.0))["per_s"] > 0
     publish.assert_awaited_once_with("s", bytes(3))
+
+
+def test_a_source_checkout_uses_the_environment_of_the_peers(monkeypatch):
+    found = ("python", "nats-server")
+    monkeypatch.setattr(jetstream, "subprocess", Mock())
+    monkeypatch.setattr(jetstream, "_installed", lambda python: found if python.match("peers/bin/python") else None)
+    assert jetstream.find() == found
