@@ -9,9 +9,10 @@ import pytest
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
-# The program has a process of its own, because a census walks through the whole heap.
+# The program has a process of its own, because a census walks through the whole heap. Each census meets more garbage,
+# which is no leak.
 PROGRAM = """
-import asyncio, json
+import asyncio, gc, json
 from pathlib import Path
 
 import fdn
@@ -31,6 +32,18 @@ async def work(leak_bytes: int) -> None:
     leaked.extend(bytes(leak_bytes))
 
 
+async def take(node, garbage_bytes):
+    gc.disable()
+    cycle = [bytes(garbage_bytes)]
+    cycle.append(cycle)
+    del cycle
+    collections = gc.get_stats()
+    found = await census.take(node)
+    assert gc.get_stats() == collections, "the census has stopped the node for a collection"
+    gc.enable()
+    return found
+
+
 @virtual
 async def main():
     async with Cluster(1, app=app, settings=load(env=ENVIRONMENT, files=()).settings) as cluster:
@@ -43,7 +56,7 @@ async def main():
                     traffic.figures.tried["call"] += 100
                     await asyncio.sleep(0.5)
                 if step > 1:
-                    note_censuses(traffic, {"n1": await census.take(cluster[0])}, Path("no-data"))
+                    note_censuses(traffic, {"n1": await take(cluster[0], step * 10**6)}, Path("no-data"))
             growth = judge_growth(read_weighings(record := Path("censuses.jsonl")))
             record.unlink()
             missed = [it for it in verdict(growth) if it.startswith("heaps.")]

@@ -50,12 +50,15 @@ class Census(msgspec.Struct):
 
 @app.service("census")
 async def take(node: fdn.Node) -> Census:
-    """Measure the heap in a forked process, because the measurement itself takes time and memory."""
+    """Measure the heap in a forked process, because the measurement itself takes time and memory.
+
+    The node stops only for the fork. The child also collects the garbage, because a full collection blocks all threads.
+    """
     file = Path(f"{node.name}.census")
     file.unlink(missing_ok=True)  # noqa: ASYNC240
-    gc.collect()
     if not (pid := os.fork()):
         try:
+            gc.collect()
             gc.disable()
             gc.unfreeze()
             file.write_bytes(msgspec.json.encode(weigh_heap(TABLES)))  # noqa: ASYNC240

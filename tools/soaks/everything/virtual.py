@@ -3,6 +3,7 @@
 import asyncio
 import collections
 import functools
+import gc
 import logging
 import math
 import random
@@ -112,6 +113,7 @@ async def _play(hours: float, scale: float, warm_up_h: float, seed: int) -> dict
                 record.sample(memory_mb=memory_mb(own), descriptors=own.num_fds(), disk_mb=disk_mb(Path("n1.data")))
                 record.note_actions(await cluster[0].healing.history(limit=300))
                 if caused.total() % faults_per_census == 0:
+                    gc.collect()  # the stopped nodes must not count as resident memory
                     note_censuses(traffic, {"all": await census.take(cluster[0])}, Path("n1.data"))
                 await _cause(kind, cluster, rng, caused[kind])
                 caused[kind] += 1
