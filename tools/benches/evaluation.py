@@ -6,8 +6,12 @@ Without a KIND, it evaluates the sets `cloudmon`, `nab`, `resources`, `precursor
 
 An episode of anomalies is one alert, at the first departure that `fdn anomalies` would list. It ends after 90 minutes
 without a departure.
+
+`--cross-validate` replays `cloudmon` and `nab` with each candidate for the outlier detector's thresholds. It scores
+each category with the candidate that the other categories choose, and fails unless all together choose the node's.
 """
 
+import collections
 import csv
 import gzip
 import itertools
@@ -21,9 +25,10 @@ from typing import Any, Final, TypeVar
 
 from fdn.metrics.forecast import Forecaster
 from fdn.services.alerts.trends import ResourceTrend
-from fdn.services.foresight.detectors import WARM_UP, SeriesDetector
+from fdn.services.foresight.detectors import OUTLIER_THRESHOLDS, WARM_UP, OutlierThresholds, SeriesDetector
 from tools.benches import scores, session_patterns
-from tools.runs import SOME, RunParser, Targets, report
+from tools.benches.cross_validation import CANDIDATES, FALSE_ALARMS_MAX, SeriesCategory, cross_validate
+from tools.runs import SOME, RunParser, Targets, equal, report, say
 
 __all__ = ("run", "verdict")
 
@@ -86,14 +91,45 @@ def _anomaly(folder: Path, out: Path | None, cost: _Cost) -> dict[str, Any]:
     alerts: dict[str, list[bool]] = {}
     for name, rows in _series(folder):
         times, values = _times(rows), _column(rows, "value")
-        gaps = [after - before for before, after in itertools.pairwise(times[:WARM_UP]) if after > before]
-        step_s = statistics.median(gaps or [60.0])  # these observations get no verdict
         if (key := name.removesuffix(".gz")) in windows:
             labelled[key] = scores.LabelledSeries(times, windows[key])
-        alerts[key] = list(_episode_starts(times, cost.measure(SeriesDetector(step_s).add, times, values)))
+        alerts[key] = list(_episode_starts(times, cost.measure(SeriesDetector(_step_s(times)).add, times, values)))
         flags = map(int, alerts[key])
         _write(out, name, "timestamp alert", zip((row["timestamp"] for row in rows), flags, strict=True))
-    return scores.anomaly_scores(labelled, alerts) if labelled else {}
+    if not labelled:
+        return {}
+    total = scores.AlertTally.total(scores.alert_tallies(labelled, alerts).values())
+    return {"series": len(labelled), **total.figures()}
+
+
+def _candidate_tallies(data: Path) -> dict[OutlierThresholds, dict[SeriesCategory, scores.AlertTally]]:
+    """Replay the data sets of anomalies with each candidate, and return the tally of each category."""
+    tallies = {it: collections.defaultdict[SeriesCategory, scores.AlertTally](scores.AlertTally) for it in CANDIDATES}
+    for data_set in FALSE_ALARMS_MAX:
+        windows = _labels(data / data_set / "windows.json")
+        columns = {
+            name.removesuffix(".gz"): (_times(rows), _column(rows, "value")) for name, rows in _series(data / data_set)
+        }
+        if not columns:
+            raise ValueError(f"{data_set} has no CSV file")
+        labelled = {name: scores.LabelledSeries(times, windows[name]) for name, (times, _) in columns.items()}
+        for thresholds, by_category in tallies.items():
+            alerts = {}
+            for name, (times, values) in columns.items():
+                detector = SeriesDetector(_step_s(times), thresholds=thresholds)
+                alerts[name] = list(_episode_starts(times, map(detector.add, times, values)))
+            by_series = scores.alert_tallies(labelled, alerts)
+            say(f"{data_set}, {thresholds}: {scores.AlertTally.total(by_series.values()).figures()}")
+            for name, tally in by_series.items():
+                category = SeriesCategory(data_set, name.partition("/")[0])
+                by_category[category] = scores.AlertTally.total([by_category[category], tally])
+    return {thresholds: dict(it) for thresholds, it in tallies.items()}
+
+
+def _step_s(times: Sequence[float]) -> float:
+    """Return the usual step of a series, from its first observations, which get no verdict."""
+    gaps = [after - before for before, after in itertools.pairwise(times[:WARM_UP]) if after > before]
+    return statistics.median(gaps or [60.0])
 
 
 def _episode_starts(times: Iterable[float], departures: Iterable[object]) -> Iterator[bool]:
@@ -161,6 +197,7 @@ _KINDS: Final = {"anomaly": _anomaly, "forecast": _forecast, "failure": _failure
 
 
 verdict: Final = Targets({"observations": SOME, "observation_us": SOME})
+_choice_verdict: Final = Targets({"chosen": equal(OUTLIER_THRESHOLDS._asdict())})
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -170,9 +207,18 @@ def run(arguments: Sequence[str]) -> int:
     parser.add_argument("--set", type=Path, metavar="FOLDER", help="the series of the KIND, as CSV files")
     parser.add_argument("--out", type=Path, metavar="PATH", help="a folder; for `failure` and `patterns`, a CSV file")
     parser.option("--data", Path("../shared/data"), "the folder with all sets")
+    parser.option("--cross-validate", False, "choose the thresholds of outliers on the sets in --data")
     options, cost = parser.parse_args(arguments), _Cost()
     if bool(options.kind) != bool(options.set) or (options.out and not options.kind):
         parser.error("give KIND and --set together; --out needs both")
+    if options.cross_validate:
+        if options.kind:
+            parser.error("--cross-validate reads --data, and takes no KIND")
+        try:
+            choice = cross_validate(_candidate_tallies(options.data))
+        except (OSError, KeyError, ValueError) as error:
+            parser.error(f"cannot cross-validate on {options.data}: {error!r}")
+        return report(options.json, choice, _choice_verdict(choice))
     sets = {options.set: options.kind} if options.kind else {options.data / name: it for name, it in _SETS.items()}
     result: dict[str, Any] = {}
     for folder, kind in sets.items():

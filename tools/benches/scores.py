@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
-__all__ = ("LabelledSeries", "anomaly_scores", "seconds_of", "warning_scores")
+__all__ = ("AlertTally", "LabelledSeries", "alert_tallies", "seconds_of", "warning_scores")
 
 _LEARNING_SHARE: Final = 0.15  # of a series, which is not scored
 _LEARNING_MAX: Final = 750  # observations
@@ -25,7 +25,10 @@ def seconds_of(text: str) -> float:
     return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
 
 
-class _Tally(NamedTuple):
+class AlertTally(NamedTuple):
+    """The counts behind the scores of one or more series."""
+
+    alerts: int = 0  # right or false, and also during the time for learning
     windows: int = 0
     found: int = 0
     blocks: int = 0  # of normal time, each about as long as a window
@@ -35,15 +38,18 @@ class _Tally(NamedTuple):
     nab_points: float = 0.0
 
     @classmethod
-    def total(cls, tallies: Iterable["_Tally"]) -> "_Tally":
+    def total(cls, tallies: Iterable["AlertTally"]) -> "AlertTally":
+        """Return the sum of the tallies."""
         return cls(*map(sum, zip(*tallies, strict=True)))
 
     def figures(self) -> dict[str, float]:
+        """Return the scores."""
         recall = self.found / max(1, self.windows)
         return {
             "balanced_accuracy": round((recall + 1 - self.alarmed / max(1, self.blocks)) / 2, 3),
             "recall": round(recall, 3),
             "false_alarms_a_day": round(self.false_alarms / (self.normal_days or 1), 3),
+            "alerts": self.alerts,
             "nab_score": round(50 * self.nab_points / max(1, self.windows), 1),
         }
 
@@ -63,7 +69,7 @@ class LabelledSeries:
         spans = (range(bisect.bisect_left(times, first), bisect.bisect_right(times, last)) for first, last in bounds)
         self.windows = [it for it in spans if it.stop > self._first]
 
-    def tally(self, alerts: Sequence[bool], usual_share: float) -> _Tally:
+    def tally(self, alerts: Sequence[bool], usual_share: float) -> AlertTally:
         """Count the hits and the false alarms. Without a window, a block is `usual_share` of the series."""
         raised = [index for index in range(self._first, self.size) if alerts[index]]
         gap = max(1, min(_EPISODE_GAP_MAX, self.size // 100))
@@ -82,7 +88,8 @@ class LabelledSeries:
         for before, span in zip([None, *self.windows], normal, strict=True):
             places = ((it - before[-1]) / max(1, len(before) - 1) if before else math.inf for it in within(span))
             points += _NAB_FALSE_COST * sum(map(_nab_worth, places))
-        return _Tally(
+        return AlertTally(
+            alerts=sum(alerts),
             windows=len(self.windows),
             found=len(hits),
             blocks=len(blocks),
@@ -107,11 +114,10 @@ def _nab_worth(place: float) -> float:
     return -1.0 if place > 3 else -math.tanh(2.5 * place)
 
 
-def anomaly_scores(series: Mapping[str, LabelledSeries], alerts: Mapping[str, Sequence[bool]]) -> dict[str, Any]:
-    """Score the alerts of each series together."""
+def alert_tallies(series: Mapping[str, LabelledSeries], alerts: Mapping[str, Sequence[bool]]) -> dict[str, AlertTally]:
+    """Return the tally of each series of one data set."""
     share = statistics.median([len(window) / it.size for it in series.values() for window in it.windows] or [0.02])
-    total = _Tally.total(it.tally(alerts[name], share) for name, it in series.items())
-    return {"series": len(series), **total.figures()}
+    return {name: it.tally(alerts[name], share) for name, it in series.items()}
 
 
 def warning_scores(

@@ -1,10 +1,11 @@
 """Anomaly detectors for outliers, level shifts, unusual times of day, and instances unlike their siblings.
 
-They are pure, online and bounded in memory, and need no training. An outlier lies far outside the range that the recent
-values have seldom left. In a calm series, a value far from the median is enough. For a level shift or an unusual time
+They are pure, online and bounded in memory, and need no training. A value outside the range that the recent values have
+seldom left gets two votes, and is an outlier if they add up to 1. The *range rule* measures the distance from that
+range, and the *median rule* the distance from the median in interquartile ranges. For a level shift or an unusual time
 of day, a smoothed value must lie outside the whole range of its recent past.
 
-`python3 -m tools eval anomaly` scores this code.
+`python3 -m tools eval anomaly` scores this code, and `eval --cross-validate` chooses `OUTLIER_THRESHOLDS`.
 """
 
 import math
@@ -14,7 +15,15 @@ from typing import Final, Literal, NamedTuple
 
 from fdn.metrics.forecast import DAY_S, SortedWindow
 
-__all__ = ("LOOKBACK_S", "WARM_UP", "SeriesDetector", "SeriesDeviation", "sibling_outliers")
+__all__ = (
+    "LOOKBACK_S",
+    "OUTLIER_THRESHOLDS",
+    "WARM_UP",
+    "OutlierThresholds",
+    "SeriesDetector",
+    "SeriesDeviation",
+    "sibling_outliers",
+)
 
 LOOKBACK_S: Final = 12 * DAY_S
 WARM_UP: Final = 6  # observations needed before the first result
@@ -23,10 +32,9 @@ _WINDOW_MAX: Final = 2000  # observations
 _SETTLED_COUNT: Final = 24  # the range of fewer observations than this is widened
 # this many extreme values a day, at each end, lie outside the usual range; more frequent spikes are normal
 _TAIL_VALUES_PER_DAY: Final = 2
-# distance from the usual range, in widths of that range, that makes a single value an outlier
-_OUTLIER_WIDTHS: Final = 0.45
-_MILD_IQRS: Final = 2.5  # distance from the median, in interquartile ranges, that makes a mild outlier
+_MEDIAN_WINDOW: Final = 288  # observations that the median rule sees
 _RELATIVE_FLOOR: Final = 0.2  # least width of a range, as a share of the median
+_IQR_FLOOR_SHARE: Final = 1 / 8  # least interquartile range, as a share of the least width of a range
 # distance from the range, in widths of that range, that makes a smoothed value anomalous
 _SMOOTHED_WIDTHS: Final = 0.15
 _FLAT_SHARE: Final = 1 / 16  # share of the full range that replaces an interquartile range of 0
@@ -37,6 +45,21 @@ _PROFILE_GAIN: Final = 1 / 4
 _SLOTS_MAX: Final = 1440  # time slots in the daily profile
 _SCORE_MAX: Final = 1000.0
 _SIBLING_DEVIATIONS: Final = 5.0  # median absolute deviations
+
+
+class OutlierThresholds(NamedTuple):
+    """The distances at which each rule's vote is 1.
+
+    Attributes:
+        iqrs: The distance from the median, in interquartile ranges.
+        widths: The distance from the usual range, in widths of that range.
+    """
+
+    iqrs: float
+    widths: float
+
+
+OUTLIER_THRESHOLDS: Final = OutlierThresholds(iqrs=10, widths=0.8)
 
 
 class SeriesDeviation(NamedTuple):
@@ -92,12 +115,15 @@ class SeriesDetector:
     Args:
         step_s: The usual time between two values.
         floor: The least width of a range, so that a tiny change in a constant series is no anomaly.
+        thresholds: The weights of the two votes on an outlier.
     """
 
-    def __init__(self, step_s: float, floor: float = 0.0) -> None:
+    def __init__(self, step_s: float, floor: float = 0.0, thresholds: OutlierThresholds = OUTLIER_THRESHOLDS) -> None:
         self._floor = floor
+        self._thresholds = thresholds
         size = max(_SETTLED_COUNT, min(_WINDOW_MAX, int(LOOKBACK_S / step_s)))
         self._values = _Range(size, min(1 / 4, _TAIL_VALUES_PER_DAY * step_s / DAY_S))
+        self._latest = _Range(_MEDIAN_WINDOW)
         # Past smoothed levels, and past smoothed residuals. A residual is a value less the usual one at its time of
         # day.
         self._levels = _Range(size)
@@ -107,7 +133,6 @@ class SeriesDetector:
         # the time of the first value
         self._since: float | None = None
         self._level = self._residual = 0.0
-        self._last_anomaly_at = -math.inf
 
     def add(self, at: float, value: float) -> SeriesDeviation | None:
         """Record a value, and return its deviation if it is anomalous. A value that is not finite is skipped.
@@ -121,7 +146,7 @@ class SeriesDetector:
         median = self._values.quantile(0.5)
         floor = max(self._floor, _RELATIVE_FLOOR * abs(median))
         # Each of the three scores is in multiples of its threshold, so 1 or more is anomalous.
-        outlier = self._outlier(at, value, floor)
+        outlier = self._outlier(value, floor)
         self._level += _LEVEL_GAIN * (value - self._level)
         level = self._levels.excess(self._level, floor) / _SMOOTHED_WIDTHS
         self._levels.add(self._level)
@@ -137,18 +162,16 @@ class SeriesDetector:
             self._residuals.add(self._residual)
         if (score := min(_SCORE_MAX, max(outlier, level, seasonal))) < 1:
             return None
-        self._last_anomaly_at = at
         if outlier < 1 and seasonal > level:
             return SeriesDeviation(score, "time_of_day", usual)
         return SeriesDeviation(score, "level" if outlier < 1 else "outlier", median)
 
-    def _outlier(self, at: float, value: float, floor: float) -> float:
-        """Record a value, and return its outlier score. After a calm day, a mild outlier counts too."""
-        score = self._values.excess(value, floor) / _OUTLIER_WIDTHS
-        if score and self._values.distance(value, floor / 2 / _MILD_IQRS) >= _MILD_IQRS:
-            if score < 1 and at - self._last_anomaly_at > DAY_S:
-                score = 1.0
-            self._last_anomaly_at = at
+    def _outlier(self, value: float, floor: float) -> float:
+        """Record a value, and return the sum of its two votes. A value within the usual range gets no vote."""
+        score = self._values.excess(value, floor) / self._thresholds.widths
+        if score:
+            score += self._latest.distance(value, _IQR_FLOOR_SHARE * floor) / self._thresholds.iqrs
+        self._latest.add(value)
         self._values.add(value)
         return score
 

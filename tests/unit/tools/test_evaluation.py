@@ -5,7 +5,10 @@ import json
 
 import pytest
 
+from fdn.services.foresight.detectors import OutlierThresholds
+from tools.benches.cross_validation import SeriesCategory, cross_validate
 from tools.benches.evaluation import run
+from tools.benches.scores import AlertTally
 
 
 def evaluate(kind, folder, values, out, **described):
@@ -52,6 +55,29 @@ def test_the_scores_are_printed(tmp_path, capsys):
     found = json.loads(capsys.readouterr().out)[tmp_path.name]
     assert found["recall"] == 0.5
     assert found["false_alarms_a_day"] == pytest.approx(1440 / 338, rel=0.01)
+
+
+def test_a_category_has_no_say_in_the_thresholds_that_score_it():
+    def tallies(*found, false_alarms=0):
+        counts = {"windows": 10, "blocks": 10, "false_alarms": false_alarms, "normal_days": 1}
+        return {SeriesCategory("nab", str(at)): AlertTally(found=it, **counts) for at, it in enumerate(found)}
+
+    noisy, first, second = (OutlierThresholds(iqrs, 1) for iqrs in (1, 2, 3))
+    result = cross_validate({noisy: tallies(10, 10, false_alarms=1), first: tallies(8, 2), second: tallies(2, 10)})
+    assert result["chosen"] == second._asdict()
+    assert (result["in_sample"]["nab"]["recall"], result["cross_validated"]["nab"]["recall"]) == (0.6, 0.2)
+
+
+def test_cross_validation_replays_each_category_and_fails_if_it_chooses_other_thresholds(tmp_path, capsys):
+    rows = (f"2024-03-01 00:{at:02}:00,{99 if at == 40 else 5 + at % 4}" for at in range(60))
+    text = "\n".join(["timestamp,value", *rows])
+    for folder in (tmp_path / "cloudmon", tmp_path / "nab"):
+        (folder / "a").mkdir(parents=True)
+        (folder / "a/x.csv").write_text(text)
+        (folder / "windows.json").write_text(json.dumps({"a/x.csv": [["2024-03-01 00:40:00"] * 2]}))
+    assert run(["--cross-validate", "--data", str(tmp_path), "--json"]) == 1
+    found = json.loads(capsys.readouterr().out)
+    assert (found["folds"], found["cross_validated"]["nab"]["balanced_accuracy"]) == (2, 1)
 
 
 def test_patterns_from_normal_sessions_find_each_kind_of_departure(tmp_path, capsys):

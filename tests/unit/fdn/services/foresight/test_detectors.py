@@ -49,10 +49,19 @@ def test_a_spike_is_no_outlier_in_a_series_with_a_habit_of_such_spikes(every, pe
     assert bool(detector.add(300 * 1500, peak)) == is_found
 
 
-def test_a_mild_outlier_counts_only_after_a_calm_day_and_a_spike_has_no_echo():
-    detector, peaks = SeriesDetector(300), {1500: 56, 1600: 56, 1700: 90, 2100: 56}
+def test_a_mild_outlier_is_none_and_a_spike_has_no_echo():
+    detector, peaks = SeriesDetector(300), {1500: 56, 1700: 90}
     values = [peaks.get(step, it) for step, it in enumerate(noisy([50] * 2200))]
-    assert [step for step, it in enumerate(values) if detector.add(300 * step, it)] == [1500, 1700, 2100]
+    assert [step for step, it in enumerate(values) if detector.add(300 * step, it)] == [1700]
+
+
+@pytest.mark.parametrize(("levels", "found_by"), [([50] * 19 + [95], "outlier"), ([95, 50] * 10, None)])
+def test_the_median_rule_decides_on_a_value_just_outside_the_usual_range(levels, found_by):
+    detector = SeriesDetector(300)
+    for step, value in enumerate(noisy(levels * 75)):
+        detector.add(300 * step, value)
+    found = detector.add(300 * 1500, 100)
+    assert (found and found.detector) == found_by
 
 
 def test_a_missing_value_is_no_departure_and_memory_stays_bounded():
