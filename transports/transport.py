@@ -89,8 +89,7 @@ class EventKind(enum.Enum):
     CLOSED = "closed"  # an established connection ended: closed, reset, or heartbeats missed
 
 
-@dataclass(frozen=True, slots=True)
-class ConnectionEvent:
+class ConnectionEvent(msgspec.Struct, frozen=True):
     """A socket monitor's report on a dialled connection. It is evidence for the failure detector."""
 
     kind: EventKind
