@@ -14,32 +14,37 @@ import socket
 import sys
 from typing import Final
 
+from fdn.values.collector_pause import collector_paused
+
 __all__ = ("MODULES",)
 
-# With their imports, these are nearly all modules that a starting node loads.
+# With their imports, these are all modules that a plain member loads at its start.
 MODULES: Final = (
-    *(
-        "fdn.cli.root",
-        "fdn.cli.run",
-        "fdn.cli.node",
-        "fdn.cli.log_setup",
-        "fdn.hosting.node_main",
-        "fdn.hosting.app_loader",
-    ),
-    *("fdn.node", "fdn.assembly.builder", "fdn.assembly.kernel", "fdn.transports.zmq.transport", "fdn.calls.gateway"),
-    *(
-        "fdn.events.gateway",
-        "fdn.events.delivery.acked_delivery",
-        "fdn.registry.announcer",
-        "fdn.registry.balancing.load_balancer",
-    ),
-    *("fdn.registry.resilience.resilient_caller", "fdn.registry.system.introspection", "fdn.services.blackbox.part"),
-    *(
-        "fdn.registry.system.diagnostics",
-        "fdn.registry.registry_handlers",
-        "fdn.calls.client_services",
-        "fdn.warnings.problems",
-    ),
+    "fdn.assembly.builder",
+    "fdn.assembly.kernel",
+    "fdn.calls.client_services",
+    "fdn.calls.gateway",
+    "fdn.calls.late_subscribers",
+    "fdn.cli.log_setup",
+    "fdn.cli.node",
+    "fdn.cli.root",
+    "fdn.cli.run",
+    "fdn.consensus.storage.files",
+    "fdn.events.delivery.acked_delivery",
+    "fdn.events.gateway",
+    "fdn.events.receiver_counts",
+    "fdn.hosting.app_loader",
+    "fdn.hosting.node_main",
+    "fdn.node",
+    "fdn.registry.announcer",
+    "fdn.registry.balancing.load_balancer",
+    "fdn.registry.registry_handlers",
+    "fdn.registry.resilience.resilient_caller",
+    "fdn.registry.system.diagnostics",
+    "fdn.registry.system.introspection",
+    "fdn.services.blackbox.part",
+    "fdn.transports.zmq.transport",
+    "fdn.warnings.problems",
     "fdn.workers.loop_state",
 )
 _DESCRIPTORS_MAX: Final = 8
@@ -47,10 +52,11 @@ _DESCRIPTORS_MAX: Final = 8
 
 def _fork_spares(sockets: list[socket.socket]) -> socket.socket:
     """Fork one spare for each socket, and send its pid on that socket. Only the spares return, each with its socket."""
-    for name in MODULES:
-        importlib.import_module(name)
-    importlib.import_module("fdn.settings").Settings()  # compiles the methods and checks of every section
-    gc.freeze()  # otherwise a node's collector would write to the copy-on-write pages
+    with collector_paused():
+        for name in MODULES:
+            importlib.import_module(name)
+        importlib.import_module("fdn.settings").Settings()  # compiles the methods and checks of every section
+        gc.freeze()  # otherwise a node's collector would write to the copy-on-write pages
     while sockets:
         own = sockets.pop()
         if not (pid := os.fork()):
