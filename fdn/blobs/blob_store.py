@@ -14,21 +14,22 @@ import os
 import random
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from threading import get_ident
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import blake3
 
 from fdn._dataclass import dataclass
-from fdn.blobs.content import BlobContent, FileContent, MemoryContent, Spool
 from fdn.blobs.disk_threads import BlobThreadPool
 from fdn.blobs.download import BlobFetch, BlobFetcher, FetchStats, SendBlobRequest
 from fdn.blobs.held_blobs import BlobService, HeldBlobs, HoldingStats
-from fdn.blobs.partial_file import PartFile, wrong_reference
 from fdn.errors import BadRequest
 from fdn.messages.blob import Blob, Progress, backends_of
 from fdn.messages.blob_outline import BlobOutline, Buffer
 from fdn.messages.blob_reference import Reference
 from fdn.settings import BlobSettings
+
+if TYPE_CHECKING:
+    from fdn.blobs.content import BlobContent
 
 __all__ = ("BlobSource", "BlobsStats", "NodeBlobStore")
 
@@ -116,6 +117,8 @@ class NodeBlobStore:
         return any(self._is_member(node) for node in reference.holders)
 
     async def chunks(self, reference: Reference) -> AsyncGenerator[Buffer, None]:
+        from fdn.blobs.partial_file import wrong_reference
+
         transfer = BlobFetch(self._fetcher, reference)
         whole = blake3.blake3()
         async with contextlib.aclosing(transfer.chunks(await transfer.outline())) as chunks:
@@ -145,6 +148,9 @@ class NodeBlobStore:
     async def save(
         self, reference: Reference, path: str | os.PathLike[str], progress: Progress | None, hold: bool
     ) -> None:
+        from fdn.blobs.content import FileContent
+        from fdn.blobs.partial_file import PartFile
+
         if hold:
             self._holdings.check_capacity()
         transfer = BlobFetch(self._fetcher, reference)
@@ -182,8 +188,10 @@ class NodeBlobStore:
     def stats(self) -> BlobsStats:
         return BlobsStats(self._holdings.stats(), self._fetcher.stats())
 
-    async def _open_and_hash(self, source: Any) -> tuple[BlobContent, BlobOutline]:
+    async def _open_and_hash(self, source: Any) -> "tuple[BlobContent, BlobOutline]":
         """Open or spool a source, and hash it. Return its content and its outline."""
+        from fdn.blobs.content import FileContent, MemoryContent
+
         chunk_bytes = self._settings.piece_bytes
         if isinstance(source, _PATH_TYPES):
             file = await self._threads.run(FileContent.open, source)
@@ -205,7 +213,9 @@ class NodeBlobStore:
         self._holdings.check_capacity(memory.memory)
         return memory, await self._threads.run(memory.outline, chunk_bytes)
 
-    async def _spooled(self, source: Any) -> tuple[BlobContent, BlobOutline]:
+    async def _spooled(self, source: Any) -> "tuple[BlobContent, BlobOutline]":
+        from fdn.blobs.content import Spool
+
         spool = await self._threads.run(Spool, self._settings.spool_dir, self._settings.piece_bytes)
         try:
             async for part in _each(source):

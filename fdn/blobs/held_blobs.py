@@ -4,16 +4,18 @@ Held blobs are reference-counted. A blob stays until it is released as often as 
 Readers do not count: releasing a blob ends the downloads of other nodes, and they report that.
 """
 
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.blobs.content import BlobContent
 from fdn.blobs.disk_threads import BlobThreadPool
 from fdn.errors import BadRequest, NotFound, Overloaded
 from fdn.handlers.services import Service
 from fdn.messages.blob_outline import DIGEST_BYTES, BlobOutline, Buffer
+
+if TYPE_CHECKING:
+    from fdn.blobs.content import BlobContent
 
 __all__ = (
     "OUTLINE_CHUNKS_MAX",
@@ -83,7 +85,7 @@ class HeldBlob:
 
     __slots__ = ("content", "holds", "outline", "readers")
 
-    def __init__(self, outline: BlobOutline, content: BlobContent) -> None:
+    def __init__(self, outline: BlobOutline, content: "BlobContent") -> None:
         self.outline = outline
         self.content = content
         self.holds = 1
@@ -125,7 +127,7 @@ class HeldBlobs:
                 hint="make the blob of a file, or release others",
             )
 
-    def add(self, outline: BlobOutline, content: BlobContent) -> None:
+    def add(self, outline: BlobOutline, content: "BlobContent") -> None:
         """Hold a blob. If it is held already, count one more hold and close the duplicate `content`.
 
         Raises:

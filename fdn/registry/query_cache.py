@@ -2,12 +2,14 @@
 
 import bisect
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from fdn.registry.index import Change, InstanceIndex
 from fdn.registry.instance import Instance
-from fdn.registry.match_expressions import Match, parse_match
 from fdn.values.tables import TableTuple
+
+if TYPE_CHECKING:
+    from fdn.registry.match_expressions import Match
 
 __all__ = ("QueryCache",)
 
@@ -30,6 +32,8 @@ class QueryCache:
         key = service, text
         query = self._kept.pop(key, None)
         if query is None:
+            from fdn.registry.match_expressions import parse_match
+
             query = _Query(parse_match(text), self._index.instances(service) if service else self._index.every())
             if len(self._kept) >= _KEPT_MAX:
                 del self._kept[next(iter(self._kept))]
@@ -49,7 +53,7 @@ class _Query:
 
     __slots__ = ("_found", "_match", "_ranked")
 
-    def __init__(self, match: Match, instances: Iterable[Instance]) -> None:
+    def __init__(self, match: "Match", instances: Iterable[Instance]) -> None:
         self._match = match
         # A rank ends in service and node, so no two are equal, and instances are never compared.
         self._ranked: list[tuple[Any, Instance]] = sorted(

@@ -9,7 +9,7 @@ because its running work could not finish otherwise.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -18,10 +18,12 @@ from fdn.messages.offers import Offer, decode_offer, decode_offers, sections, sp
 from fdn.messages.route_directory import BalancingPolicy, Route
 from fdn.registry.index import Change, InstanceIndex
 from fdn.registry.instance import Instance, instance_of, targets_of, unavailable_reason
-from fdn.registry.match_expressions import Match, parse_match
 from fdn.registry.query_cache import QueryCache
 from fdn.registry.watching import Watches
 from fdn.runtime.membership.view import EMPTY_VIEW, Member, NodeState, View
+
+if TYPE_CHECKING:
+    from fdn.registry.match_expressions import Match
 
 __all__ = ("RegistryDirectory",)
 
@@ -138,6 +140,8 @@ class RegistryDirectory:
         route = None if routes is None else routes.get(match)
         if route is not None:
             return route
+        from fdn.registry.match_expressions import parse_match
+
         wanted = parse_match(match)
         if "@" in target:
             raise BadRequest(f"{target!r} with match={match!r}", hint="pass either a node or match=")
@@ -206,7 +210,7 @@ class RegistryDirectory:
             else:
                 del self.routes[target]
 
-    def _choose(self, instances: tuple[Instance, ...], match: Match | None = None) -> list[str]:
+    def _choose(self, instances: tuple[Instance, ...], match: "Match | None" = None) -> list[str]:
         """Return the node ids of the best ready instances, or else of this draining node's last resorts."""
         return _best(instances, match) or [it.node for it in instances if self.is_last_resort(it)]
 
@@ -301,7 +305,7 @@ def _pairs(instance: Instance) -> list[str]:
     return [*pairs, f"version={instance.version}"] if instance.version else pairs
 
 
-def _best(instances: tuple[Instance, ...], match: Match | None = None) -> list[str]:
+def _best(instances: tuple[Instance, ...], match: "Match | None" = None) -> list[str]:
     """Return the node ids of the best ready instances, by three filters in turn.
 
     1. The nearest: a gateway to another cluster counts only if no member of this cluster has a ready instance.

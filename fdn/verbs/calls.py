@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, overload
 import msgspec
 
 from fdn.assembly.builder import Assembly
-from fdn.calls.proxy import make_proxy
 from fdn.calls.reply_stream import Stream
 from fdn.calls.retry import Retry
 from fdn.calls.stream_calls import Items, OpenCall
@@ -27,7 +26,6 @@ from fdn.events.delivery.guarantees import DeliveryClass, DeliveryGuarantees, de
 from fdn.messages.interceptors import Outgoing, compose_one_way, compose_send
 from fdn.messages.observers import observed, observed_eagerly
 from fdn.messages.payloads import PLAIN, decode, decoder_for
-from fdn.registry.match_expressions import parse_match
 from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.scopes.context import nested, scope_var
 from fdn.scopes.scope_blocks import ScopeBlock
@@ -307,6 +305,9 @@ class NodeCallMethods(Assembly):
         match: str | None = None,
     ) -> T:
         """Build a proxy that sends through `verbs`, which is this node or its blocking form."""
+        from fdn.calls.proxy import make_proxy
+        from fdn.registry.match_expressions import parse_match
+
         blocking = verbs is not self
         if match is not None:
             parse_match(match)

@@ -17,7 +17,6 @@ from typing import Any
 
 from fdn import __version__
 from fdn._dataclass import dataclass
-from fdn.consensus.storage.files import replace_file, verified, with_checksum
 from fdn.errors import ConfigError, Conflict
 from fdn.runtime.membership.view import FIRST_VERSION, version_key
 from fdn.values.entropy import random_bytes
@@ -140,6 +139,8 @@ class NodeIdentity:
             OSError: The file cannot be written.
         """
         if self.folder is not None:
+            from fdn.consensus.storage.files import replace_file, with_checksum
+
             stored = ("node", "name", "generation", "cluster_id", "has_log", "aside", "endpoint", "backs", "confirmed")
             content = json.dumps({key: getattr(self, key) for key in (*stored, "restored_at")}).encode()
             replace_file(self.folder / _FILE, with_checksum(content))
@@ -281,6 +282,8 @@ def _identity(directory: Path, stored: dict[str, Any], lock_fd: int) -> NodeIden
 
 def _read(file: Path) -> dict[str, Any] | None:
     """Return the stored fields, or None if the file does not exist. Raise `ConfigError` if it is damaged."""
+    from fdn.consensus.storage.files import verified
+
     try:
         stored = json.loads(verified(file.read_bytes()))
         if (
