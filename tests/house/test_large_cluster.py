@@ -17,6 +17,15 @@ def test_a_small_cluster_forms_and_agrees(capsys, start):
 
 
 @pytest.mark.long
+def test_every_member_makes_a_call_and_takes_a_lock(capsys):
+    arguments = "--nodes 5 --per-process 2 --fork --use --kill 0 --preset local --settle 0 --idle 100ms --json"
+    assert cluster.run(arguments.split()) == 0
+    result = json.loads(capsys.readouterr().out)
+    assert (result["killed"], result["agreed_s"], result["false_deaths"]) == (0, None, 0)
+    assert result["used_s"] >= result["lock_s_max"] >= 0
+
+
+@pytest.mark.long
 def test_client_workers_end_every_task_although_half_of_them_are_killed(capsys):
     cluster.run(["--workers", "6", "--tasks", "300", "--settle", "0", "--idle", "100ms", "--json"])
     result = json.loads(capsys.readouterr().out)  # six clients are too few to judge their memory
@@ -31,6 +40,7 @@ def test_client_workers_end_every_task_although_half_of_them_are_killed(capsys):
         "--workers 9 --features",
         "--per-process 0",
         "--nodes 1",
+        "--nodes 3 --use --kill 0",
         "--nodes 4 --kill 4",
         "--nodes 99999999",
         "--idle soon",

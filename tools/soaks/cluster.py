@@ -1,8 +1,13 @@
 """`soak cluster`: starts all nodes at once, measures them idle, and kills a quarter at once.
 
 `formed_s` runs from the start until every node sees every node as alive and reachable, with its record. `agreed_s` runs
-from the kill until every survivor sees exactly the survivors. `idle_cpu` is the mean percent of a core for one member.
-`false_deaths` counts each member's verdicts on living nodes. One such verdict, or a missed time limit, fails the soak.
+from the kill until every survivor sees exactly the survivors. `idle_cpu` is the mean percent of a core for one member,
+and `idle_wakeups` its threads' wake-ups in a second. `false_deaths` counts each member's verdicts on living nodes. One
+such verdict, or a missed time limit, fails the soak.
+
+With `--use`, three voters start first and serve a service. After the formation, all nodes at once call that service,
+and then each takes and releases a lock of its own. `used_s` runs until the last node has finished. `call_s_max` and
+`lock_s_max` are the slowest call and lock. Each may take `--timeout`, and none is repeated.
 
 With `--features`, three nodes store, each in its own process, and every node is a worker of 50 task names. The kill
 comes when a fifth of `--tasks` has ended. `tasks_lost` counts those without the right result at the end.
@@ -48,12 +53,12 @@ _PROCESS_BYTES: Final = 32e6  # not shared with other processes
 _NODE_BYTES: Final = 4e6  # of each further node in a process
 _WORKER_BYTES: Final = 1e6
 _WORKERS_PER_PROCESS: Final = 50
-_STORING: Final = 3  # nodes with a data directory, for --features and --workers
+_STORING: Final = 3  # nodes with a data directory, for --features, --use and --workers
 _EVENTS: Final = 50
 _FEATURE_S: Final = 60.0
 _FIGURES: Final = (
     *("start_cpu_s", "formed_s", "formed_cpu_s", "false_suspicions", "false_deaths"),
-    *("idle_cpu", "idle_rss_mb", "idle_pss_mb", "agreed_s"),
+    *("idle_cpu", "idle_wakeups", "idle_rss_mb", "idle_pss_mb", "agreed_s"),
 )
 
 
@@ -68,6 +73,7 @@ class _Host:
         self.log = self._report.with_suffix(".log")
         nodes = [_settings(folder, number, seed, options) for number in numbers]
         plan = {"features": options.features, "nodes": nodes}
+        plan |= {"serves": options.use and numbers[0] < _STORING, "timeout_s": options.timeout}
         environment = _environment(folder)
         command = [sys.executable, "-m", cluster_nodes.__name__, json.dumps(plan)]
         with self.log.open("w") as log, self._report.open("w") as views:
@@ -124,25 +130,18 @@ def _spares(folder: Path, count: int) -> Iterator[list[socket.socket]]:
 def _settings(folder: Path, number: int, seed: str, options: argparse.Namespace) -> dict[str, Any]:
     settings: dict[str, Any] = {"name": f"n{number}", "bind": "tcp://127.0.0.1:0", "join": [seed] * bool(seed)}
     settings |= {"preset": options.preset, "topology": options.topology, "join_timeout_s": options.join_timeout}
-    if options.workers:
+    if options.workers or options.use:
         settings["expect"] = _STORING
-    if options.features or options.workers:
+    if options.features or options.workers or options.use:
         settings |= {"data_dir": str(folder / f"n{number}")} if number < _STORING else {"stateless": True}
     if options.features and not number:
         settings["parts"] = {"dashboard": {"listen": "127.0.0.1:0"}}
     return settings
 
 
-verdict: Final = Targets(
-    {
-        "failure": NONE,
-        "formed_s": MEASURED,
-        "idle_cpu": MEASURED,
-        "false_deaths": NONE,
-        "killed": SOME,
-        "agreed_s": MEASURED,
-    }
-)
+_FORMED: Final = {"failure": NONE, "formed_s": MEASURED, "idle_cpu": MEASURED, "false_deaths": NONE}
+verdict: Final = Targets(_FORMED | {"killed": SOME, "agreed_s": MEASURED})
+_verdict_without_kill: Final = Targets(_FORMED)
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -163,7 +162,8 @@ def run(arguments: Sequence[str]) -> int:
         finally:
             _kill(hosts)
             signal.signal(signal.SIGTERM, former)
-    return report(options.json, result, (cluster_clients.verdict if options.workers else verdict)(result))
+    of_members = verdict if options.kill else _verdict_without_kill
+    return report(options.json, result, (cluster_clients.verdict if options.workers else of_members)(result))
 
 
 def _measure_clients(folder: Path, hosts: list[_Host], options: argparse.Namespace, result: dict[str, Any]) -> None:
@@ -179,10 +179,13 @@ def _measure_clients(folder: Path, hosts: list[_Host], options: argparse.Namespa
 def _measure(folder: Path, hosts: list[_Host], options: argparse.Namespace, result: dict[str, Any]) -> None:
     hosts.append(seed := _Host(folder, range(1), "", options))
     _wait("the first node's start", lambda: seed.sees(1), 60.0)
-    spared = min(_STORING, options.nodes) if options.features else 1
-    firsts = [*range(1, spared), *range(spared, options.nodes, options.per_process)]
-    result["start_cpu_s"] = None if options.fork else round(_cpu_s(hosts) * (len(firsts) + 1), 1)
-    _say(f"starting {options.nodes - 1} nodes in {len(firsts)} processes at once")
+    if options.use:
+        hosts.extend(_Host(folder, range(it, it + 1), seed.report()["endpoint"], options) for it in range(1, _STORING))
+        _wait("the first election", lambda: all(it.sees(_STORING) and it.report()["has_leader"] for it in hosts), 60.0)
+    spared = _spared_count(options)
+    firsts = [*range(len(hosts), spared), *range(spared, options.nodes, options.per_process)]
+    result["start_cpu_s"] = None if options.fork else round(_cpu_s([seed]) * (len(firsts) + len(hosts)), 1)
+    _say(f"starting {options.nodes - len(hosts)} nodes in {len(firsts)} processes at once")
     began, endpoint = time.monotonic(), seed.report()["endpoint"]
     groups = itertools.starmap(range, itertools.pairwise([*firsts, options.nodes]))
     with _spares(folder, len(firsts)) if options.fork else contextlib.nullcontext([None] * len(firsts)) as spares:
@@ -190,14 +193,20 @@ def _measure(folder: Path, hosts: list[_Host], options: argparse.Namespace, resu
     try:
         _wait_agreed("formation", hosts, options.timeout - (time.monotonic() - began))
         result |= {"formed_s": round(time.monotonic() - began, 1), "formed_cpu_s": round(_cpu_s(hosts), 1)}
-        _say(f"formed after {result['formed_s']} s; settling for {options.settle:g} s, idle for {options.idle:g} s")
+        _say(f"formed after {result['formed_s']} s, and {result['formed_cpu_s']} s of processor time")
+        if options.use:
+            result |= _announced(_use(hosts, options.timeout))
+        _say(f"settling for {options.settle:g} s, idle for {options.idle:g} s")
         time.sleep(options.settle)
-        result |= _idle_costs(hosts, options.idle, options.nodes)
+        result |= _announced(_idle_costs(hosts, options.idle, options.nodes))
         if options.features:
             asyncio.run(_try_features(seed, options.nodes, result))
     finally:
         result["false_suspicions"] = sum(host.report().get("suspect", 0) for host in hosts)
         result["false_deaths"] = sum(host.report().get("dead", 0) for host in hosts)
+        _announced({name: result[name] for name in ("false_suspicions", "false_deaths")})
+    if not options.kill:
+        return
     count = max(1, options.kill // options.per_process)
     victims = [hosts[spared + number * (len(hosts) - spared) // count] for number in range(count)]
     result["killed"] = sum(len(host.numbers) for host in victims)
@@ -213,6 +222,33 @@ def _measure(folder: Path, hosts: list[_Host], options: argparse.Namespace, resu
         asyncio.run(run_tasks(seed.report()["endpoint"], kill, options, result))
     else:
         kill()
+
+
+def _spared_count(options: argparse.Namespace) -> int:
+    """Return how many of the first nodes have a process of their own, and are never killed."""
+    return _STORING if options.features or options.use else 1
+
+
+def _use(hosts: Sequence[_Host], timeout_s: float) -> dict[str, float]:
+    """Have every node make a call and take a lock.
+
+    Raises:
+        AssertionError: A call or a lock has failed.
+    """
+    began, before_s = time.monotonic(), _cpu_s(hosts)
+    for host in hosts:
+        host.process.send_signal(cluster_nodes.USE_SIGNAL)
+    _wait("the calls and locks", lambda: all("uses" in it.report() or not it.runs() for it in hosts), 3 * timeout_s)
+    uses = [use for host in hosts for use in host.report().get("uses", ())]
+    errors = [use["error"] for use in uses if "error" in use]
+    assert not errors, f"{len(errors)} nodes have failed to call or lock; the first: {errors[0]}"
+    assert len(uses) == sum(len(host.numbers) for host in hosts), "a process has ended during the calls and locks"
+    return {
+        "used_s": round(time.monotonic() - began, 1),
+        "used_cpu_s": round(_cpu_s(hosts) - before_s, 1),
+        "call_s_max": round(max(use["call_s"] for use in uses), 1),
+        "lock_s_max": round(max(use["lock_s"] for use in uses), 1),
+    }
 
 
 async def _try_features(seed: _Host, count: int, result: dict[str, Any]) -> None:
@@ -280,16 +316,34 @@ def _cpu_s(hosts: Sequence[_Host]) -> float:
     return float(sum(sum(host.process.cpu_times()[:2]) for host in hosts))
 
 
+def _wakeups(hosts: Sequence[_Host]) -> int:
+    """Return the voluntary context switches of all living threads so far. Only Linux counts them for each thread."""
+    total = 0
+    for status in (it for host in hosts for it in Path(f"/proc/{host.process.pid}/task").glob("*/status")):
+        with contextlib.suppress(OSError):  # the thread has just ended
+            total += sum(map(int, re.findall(r"\nvoluntary_ctxt_switches:\s+(\d+)", status.read_text())))
+    return total
+
+
 def _idle_costs(hosts: Sequence[_Host], idle_s: float, count: int) -> dict[str, float]:
+    wakeups = -_wakeups(hosts)
     began, before_s = time.monotonic(), _cpu_s(hosts)
     time.sleep(idle_s)
     took_s, after_s = time.monotonic() - began, _cpu_s(hosts)
+    wakeups += _wakeups(hosts)
     memory = [host.process.memory_full_info() for host in hosts]
     return {
         "idle_cpu": round(100 * (after_s - before_s) / took_s / count, 3),
+        "idle_wakeups": round(wakeups / took_s / count, 1),
         "idle_rss_mb": round(sum(each.rss for each in memory) / count / 1e6, 1),
         "idle_pss_mb": round(sum(getattr(each, "pss", each.uss) for each in memory) / count / 1e6, 1),
     }
+
+
+def _announced(figures: dict[str, Any]) -> dict[str, Any]:
+    """Print figures at once, because a later stage may fail, and return them."""
+    _say(", ".join(f"{name} {value}" for name, value in figures.items()))
+    return figures
 
 
 def _say(text: str) -> None:
@@ -304,16 +358,17 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser.option("--nodes", 200, "number of nodes")
     parser.option("--workers", 0, "run this many client workers on three nodes, in place of --nodes", least=0)
     parser.add_argument("--per-process", type=int, metavar="N", help="nodes (1) or workers (50) in each process")
-    victims = "nodes (a quarter) or workers (a tenth) to kill, in whole processes"
+    victims = "nodes (a quarter) or workers (a tenth) to kill, in whole processes; 0 kills no node"
     parser.add_argument("--kill", type=int, metavar="N", help=victims)
     parser.option("--topology", "auto", "of the cluster", choices=("auto", "hyparview", "full-mesh"))
     parser.option("--preset", "lan", "of the failure detector", choices=("local", "lan", "wan"))
     parser.option("--fork", False, "fork the processes from one import, as `fdn up` does")
     parser.option("--features", False, "try tasks, streams, configuration and the dashboard")
+    parser.option("--use", False, "after the formation, every node makes a call and takes a lock")
     parser.option("--tasks", 20_000, "tasks that run during the kill, with --features or --workers", least=1)
     parser.option("--settle", "10s", "pause before the idle measurement", type=duration)
     parser.option("--idle", "10s", "length of the idle measurement", type=duration)
-    parser.option("--timeout", "100s", "limit for the formation, and for the tasks", type=duration)
+    parser.option("--timeout", "100s", "limit for the formation, the tasks, a call, and a lock", type=duration)
     parser.option("--agree-timeout", "10s", "limit for agreeing on the deaths", type=duration)
     parser.option("--join-timeout", "100s", "the nodes' join_timeout_s", type=duration)
     parser.new_folder()
@@ -332,8 +387,8 @@ def _plan_workers(parser: RunParser, options: argparse.Namespace) -> None:
         options.kill = max(1, options.workers // 10)
     if options.tasks < 2 * WAVE:
         parser.error(f"--tasks {options.tasks} is too small for --workers; expected at least {2 * WAVE}")
-    if options.features or options.fork:
-        parser.error("--features and --fork concern members; omit them with --workers")
+    if options.features or options.fork or options.use:
+        parser.error("--features, --fork and --use concern members; omit them with --workers")
     if options.kill < 1 or max(options.kill, options.per_process) >= options.workers:
         parser.error(f"cannot kill {options.kill} of {options.workers} workers: one process must die, and one survive")
     needed = options.workers * (_PROCESS_BYTES / options.per_process + _WORKER_BYTES)
@@ -344,11 +399,11 @@ def _plan_workers(parser: RunParser, options: argparse.Namespace) -> None:
 def _plan_nodes(parser: RunParser, options: argparse.Namespace) -> None:
     if options.kill is None:
         options.kill = max(1, options.nodes // 4)
-    spared = _STORING if options.features else 1
-    if not 0 < options.kill <= options.nodes - spared:
-        parser.error(
-            f"cannot kill {options.kill} of {options.nodes} nodes: at least one must die, and {spared} survive"
-        )
+    spared = _spared_count(options)
+    if options.features and not options.kill:
+        parser.error("--features runs its tasks during a kill; give --kill at least 1")
+    if not 0 <= options.kill <= options.nodes - spared or options.nodes <= spared:
+        parser.error(f"cannot kill {options.kill} of {options.nodes} nodes: {spared} must survive, and one more start")
     needed = options.nodes * (_PROCESS_BYTES / options.per_process + _NODE_BYTES * (options.per_process > 1))
     if needed > psutil.virtual_memory().available:
         parser.error(f"{options.nodes} nodes need {needed / 1e9:.1f} GB of free memory")

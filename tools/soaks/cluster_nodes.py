@@ -5,15 +5,18 @@ import collections
 import json
 import logging
 import os
+import signal
 import sys
+import time
 from typing import Any, Final
 
 import fdn
 from fdn.hosting.process_tuning import settle_process
 
-__all__ = ("TASK_NAMES", "Crowd", "app", "level", "stuck")
+__all__ = ("TASK_NAMES", "USE_SIGNAL", "Crowd", "app", "level", "stuck")
 
 TASK_NAMES: Final = tuple(f"square{number}" for number in range(50))
+USE_SIGNAL: Final = signal.SIGUSR1  # makes each node of the process call a service and take a lock
 _TASK_S: Final = 0.2
 _SWITCH_S: Final = 0.1  # each thread that waits for the shared interpreter lock wakes this often
 _PAUSE_S: Final = 0.5  # between two reports
@@ -66,6 +69,25 @@ class _Changes(logging.Handler):
                 self._loop.call_soon_threadsafe(self.happened.set)
 
 
+async def _use(node: fdn.Node, timeout_s: float) -> dict[str, Any]:
+    """Make one call, and take and release one lock. Return the seconds of each, or the error."""
+    try:
+        began = time.monotonic()
+        reply = await node.call("echo", node.name, timeout=timeout_s)
+        called = time.monotonic()
+        async with node.lock(f"crowd.{node.name}", timeout=timeout_s):
+            pass
+    except fdn.Error as error:
+        return {"error": f"{node.name}: {error!r}"}
+    if reply != node.name:
+        return {"error": f"{node.name} got the reply {reply!r}"}
+    return {"call_s": called - began, "lock_s": time.monotonic() - called}
+
+
+async def _echo(text: str) -> str:
+    return text
+
+
 async def _serve(plan: dict[str, Any]) -> None:
     changes = _Changes()
     logging.getLogger("fdn").addHandler(changes)
@@ -76,6 +98,15 @@ async def _serve(plan: dict[str, Any]) -> None:
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     nodes = [fdn.Node(*[app] * plan["features"], **settings) for settings in plan["nodes"]]
     await asyncio.gather(*(node.start() for node in nodes))
+    if plan["serves"]:
+        nodes[0].serve("echo", _echo)
+    uses: list[asyncio.Task[dict[str, Any]]] = []
+
+    def use() -> None:
+        uses.extend(asyncio.create_task(_use(node, plan["timeout_s"])) for node in nodes)
+        asyncio.gather(*uses).add_done_callback(lambda _: changes.happened.set())
+
+    asyncio.get_running_loop().add_signal_handler(USE_SIGNAL, use)
     known: list[tuple[fdn.Member, ...]] = [()] * len(nodes)
     seen, whole, quiet_s, former_text = [0] * len(nodes), [False] * len(nodes), 0.0, ""
     while True:
@@ -85,6 +116,10 @@ async def _serve(plan: dict[str, Any]) -> None:
                 known[index], seen[index] = members, len(view)
                 whole[index] = all(member.reachable and member.pid for member in view)
         report = {"endpoint": nodes[0].endpoint, "seen": seen, "whole": (is_whole := all(whole))}
+        if plan["serves"]:
+            report["has_leader"] = any(it.standing and it.standing.role == "leader" for it in known[0])
+        if uses and all(task.done() for task in uses):
+            report["uses"] = [task.result() for task in uses]
         if (text := json.dumps(report | changes.counts)) != former_text:
             print(former_text := text, flush=True)
         if is_whole and quiet_s >= _QUIET_S:
