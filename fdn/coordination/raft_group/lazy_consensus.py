@@ -5,6 +5,10 @@ first uses consensus.
 
 The Raft status is a `Standing`, which other nodes read as `Member.standing`. A *rival* is a node of another Raft group.
 An upgrade is *confirmed* once no older version needs to read the stores.
+
+Every node adopts the cluster id and the confirmed version from the others' gossip. A status that differs only by those
+values is an *echo*. In a huge cluster, a node holds its echo back while a log replica gossips the same values: n echoes
+would cost each of n members n updates. If the replicas die, the echoes go out, and prevent a second bootstrap.
 """
 
 import asyncio
@@ -26,6 +30,7 @@ from fdn.runtime.membership.visitors import is_visitor
 from fdn.runtime.parts.upgrade_confirmation import adopted_version, obstacle_to_confirming
 from fdn.scopes.background import TaskSet, cancel, start_task
 from fdn.settings import Settings
+from fdn.topologies.cluster_sizes import HUGE_MEMBERS
 
 if TYPE_CHECKING:
     from fdn.coordination.raft_group.member import ConsensusMember
@@ -34,6 +39,7 @@ __all__ = ("RAFT", "LazyConsensus")
 
 _log = logging.getLogger("fdn.coordination.place")
 _PROBLEM_CHARS_MAX: Final = 600  # problems travel in the gossiped record
+_ADOPTED: Final = ("cluster_id", "first_voters", "confirmed", "restored_at")  # the fields of an echo
 RAFT: Final = "fdn.raft"
 
 
@@ -87,6 +93,8 @@ class LazyConsensus:
         self._problems: dict[str, str] = {}
         # The last arguments of `set_raft_status`, so that any other change can gossip the status again.
         self._last_status: tuple[str, int, tuple[str, ...], bool] = ("", 0, (), False)
+        self._gossiped: Standing | None = None
+        self._holds_echo_back = False
         self.started_member: ConsensusMember | None = None
         self._tasks = TaskSet()
 
@@ -205,29 +213,44 @@ class LazyConsensus:
     ) -> None:
         """Gossip this node's Raft status, if it has changed. `Standing` describes the fields."""
         settings, self._last_status = self.settings, (role, term, voters, has_read_replica)
-        self.control.set_raft_status(
-            Standing(
-                cluster_id=self.identity.cluster_id,
-                role=role,
-                term=term,
-                voters=voters,
-                founds=self.bootstrap.may_bootstrap,
-                expect=settings.expect,
-                aside=self.identity.aside or self.is_retiring or settings.stateless,
-                storage="memory" if self.identity.folder is None else "disk",
-                witness=settings.consensus.witness,
-                copies=has_read_replica,
-                problems=dict(self._problems),
-                retiring=self.is_retiring,
-                confirmed=self.identity.confirmed,
-                stateless=settings.stateless,
-                backs="" if self.identity.cluster_id else self.identity.backs,
-                first_voters=self.first_voters,
-                restored_at=self.identity.restored_at,
-                has_app=self._has_app,
-                # a seed joins only itself
-                visits=self._is_visitor and not (settings.join and self.bootstrap.may_bootstrap),
-            )
+        standing = Standing(
+            cluster_id=self.identity.cluster_id,
+            role=role,
+            term=term,
+            voters=voters,
+            founds=self.bootstrap.may_bootstrap,
+            expect=settings.expect,
+            aside=self.identity.aside or self.is_retiring or settings.stateless,
+            storage="memory" if self.identity.folder is None else "disk",
+            witness=settings.consensus.witness,
+            copies=has_read_replica,
+            problems=dict(self._problems),
+            retiring=self.is_retiring,
+            confirmed=self.identity.confirmed,
+            stateless=settings.stateless,
+            backs="" if self.identity.cluster_id else self.identity.backs,
+            first_voters=self.first_voters,
+            restored_at=self.identity.restored_at,
+            has_app=self._has_app,
+            # a seed joins only itself
+            visits=self._is_visitor and not (settings.join and self.bootstrap.may_bootstrap),
+        )
+        self._holds_echo_back = len(self.members) > HUGE_MEMBERS and self._is_needless_echo(standing)
+        if not self._holds_echo_back:
+            self._gossiped = standing
+        self.control.set_raft_status(standing, gossips=not self._holds_echo_back)
+
+    def _is_needless_echo(self, standing: Standing) -> bool:
+        """Return whether a status adds only adopted values to the gossiped one, and a live log replica gossips them."""
+        if self._gossiped is None or self._gossiped.cluster_id or self.identity.node in standing.first_voters:
+            return False
+        adopted = {name: getattr(standing, name) for name in _ADOPTED}
+        return standing == msgspec.structs.replace(self._gossiped, **adopted) and any(
+            it.standing.role
+            and it.standing.cluster_id == standing.cluster_id
+            and standing.confirmed in ("", it.standing.confirmed)
+            for it in self.members.values()
+            if it.standing is not None and it.status == "alive" and not it.me
         )
 
     # -- control plane callbacks
@@ -242,6 +265,8 @@ class LazyConsensus:
     def on_view(self, view: View) -> None:
         """Adopt the cluster id that members gossip, and note the members that gossip another one."""
         self.members = view.members
+        if self._holds_echo_back:
+            self.set_raft_status(*self._last_status)
         if (
             self._is_visitor
             and self._may_be_visitor

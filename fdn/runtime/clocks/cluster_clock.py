@@ -134,7 +134,7 @@ class ClusterClock:
         self._offsets = self.machine() - monotonic(), 0.0
         self._monotonic = monotonic
         control.layers.append(self)
-        control.on_tick = self._check_for_step
+        control.on_tick.append(self._check_for_step)
 
     async def settle(self) -> None:
         """Wait for the synchronisation with the current members, up to `_REQUEST_TIMEOUT_S`."""
@@ -209,7 +209,7 @@ class ClusterClock:
         # keep the known time, but rebase it, so that only a further step of the own clock is detected
         self._adopt_offset(known_s, monotonic)
         links, references = self._control.links, self._references
-        peers = [it.node for it in references if not it.me and links.is_open(it.node, Channel.COORDINATION)]
+        peers = [it.node for it in references if links.is_open(it.node) or links.is_resting(it.node)]
         former_s = self.last_stored_at - monotonic() - self._skipped_s
         # The own clock counts only if this node is a reference: the list is multiplied by a boolean.
         readings = [ClockReading(own_s, former_s=former_s)] * any(it.me for it in references)
@@ -230,8 +230,10 @@ class ClusterClock:
     async def _read_clock(self, node: str, known_s: float, monotonic: Callable[[], float]) -> ClockReading | None:
         """Request one node's clocks, and return them as offsets. Return None if there is no valid reply."""
         began = monotonic() + self._skipped_s
+        # A dial would lengthen the round trip, which bounds the reading's error.
+        channel = Channel.GOSSIP if self._control.links.is_resting(node) else Channel.COORDINATION
         try:
-            info = await self._control.requests.request(node, "fdn.node.info", None, _REQUEST_TIMEOUT_S)
+            info = await self._control.requests.request(node, "fdn.node.info", None, _REQUEST_TIMEOUT_S, channel)
         except Error:
             return None
         ended = monotonic() + self._skipped_s

@@ -5,11 +5,16 @@ sessions, so a reply to a member travels on the replier's own link. There are fo
 
 - A *kept* link leads to a member that the overlay wants as a neighbour. It redials by itself, and each loss is evidence
   for the failure detector.
-- A *transient* link is opened for a request or probe to any other member, and is closed when idle.
+- A *transient* link is opened for a request or probe to any other member, and is closed when idle. A `coordination`
+  link that is needed again soon is *recurring*, and may idle longer: each renewal of a session would cost two dials.
 - A *seed dial* is a single attempt to reach a bare endpoint, of a seed or of a member declared dead. If the handshake
   succeeds, the connection becomes that node's link. Until then its `peer` is empty.
 - A *claimed-address* link leads to the address in a node's HELLO while membership has another address; see
   `send_to_claimed`.
+
+A neighbour's kept `coordination` link *rests* while it is unused: it is closed, and the next message reopens it.
+ZeroMQ's pings on idle connections would otherwise be most of an idle member's traffic. The `gossip` link stays open,
+and reveals the neighbour's failure meanwhile.
 
 In a *join storm*, many members arrive at once. Their kept links are then *paced*: `MeshPacer` dials them in turn.
 """
@@ -63,8 +68,10 @@ _CLAIMED_LINKS_MAX = 64
 _DIAL_FAILURES_MAX = 1024  # unreachable endpoints whose last failure is remembered
 # The reason given to `LinksOwner.on_link_lost` when a failed dial has dropped queued messages.
 UNDELIVERED = "the dial got no answer"
-_TRANSIENT_MAX = 1024  # transient links at a time
+_TRANSIENT_MAX = 4096  # transient links at a time; a seed or a leader may need two for each member
 _TRANSIENT_IDLE_S = 2.5  # a transient link is closed after this long without a message
+_RECURRING_SWEEPS = 4  # a recurring link is closed after this many sweeps without a message
+_REST_AFTER_S = 10.0  # a kept `coordination` link rests after one to two times this long without a message
 
 
 class LinksOwner(Protocol):
@@ -106,6 +113,9 @@ class ControlLinks:
         owner: Receives the events of all links and sessions.
         is_cluster_slow: Returns whether peers are expected to be slow, as in a join storm. Timeouts are then extended.
         has_joiners: Returns whether joiners wait for admission by this node. Transient links then stay open.
+
+    Attributes:
+        may_rest: Returns whether the `coordination` link to a neighbour may rest. By default no link rests.
     """
 
     def __init__(
@@ -139,11 +149,17 @@ class ControlLinks:
         self._features: dict[str, tuple[str, ...]] = {}  # the features in the WELCOME of each member's gossip link
         self._claimed_links: dict[tuple[str, Channel], Link] = {}  # claimed-address links; see `send_to_claimed`
         self._transient: dict[Link, int] = {}  # transient links, each with its count of sent messages at the last sweep
+        self._recurring: dict[Link, int] = {}  # recurring links, each with its consecutive sweeps without a message
+        self._swept_at: dict[str, float] = {}  # when a sweep has lately closed the `coordination` link to a node
         self._sweeper: asyncio.TimerHandle | None = None
         self._skipped_sweeps = 0
         self._pacer = MeshPacer(loop, rng, self._open)
         # the neighbours to which only the `gossip` link is kept
         self._gossip_only: set[str] = set()
+        self.may_rest: Callable[[str], bool] = lambda node: False
+        self._resting: set[str] = set()  # the neighbours whose `coordination` link rests, or is reopening
+        self._sent_counts: dict[Link, int] = {}  # of the kept `coordination` links, at the last `_rest_unused`
+        self._rest_timer: asyncio.TimerHandle | None = None
         # see `was_paced`
         self._paced: set[str] = set()
         self._slow: set[str] = set()  # endpoints at which the last dial timed out
@@ -186,6 +202,8 @@ class ControlLinks:
             paced: Open the links when `MeshPacer` gives the node its turn, or with the first message.
             gossip_only: Keep only the `gossip` link. The `coordination` link opens on demand, and closes when idle.
         """
+        if gossip_only or endpoints != self._wanted.get(node):
+            self._resting.discard(node)
         if not gossip_only:
             self._gossip_only.discard(node)
         # A neighbour whose `coordination` link is already kept and open is not downgraded to `gossip` only.
@@ -201,7 +219,7 @@ class ControlLinks:
             self._open(node)
 
     def _kept_channels(self, node: str) -> tuple[Channel, ...]:
-        return (Channel.GOSSIP,) if node in self._gossip_only else CONTROL_CHANNELS
+        return (Channel.GOSSIP,) if node in self._gossip_only or node in self._resting else CONTROL_CHANNELS
 
     def _open(self, node: str) -> None:
         """Open the kept links to a wanted node. Replace a link that leads to an outdated endpoint."""
@@ -222,6 +240,8 @@ class ControlLinks:
                 link.redial_now()
         if self.are_open(node):
             self._pacer.done(node)
+        if self.is_open(node):  # a transient link or a seed dial may have become a kept link
+            self._watch_use()
 
     def disconnect(self, node: str, goodbye: str = "") -> None:
         """Close the links to this node, and end its sessions."""
@@ -241,6 +261,7 @@ class ControlLinks:
         self._features.pop(node, None)
         self._close_claimed_links(node)
         self._gossip_only.discard(node)
+        self._resting.discard(node)
         self._paced.discard(node)
         was_waiting = node in self._pacer
         self._pacer.done(node)
@@ -279,12 +300,17 @@ class ControlLinks:
         return False
 
     def reach(self, node: str, channel: Channel, endpoint: str) -> Link | None:
-        """Return the link to a node. Without one, dial `endpoint` for a transient link."""
+        """Return the link to a node. Without one, reopen a resting link, or dial `endpoint` for a transient link."""
         if (node, channel) not in self._links and node in self._pacer:
             self._open(node)
         link = self._links.get((node, channel))
-        if link is None and endpoint and len(self._transient) < _TRANSIENT_MAX:
+        if link is None and channel is Channel.COORDINATION and node in self._resting:
+            link = self._make(node, channel, self._wanted[node][channel.value], kept=True)
+            link.open()
+        elif link is None and endpoint and len(self._transient) < _TRANSIENT_MAX:
             self._mark_transient(link := self._make(node, channel, endpoint, kept=False))
+            if channel is Channel.COORDINATION and self._was_swept_lately(node):
+                self._recurring[link] = 0
             link.open()
         return link
 
@@ -334,6 +360,10 @@ class ControlLinks:
     def leads_to(self, node: str) -> bool:
         """Whether our link to that node is open, or still waits for `MeshPacer` to dial it."""
         return node in self._pacer or self.is_open(node, self._kept_channels(node)[0])
+
+    def is_resting(self, node: str) -> bool:
+        """Whether the `coordination` link to that node is closed only because it was unused."""
+        return node in self._resting
 
     def was_paced(self, node: str) -> bool:
         """Whether the links to that node were requested during a join storm, and have not been lost since."""
@@ -417,7 +447,8 @@ class ControlLinks:
 
     def close(self, goodbye: str) -> None:
         """Close all links with a BYE. The transport stays open."""
-        cancel(self._sweeper)
+        cancel(self._sweeper, self._rest_timer)
+        self._resting.clear()
         self._transient.clear()
         self._pacer.close()
         for link in [*self._links.values(), *self._dials.values(), *self._claimed_links.values()]:
@@ -524,6 +555,9 @@ class ControlLinks:
         self._owner.on_links_changed()
         self._owner.on_handshake(identity, False)
         self._owner.on_link_up(identity.node, link.channel)
+        self._end_rest(link)  # last, because the overlay has not seen the link go down
+        if link.kept and link.channel is Channel.COORDINATION:
+            self._watch_use()
 
     def _adopt_dial(self, link: Link, identity: Identity) -> None:
         """Adopt a seed dial's connection as the node's link.
@@ -547,6 +581,8 @@ class ControlLinks:
     def on_link_refused(self, link: Link, refused: Refused) -> None:
         self._publish(HandshakeRefused(self._loop.time(), link.endpoint, refused.code, refused.reason, inbound=False))
         self._end_turn(link.peer)
+        if self._end_rest(link):
+            self._owner.on_links_changed()
         if refused.code == RefusedCode.ID_TAKEN:
             self._owner.on_id_taken(refused)
         if refused.cluster_id:
@@ -562,6 +598,8 @@ class ControlLinks:
 
     def on_link_lost(self, link: Link, event: ConnectionEvent, was_open: bool, dropped: int) -> None:
         self._end_turn(link.peer)
+        if self._end_rest(link):
+            self._owner.on_links_changed()
         if not link.peer:
             self._slow.discard(link.endpoint)
             if event.kind is EventKind.UNREACHABLE and link.was_connected and len(self._slow) < _DIAL_FAILURES_MAX:
@@ -637,15 +675,58 @@ class ControlLinks:
         self._sweeper = None
         # In a slow cluster, only one sweep in `JOIN_STORM_TIMEOUT_FACTOR` runs. None runs while joiners wait.
         self._skipped_sweeps = (self._skipped_sweeps + 1) % JOIN_STORM_TIMEOUT_FACTOR if self._is_cluster_slow() else 0
+        self._recurring = {link: sweeps for link, sweeps in self._recurring.items() if link in self._transient}
+        self._swept_at = {node: at for node, at in self._swept_at.items() if self._was_swept_lately(node)}
         for link, sent_before in [] if self._skipped_sweeps or self._has_joiners() else list(self._transient.items()):
             sent = -1 if link.connection is None else link.connection.stats().messages_sent
-            if link.connection is not None and sent == sent_before:
-                self._discard(link, "not needed")
-                self._owner.on_links_changed()
-            else:
+            is_idle = link.connection is not None and sent == sent_before
+            if link in self._recurring:
+                self._recurring[link] = self._recurring[link] + 1 if is_idle else 0
+                is_idle = self._recurring[link] >= _RECURRING_SWEEPS
+            if not is_idle:
                 self._transient[link] = sent
+                continue
+            if link.channel is Channel.COORDINATION:
+                self._swept_at[link.peer] = self._loop.time()
+            self._discard(link, "not needed")
+            self._owner.on_links_changed()
         if self._transient:
             self._sweeper = self._loop.call_later(_TRANSIENT_IDLE_S, self._sweep)
+
+    def _was_swept_lately(self, node: str) -> bool:
+        swept_at = self._swept_at.get(node)
+        return swept_at is not None and self._loop.time() - swept_at < _RECURRING_SWEEPS * _TRANSIENT_IDLE_S
+
+    def _watch_use(self) -> None:
+        if self._rest_timer is None:
+            self._rest_timer = self._loop.call_later(_REST_AFTER_S, self._rest_unused)
+
+    def _rest_unused(self) -> None:
+        """Close the kept `coordination` links that have sent nothing since the last call."""
+        self._rest_timer = None
+        before, self._sent_counts = self._sent_counts, {}
+        for node in self._wanted.keys() - self._resting - self._gossip_only:
+            link = self._links.get((node, Channel.COORDINATION))
+            if link is not None and link.connection is not None:
+                self._sent_counts[link] = link.connection.stats().messages_sent
+        unused = [link for link, sent in self._sent_counts.items() if sent == before.get(link)]
+        for link in [] if self._is_cluster_slow() else sorted(unused, key=lambda it: it.peer):
+            if self.are_open(link.peer) and self.may_rest(link.peer):
+                self._resting.add(link.peer)
+                del self._sent_counts[link]
+                self._discard(link, "not needed")
+        if self._sent_counts:
+            self._watch_use()
+
+    def _end_rest(self, link: Link) -> bool:
+        """Count a reopened `coordination` link as kept again, once its dial has ended. Return whether it had rested.
+
+        Until then, the neighbour stays reachable by its `gossip` link alone.
+        """
+        if link.peer not in self._resting or link is not self._links.get((link.peer, Channel.COORDINATION)):
+            return False
+        self._resting.remove(link.peer)
+        return True
 
     def _discard(self, link: Link, goodbye: str = "") -> None:
         """Close and forget a link that is not kept."""

@@ -100,7 +100,7 @@ class ControlPlane:
 
     Attributes:
         layers: The layers above this plane, in the order in which they get views and messages.
-        on_tick: Called when a timer has woken the loop, at most once per probe timeout.
+        on_tick: Callbacks for when a timer has woken the loop, called at most once per probe timeout.
         decider: Commits a value to consensus. The default reports that the cluster has no consensus.
     """
 
@@ -125,7 +125,7 @@ class ControlPlane:
         self._loop = loop
         self._rng = rng
         self._data_side = data_side
-        self._pump = CorePump(loop, self._on_settled)
+        self._pump = CorePump(loop, self._on_settled, has_pure_cores=True)
         self._views = ViewPacer(self._pump, self._publish_view, data_side.fact, self._is_starved_now)
         self.fact = self.publish_fact = self._views.publish_fact  # publishes a fact on the user's loop
         self.links = ControlLinks(
@@ -163,7 +163,7 @@ class ControlPlane:
         self._driven: dict[str, DrivenCore[Any]] = {}
         self._own = OwnRecord(settings.data, loop, data_side, self._publish_record, adapts=settings.adapts_topology)
         self.layers: list[ControlLayer] = []
-        self.on_tick: Callable[[], None] = lambda: None
+        self.on_tick: list[Callable[[], None]] = []
         # `done(0, "")` means no revision and no failure: the cluster has no consensus.
         self.decider: TopologyDecider = lambda key, value, timeout_s, done: done(0, "")
         sender = MemberSender(self._claims, self.links, self.bulk)
@@ -242,11 +242,12 @@ class ControlPlane:
         """Publish this node's encoded services and subscriptions, and whether it is draining."""
         self._own.offer(offers, draining)
 
-    def set_raft_status(self, standing: Standing) -> None:
-        """Publish this node's role in consensus, in its record and in its handshakes."""
+    def set_raft_status(self, standing: Standing, *, gossips: bool = True) -> None:
+        """Publish this node's role in consensus in its handshakes, and, if `gossips`, in its record."""
         self._greeter.cluster_id = standing.cluster_id
         self._greeter.restored_at = standing.restored_at
-        self._own.set_raft_status(standing)
+        if gossips:
+            self._own.set_raft_status(standing)
 
     def publish_part(self, name: str, data: bytes) -> None:
         """Gossip a part's bytes in this node's record."""
@@ -668,7 +669,8 @@ class ControlPlane:
         self._own.on_wake()
         if (now := self._loop.time()) >= self._load_due_at:
             self._load_due_at = now + self._ack_timeout_s
-            self.on_tick()
+            for callback in self.on_tick:
+                callback()
             was_overloaded, self._was_overloaded = self._was_overloaded, self._is_overloaded()
             if was_overloaded and self._was_overloaded:  # a single sample may just catch timers that fire together
                 self._feed(SWIM, swim.CpuStarved())

@@ -49,6 +49,8 @@ class DrivenCore(Generic[_Input]):
     Attributes:
         waits_until: The core's ticks are deferred until this time, because the loop was late or has more urgent work.
         slack_s: See `CorePump.drive`.
+        deadline: The core's last known deadline.
+        is_fed: Whether the core has had an input since, so that `deadline` may be outdated.
     """
 
     def __init__(
@@ -64,6 +66,8 @@ class DrivenCore(Generic[_Input]):
         self.slack_s = 0.0
         self._pump = pump
         self.core = core
+        self.deadline: float | None = None
+        self.is_fed = True
         self._carry_out = carry_out
         self._after = after
 
@@ -73,6 +77,7 @@ class DrivenCore(Generic[_Input]):
 
     def feed_now(self, input: _Input) -> None:
         """Process an input and its effects at once, ahead of the queue. Call it only inside a step of the pump."""
+        self.is_fed = True
         for effect in self.core.handle(input, self._pump.loop.time()):
             self._carry_out(effect)
         self._after()
@@ -81,6 +86,7 @@ class DrivenCore(Generic[_Input]):
         """Process several inputs as `feed_now` does, and call `after` only once."""
         now = self._pump.loop.time()
         for input in inputs:
+            self.is_fed = True
             for effect in self.core.handle(input, now):
                 self._carry_out(effect)
         self._after()
@@ -92,12 +98,16 @@ class CorePump:
     Args:
         loop: Supplies the time and the timer.
         settled: Called whenever the queue has become empty. Inputs that it feeds are processed too.
+        has_pure_cores: Whether only inputs change the cores' deadlines. Only the fed cores are then queried.
 
     Attributes:
         on_wake: Called first whenever the timer has woken the loop, for work that needs no timer of its own.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, settled: Callable[[], None]) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, settled: Callable[[], None], *, has_pure_cores: bool = False
+    ) -> None:
+        self._has_pure_cores = has_pure_cores
         self.loop = loop
         self._settled = settled
         self.on_wake: Callable[[], None] = lambda: None
@@ -177,7 +187,10 @@ class CorePump:
 
     def _due(self, driven: DrivenCore[Any]) -> float | None:
         """Return when a core's next tick is due. Return None if it has no deadline, or is deferred indefinitely."""
-        due = driven.core.next_deadline()
+        if driven.is_fed or not self._has_pure_cores:
+            driven.deadline = driven.core.next_deadline()
+            driven.is_fed = False
+        due = driven.deadline
         return None if due is None or driven.waits_until == math.inf else max(due, driven.waits_until)
 
     def _cancel_timer(self) -> None:

@@ -15,8 +15,11 @@ def is_overloaded() -> bool:
     It reads the instantaneous count, because the load average would follow a join storm too late.
     """
     try:
-        with open("/proc/loadavg", "rb", buffering=0) as file:
-            runnable = int(file.read(128).split()[3].partition(b"/")[0])
+        descriptor = os.open("/proc/loadavg", os.O_RDONLY)  # a file object would double the cost
+        try:
+            runnable = int(os.read(descriptor, 128).split()[3].partition(b"/")[0])
+        finally:
+            os.close(descriptor)
     except (OSError, ValueError, IndexError):
         return False
     return runnable > RUNNABLE_PER_CORE * _CORES

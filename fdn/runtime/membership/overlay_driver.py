@@ -30,6 +30,7 @@ from fdn.topologies.static import StaticOverlay
 from fdn.topologies.swim import MemberChanged, MemberClaim, Status
 from fdn.topologies.switching import Shape
 from fdn.topologies.switching.messages import AnnounceDecision
+from fdn.transports.channel import Channel
 
 __all__ = ("OVERLAY", "OVERLAY_FEATURE", "OverlayDriver", "OverlayOwner", "shape_named")
 
@@ -93,6 +94,8 @@ class OverlayDriver:
         self._rng = rng
         self.members: dict[NodeId, MemberClaim] = {}
         self._pinned: frozenset[NodeId] = frozenset()
+        # Across sites, a dial takes long, and the `gossip` link is pinged too rarely to stand in for the other link.
+        links.may_rest = lambda node: settings.pace != "wan" and node not in self._pinned
         self._core = switching.OverlaySwitcher(
             me.subject,
             Shape.FULL_MESH if settings.topology == "auto" else Shape(settings.topology),
@@ -165,7 +168,9 @@ class OverlayDriver:
             self._driven.feed(overlay.Pinned(pins))
             # A pinned neighbour may have only a `gossip` link so far. `connect` makes its `coordination` link kept too.
             for node in sorted(pinned & living.keys()):
-                if self._links.is_wanted(node) and not self._links.is_open(node):
+                if self._links.is_resting(node):
+                    self._links.reach(node, Channel.COORDINATION, "")
+                elif self._links.is_wanted(node) and not self._links.is_open(node):
                     self._links.connect(node, living[node].endpoints)
 
     async def switch(self, name: str) -> dict[str, Any]:

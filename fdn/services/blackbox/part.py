@@ -7,9 +7,11 @@ is stuck.
 
 import asyncio
 import collections
+import math
 import os
 import resource
 import sys
+import weakref
 from typing import Any, Final
 
 import msgspec
@@ -27,10 +29,14 @@ __all__ = ("BlackBoxPart",)
 _PROTOCOL: Final = "fdn.blackbox"
 _MEMORY_STEP: Final = 5  # intervals between two retained points of the memory curve
 _JOIN_STORM_STEP: Final = 30  # intervals between two boxes during a join storm, when all members are slow
+_REFRESH_STEP: Final = 30  # intervals between two boxes while nothing changes
+_SLACK_SHARE: Final = 0.5  # of an interval: how long an idle node's tick may wait for another timer's wake-up
 _MEMORY_POINTS: Final = 30
 _TASKS_MAX: Final = 200
 _STACKS_MAX: Final = 16
 _FRAMES_MAX: Final = 8
+# by user's loop: the loop time of the latest `_busy_stacks`, and its result
+_recent_stacks: Final = weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, tuple[float, list[FoldedStack]]]()
 
 
 class _NotableSpan(msgspec.Struct):
@@ -59,24 +65,34 @@ class _BoxQuery(ClusterQuery):
 
 
 class BlackBoxPart(Part):
-    """Sends a box when its stacks, spans, memory or recipients have changed, and otherwise every fifth interval."""
+    """Sends a box when its stacks, spans, memory or recipients have changed, and otherwise every 30th interval."""
 
     async def start(self) -> None:
         self._settings = self.kernel.settings.section("debug")
         self._boxes: dict[tuple[str, int], bytes] = {}  # by node id and generation, the newest last
+        # loop time, resident bytes
         self._memory: collections.deque[tuple[float, int]] = collections.deque(maxlen=_MEMORY_POINTS)
         # a fingerprint of the last box that was sent
         self._sent: object = None
         self._view: object = None  # the view from which the recipients were chosen
         self._recipients: list[str] = []
         self._timer: asyncio.TimerHandle | None = None
+        self._ticks = 0
+        self._due_at = math.inf  # of the next tick
 
     def on_ready(self) -> None:
         if self._settings.blackbox_interval_s:
-            self._tick(0)
+            self._due_at = self.kernel.host.loop.time()
+            self.kernel.control.on_tick.append(self._tick_if_due)
+            self._tick()
 
     async def close(self) -> None:
+        self._due_at = math.inf
         cancel(self._timer)
+
+    def on_lost(self, node: str, detail: str) -> None:
+        if node in self._recipients:  # the box may be lost with the link, or with the recipient's process
+            self._sent = None
 
     def on_message(self, sender: str, protocol: str, body: msgspec.Raw | bytearray) -> None:
         members = self.kernel.control.last_view.members
@@ -115,32 +131,48 @@ class BlackBoxPart(Part):
                 runs[run]["held_by"].append(holder)
         return {"boxes": list(runs.values()), **coverage}
 
-    def _tick(self, count: int) -> None:
-        """Schedule the next tick, and send a box if one is due. `count` is the number of this tick."""
+    def _tick_if_due(self) -> None:
+        if self.kernel.host.loop.time() >= self._due_at:
+            self._tick()
+
+    def _tick(self) -> None:
+        """Send a box if one is due, and schedule the next tick. After a tick without a box, the next one may wait."""
+        loop, interval_s = self.kernel.host.loop, max(0.05, self._settings.blackbox_interval_s)
+        cancel(self._timer)
+        self._due_at = max(self._due_at + interval_s, loop.time() + (1 - _SLACK_SHARE) * interval_s)
+        sent = self._sent
+        try:
+            self._update(self._ticks)
+        finally:
+            self._ticks += 1
+            slack_s = _SLACK_SHARE * interval_s if self._sent is sent else 0.0
+            self._timer = loop.call_at(self._due_at + slack_s, self._tick)
+
+    def _update(self, count: int) -> None:
+        """Send a box if it differs from the last one. `count` is the number of this tick."""
         kernel = self.kernel
-        self._timer = kernel.host.loop.call_later(max(0.05, self._settings.blackbox_interval_s), self._tick, count + 1)
         if count % _JOIN_STORM_STEP and kernel.control.is_join_storm():
             return
         if (view := kernel.control.last_view) is not self._view:
             self._view, self._recipients = view, self._choose_recipients()
-        recipients, now, resident = self._recipients, kernel.wall(), _resident_bytes()
+        recipients, now, resident = self._recipients, kernel.loop.time(), _resident_bytes()
         memory = [*self._memory, (now, resident)]
         if count % _MEMORY_STEP == 0:
             self._memory.append((now, resident))
         # a machine that lacks processors builds a box only every `_MEMORY_STEP` ticks
         if not recipients or (count % _MEMORY_STEP and kernel.control.is_starved()):
             return
-        stacks = [stack for stack in folded_stacks(kernel.loop, _TASKS_MAX) if not stack.idle][:_STACKS_MAX]
-        for stack in stacks:
-            del stack.frames[:-_FRAMES_MAX]
-        # `offset_s` converts the spans' loop times to wall times
-        notable, offset_s = list(kernel.recorder.spans.notable), now - kernel.loop.time()
-        # memory counts in steps of 4 MiB, and the last element changes every `_MEMORY_STEP` ticks
-        fingerprint = recipients, stacks, notable[-1:], resident >> 22, count // _MEMORY_STEP
+        stacks = _busy_stacks(kernel.loop, age_s_max=self._settings.blackbox_interval_s / 4)
+        notable = list(kernel.recorder.spans.notable)
+        # memory counts in steps of 4 MiB, and the last element changes every `_REFRESH_STEP` ticks
+        fingerprint = recipients, stacks, notable[-1:], resident >> 22, count // _REFRESH_STEP
         if fingerprint == self._sent:
             return
         self._sent = fingerprint
-        box = _Box(now, memory, list(stacks), [], generation=kernel.identity.generation)
+        # `offset_s` converts loop times to wall times. It is read late, because a read can synchronise the clock.
+        offset_s = kernel.wall() - now
+        curve = [(at + offset_s, size) for at, size in memory]
+        box = _Box(now + offset_s, curve, list(stacks), [], generation=kernel.identity.generation)
         # the newest first, so that shortening drops the oldest
         for entry in reversed(notable):
             meter, began, seconds, *_, failure = entry
@@ -164,6 +196,20 @@ class BlackBoxPart(Part):
         own_host = host(me)
         # `node < me` puts the ids after this node's first, and then wraps around
         return sorted(able, key=lambda node: (host(node) == own_host, node < me, node))[:2]
+
+
+def _busy_stacks(loop: asyncio.AbstractEventLoop, age_s_max: float) -> list[FoldedStack]:
+    """Return the busy stacks of this process's threads and of the tasks of `loop`.
+
+    The nodes of one loop share a recent result. Otherwise each of n nodes would walk the threads of all n.
+    """
+    taken_at, stacks = _recent_stacks.get(loop, (-math.inf, []))
+    if loop.time() - taken_at >= age_s_max:
+        stacks = [stack for stack in folded_stacks(loop, _TASKS_MAX) if not stack.idle][:_STACKS_MAX]
+        for stack in stacks:
+            del stack.frames[:-_FRAMES_MAX]
+        _recent_stacks[loop] = loop.time(), stacks
+    return stacks
 
 
 def _resident_bytes() -> int:

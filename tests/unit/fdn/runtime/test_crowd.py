@@ -205,3 +205,20 @@ async def test_a_member_that_joins_another_cluster_waits_for_its_member_list(mon
         monkeypatch.setattr(ControlPlane, "_dispatch", take_in_late)
         await cluster[0].join(seed.endpoint)
         assert len(cluster[0]._control.view().members) == 4
+
+
+@virtual
+async def test_a_huge_cluster_echoes_its_cluster_id_only_once_the_log_replicas_are_dead(monkeypatch):
+    monkeypatch.setattr("fdn.coordination.raft_group.lazy_consensus.HUGE_MEMBERS", 2)
+    async with Cluster(1) as cluster:
+        first, *others = cluster[0], await cluster.start(stateless=True), await cluster.start(stateless=True)
+        await cluster.advance(2)
+        versions = [first._control.record_version(node.id) for node in others]
+        async with others[0].lock("job"):
+            await cluster.advance(5)
+        cluster_id = first._identity.cluster_id
+        assert {node._identity.cluster_id for node in others} == {cluster_id} != {""}
+        assert {node._control._greeter.cluster_id for node in others} == {cluster_id}
+        assert [first._control.record_version(node.id) for node in others] == versions
+        cluster.kill(first)
+        await until(lambda: others[0]._control.last_view.members[others[1].id].standing.cluster_id == cluster_id)

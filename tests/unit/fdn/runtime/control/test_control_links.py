@@ -627,3 +627,15 @@ async def test_closing_sends_goodbye_on_every_link():
     assert rig.seeds == []
     assert rig.links.link_stats() == {}
     rig.links.close("leaving")
+
+
+@virtual
+async def test_a_transient_link_with_a_recurring_message_is_dialled_only_twice():
+    network = MemoryNetwork()
+    rig, peer = Rig(network), Both(network)
+    for _ in range(10):
+        rig.links.send(peer.node, COORDINATION, Envelope(Kind.CORE, "fdn.test"), peer.endpoints["coordination"])
+        await asyncio.sleep(5.1)
+    assert len(rig.of(LinkUp)) == 2
+    await asyncio.sleep(10)
+    assert not rig.links.has(peer.node)
