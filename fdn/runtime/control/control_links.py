@@ -71,6 +71,10 @@ UNDELIVERED = "the dial got no answer"
 _TRANSIENT_MAX = 4096  # transient links at a time; a seed or a leader may need two for each member
 _TRANSIENT_IDLE_S = 2.5  # a transient link is closed after this long without a message
 _RECURRING_SWEEPS = 4  # a recurring link is closed after this many sweeps without a message
+# A resting link's dial outlasts the silence that an open link would: a pause by its timeout, and a cut by its redials.
+_REOPEN_TIMEOUT_FACTOR = 3
+_REOPEN_REDIAL_S = 0.5
+_REOPEN_REDIALS = 10
 _REST_AFTER_S = 10.0  # a kept `coordination` link rests after one to two times this long without a message
 
 
@@ -307,6 +311,7 @@ class ControlLinks:
         if link is None and channel is Channel.COORDINATION and node in self._resting:
             link = self._make(node, channel, self._wanted[node][channel.value], kept=True)
             link.open()
+            self._loop.call_later(_REOPEN_REDIAL_S, self._redial_reopening, link, _REOPEN_REDIALS)
         elif link is None and endpoint and len(self._transient) < _TRANSIENT_MAX:
             self._mark_transient(link := self._make(node, channel, endpoint, kept=False))
             if channel is Channel.COORDINATION and self._was_swept_lately(node):
@@ -527,10 +532,14 @@ class ControlLinks:
             loop=self._loop,
             rng=self._rng,
         )
-        link.timeout_factor = lambda: (
-            JOIN_STORM_TIMEOUT_FACTOR if endpoint in self._slow or self._is_cluster_slow() else 1
-        )
+        link.timeout_factor = lambda: self._timeout_factor(link)
         return link
+
+    def _timeout_factor(self, link: Link) -> int:
+        """Return the factor on `links.handshake_timeout_s` for one dial."""
+        if link.endpoint in self._slow or self._is_cluster_slow():
+            return JOIN_STORM_TIMEOUT_FACTOR
+        return _REOPEN_TIMEOUT_FACTOR if link.was_connected and self._is_reopening(link) else 1
 
     def on_link_open(self, link: Link, welcome: Welcome) -> None:
         self._slow.discard(link.endpoint)
@@ -718,12 +727,22 @@ class ControlLinks:
         if self._sent_counts:
             self._watch_use()
 
+    def _is_reopening(self, link: Link) -> bool:
+        return link.peer in self._resting and link is self._links.get((link.peer, Channel.COORDINATION))
+
+    def _redial_reopening(self, link: Link, redials_left: int) -> None:
+        """Dial again if TCP has not connected, and keep the waiting messages. A failed dial would drop them."""
+        if self._is_reopening(link) and not link.was_connected and self.is_open(link.peer, Channel.GOSSIP):
+            link.reroute(self._transport)
+            if redials_left > 1:
+                self._loop.call_later(_REOPEN_REDIAL_S, self._redial_reopening, link, redials_left - 1)
+
     def _end_rest(self, link: Link) -> bool:
         """Count a reopened `coordination` link as kept again, once its dial has ended. Return whether it had rested.
 
         Until then, the neighbour stays reachable by its `gossip` link alone.
         """
-        if link.peer not in self._resting or link is not self._links.get((link.peer, Channel.COORDINATION)):
+        if not self._is_reopening(link):
             return False
         self._resting.remove(link.peer)
         return True

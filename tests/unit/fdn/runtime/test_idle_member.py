@@ -47,6 +47,19 @@ async def test_a_request_reopens_a_resting_link_while_its_peer_stays_reachable()
             await cluster.advance(RESTED_S)
 
 
+@pytest.mark.parametrize("fault", ["pause", "cut"])
+@virtual
+async def test_a_request_on_a_resting_link_outlasts_a_short_silence(fault):
+    async with Cluster(2, preset="lan") as cluster:
+        one, two = cluster.nodes
+        await cluster.advance(RESTED_S)
+        cluster.pause(two) if fault == "pause" else cluster.partition([one], [two])
+        request = asyncio.ensure_future(one._control.ping(two.id, Channel.COORDINATION, 10))
+        await cluster.advance(3)
+        cluster.resume(two) if fault == "pause" else cluster.heal()
+        await request
+
+
 @virtual
 async def test_a_resting_link_that_cannot_reopen_makes_its_peer_unreachable():
     async with Cluster(3, preset="lan") as cluster:
