@@ -213,6 +213,7 @@ RUNS = {
         {"rates.pub.ratio": 0.4, "tunnel.one_way_100_b.ratio": 0.4, "dropped": 0, "growth_mb": 11},
     ),
     "benches.isolation": (ones("alone_per_s waiting_ticks ratio"), {"waiting_ticks": 0, "ratio": 0.79}),
+    "benches.peers.messaging": ({"rows": [{"fdn": 9, "nats": 8}]}, {"rows.0.fdn": 0, "rows.0.nats": 0, "rows": []}),
     "benches.polyglot": (
         {"tasks_per_s": {"fdn": {"loaded": 9}}, "to_bullmq": {"fdn": {"loaded": 1}}},
         {"tasks_per_s.fdn.loaded": 0, "to_bullmq": {}},

@@ -27,6 +27,7 @@ BENCHES: Final = {
     "foundation": "foundation_overhead",
     "isolation": "isolation",
     "model": "model_bench",
+    "nats": "peers.messaging",
     "parts": "part_costs",
     "polyglot": "polyglot",
     "roadmap": "roadmap.command",

@@ -87,7 +87,8 @@ def _machine(results: Results) -> list[str]:
 
 def _side_by_side(figure: str, title: str, digits: int = 0) -> Callable[[Results], list[str]]:
     def make(results: Results) -> list[str]:
-        rows = [row for row in results["messages"]["rows"] if row["figure"] == figure]
+        # The manual takes its figures of NATS only from `bench nats`, so that they have one set-up.
+        rows = [row for row in results["messages"]["rows"] if row["figure"] == figure and row["who"] != "nats"]
         sizes = list(dict.fromkeys(row["size"] for row in rows))
         found = {(row["who"], row["size"]): row for row in rows}
 
