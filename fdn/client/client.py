@@ -220,7 +220,7 @@ class Client(ClientMethods):
         Args:
             target: `service.method`, or the name of a function service. Append `@NODE` to pick a node by name or id.
             payload: The handler's argument: plain values, a dataclass, a `msgspec.Struct` or a pydantic model.
-            items: A request stream for the handler. A call with `items` is never retried.
+            items: A request stream for the handler. A call with `items` is never retried, and uses the channel `data`.
             timeout: The time limit for all attempts together. None uses the client's timeout.
             headers: Baggage for the handler and for every message that the handler sends.
             retry: Retries after transient errors, including a lost node. The handler may then run more than once.
@@ -272,7 +272,7 @@ class Client(ClientMethods):
             )
             return result if convert is None else convert(result)
         pending = await self._run_steps(
-            self._open_streaming_call(target, payload, timeout, headers, retry, send_options)
+            self._open_streaming_call(target, payload, timeout, headers, retry, channel, send_options)
         )
         feeding = self._feed(pending, items)
         try:

@@ -149,12 +149,18 @@ class Driver:
         timeout: Duration | None,
         headers: Any,
         retry: object,
+        channel: str,
         send_options: dict[int, Any],
     ) -> Steps[Pending]:
         """Return the steps that send a call with a request stream."""
         # `retry` is an `fdn.Retry`, a number or None.
         if getattr(retry, "attempts", retry):
             self._report_ignored(f"the call of {target}", "retry= has no effect, because items cannot be sent twice")
+        if channel != "data":  # only a warning, also under `strict`: released programs make such calls
+            from fdn.warnings.messages import MESSAGE_OPTION_IGNORED
+
+            detail = "channel= has no effect, because items travel only on the channel data"
+            self._warnings.warn(MESSAGE_OPTION_IGNORED, f"the channel of the call of {target}", detail)
         return self._operations.open(
             target,
             payload,

@@ -196,7 +196,8 @@ class Client(CoordinationDriver["ClientClaim"], BlockingClientVerbs):
                 )
             )
             return result if convert is None else convert(result)
-        pending = self._run_steps(self._open_streaming_call(target, payload, timeout, headers, retry, send_options))
+        opening = self._open_streaming_call(target, payload, timeout, headers, retry, channel, send_options)
+        pending = self._run_steps(opening)
         try:
             run_at_once(lambda: send_items(self, pending, items))
             result = self._run_steps(self._operations.wait_for_reply(pending))

@@ -72,6 +72,17 @@ async def test_options_without_an_effect(strict, caplog):
             await client.publish("a", 1, delivery="at_least_once")
 
 
+@virtual
+async def test_a_channel_beside_items_is_reported_and_never_refused(caplog):
+    async def count(items: AsyncIterator[int]) -> int:
+        return len([item async for item in items])
+
+    async with Cluster(1) as cluster, cluster.client(strict=True) as client:
+        cluster[0].serve("count", count)
+        with reported(caplog, "message_option_ignored", False):
+            assert await client.call("count", items=[1], channel="coordination") == 1
+
+
 @pytest.mark.parametrize("sender", [0, 1])
 @virtual
 async def test_an_acknowledged_cast_to_a_clients_service(sender, caplog):
