@@ -82,7 +82,7 @@ from fdn.transports.limits import Limits
 from fdn.transports.transport import Transport
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Identity
-from fdn.transports.wire.runs import EVENT_RUNS, HEADER_RUNS
+from fdn.transports.wire.runs import CAST_RUNS, EVENT_RUNS, HEADER_RUNS
 from fdn.warnings.log import WarningLog
 
 if TYPE_CHECKING:
@@ -281,7 +281,7 @@ class Assembly:
             identity,
             settings_digest,
             credit,
-            features=(*DATA_FEATURES, HANDLED, MATCH, EVENT_RUNS, HEADER_RUNS, "subscription_end"),
+            features=(*DATA_FEATURES, HANDLED, MATCH, CAST_RUNS, EVENT_RUNS, HEADER_RUNS, "subscription_end"),
             probe=self._shared_memory.checked_probe,
             sees=self._shared_memory.sees,
             bulk=settings.data.bulk_window_bytes,

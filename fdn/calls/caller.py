@@ -538,7 +538,11 @@ class Caller(PendingCalls):
         self._leave_run()  # otherwise `_count_run` would count these casts again
         to, expires_at = route.to, 0.0 if scope is None else expiry_of(scope)
         began = self._now()
-        rest, longest = iter(bodies), max(map(len, bodies))
+        forwarded = 0
+        # A run has no trace and no expiry. If a client of this node serves it, it goes on as a run.
+        if len(bodies) > 1 and route.only == self._node and (workers := self.workers_of(to)) is not None:
+            forwarded = workers.forward_run(self._node, bodies, None if scope is None else scope.headers)
+        rest, longest = iter(bodies[forwarded:]), max(map(len, bodies))
         for body in rest:
             connection = connections.get(route.only or route.next())
             if connection is not None and scope is None:

@@ -8,6 +8,9 @@ service.
 A call that this node's own gateway has switched needs no job of the dispatcher, because the gateway holds its deadline
 and its reply route. It gets a job when either side promotes it, so the task-based path never sees a call without a job.
 
+A *run* is consecutive casts in one envelope. While nothing waits here, a run goes on to a name's only client as a run,
+and its casts get no jobs. Otherwise each cast becomes a job, so the order and the limits have one implementation.
+
 Casts have no reply, so nothing slows them to a client's pace, and a client's queue holds 1,024. A client with the
 feature `event_runs` stops reading while it is behind. For any other client, the node buffers a burst, and sends it in
 paced *rounds*. Pings follow each round, because rounds that pile up in the connection would reach the client's queue
@@ -23,7 +26,8 @@ module.
 
 import asyncio
 import collections
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from fdn.calls.serving_clients import ServingClient, ServingClients
@@ -34,13 +38,14 @@ from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.jobs import SMALL_JOB_BYTES_MAX, CallJob, Job, scope_of
 from fdn.handlers.worker_tasks import GRACE_S, WorkerTasks
 from fdn.messages.conflation import LATEST
+from fdn.messages.payloads import encode
 from fdn.runtime.data.data_plane import NoTicket, Origin
 from fdn.runtime.data.outlets import send_to_client
 from fdn.scopes.background import start_task
 from fdn.scopes.context import Scope, inherited_meta, set_scope
 from fdn.transports.parcel import Body
-from fdn.transports.wire.envelope import Envelope, MetaKey
-from fdn.transports.wire.runs import EVENT_RUNS
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+from fdn.transports.wire.runs import CAST_RUNS, EVENT_RUNS
 
 __all__ = ("ClientJobs",)
 
@@ -50,7 +55,12 @@ _ROUND_CASTS_MIN: Final = 64
 _PINGS: Final = 2  # after each round: a client needs two loop iterations to begin and end the handlers
 _PING_TIMEOUT_S: Final = 0.5  # for one ping
 _BUFFER_FACTOR: Final = 16  # times `concurrency`: the number of jobs of a burst that the node buffers
+# The size of one RUN to a client. It is that of a batch of single casts, on which a client's read pauses rely.
+_RUN_CASTS_MAX: Final = 128
+_RUN_BYTES_MAX: Final = 16 * 1024
 # Plain numbers: looking up an enum member costs as much as making an envelope.
+_RUN: Final = int(Kind.RUN)
+_HEADERS: Final = int(MetaKey.HEADERS)
 _ORIGIN: Final = int(MetaKey.ORIGIN)
 _PARENT_SPAN: Final = int(MetaKey.PARENT_SPAN)
 _WINDOW: Final = int(MetaKey.WINDOW)
@@ -167,6 +177,30 @@ class ClientJobs(WorkerTasks):
         if is_first:
             self._wake_one()
         return forwarded.ensure_job
+
+    def forward_run(self, peer: str, bodies: Sequence[Body], headers: Mapping[str, str] | None) -> int:
+        """Send the first casts of a run to the client at once, and return their number. The others need jobs."""
+        clients = self._clients
+        # Several clients share the casts one by one, so that a burst is balanced among them.
+        if len(clients.providers) != 1 or CAST_RUNS not in clients.providers[0].session.hello.features:
+            return 0
+        if self._jobs or self._unsent or self._tasks or self._closing:  # a job with a task may still be unsent
+            return 0
+        provider = clients.providers[0]
+        session = provider.session
+        meta = {_ORIGIN: peer, _HEADERS: headers} if headers else {_ORIGIN: peer}
+        step, sent = min(_RUN_CASTS_MAX, _RUN_BYTES_MAX // max(map(len, bodies))), 0
+        with contextlib.suppress(BadRequest):  # the job of the cast that the client cannot read reports it
+            while step > 1 and sent < len(bodies) and provider.load() < 1:
+                part = bodies[sent : sent + step]
+                run = Envelope(_RUN, self._name, 0, 0, meta, encode(part))
+                if not send_to_client(session.listener, session.source, session.hello.features, run):
+                    break
+                provider.window.on_sent(sum(map(len, part)), len(part))
+                sent += len(part)
+        clients.service.counts.casts += sent
+        self._dispatcher.recorder.tables["cast.in"][self._name].untimed += sent
+        return sent
 
     def make_job(self, forwarded: _ForwardedJob) -> Job:
         """Give a call of `begin_local` the job and the deadline that any other call has."""

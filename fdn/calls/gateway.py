@@ -228,10 +228,11 @@ class Gateway:
     def forward_run(self, origin: Origin, run: Envelope) -> int:
         """Send the casts of a client's RUN at once. Return their number, or 0 if they must be forwarded singly."""
         assert isinstance(origin, Session)
-        if (route := self._fast_route(origin, run, self._now())) is None:
+        now = self._now()
+        if (route := self._fast_route(origin, run, now)) is None:
             return 0
-        bodies = bodies_of(run)
-        return len(bodies) if self._caller.forward_casts(route, bodies, None) else 0
+        bodies, scope = bodies_of(run), one_way_scope(run.meta, 0, now) if run.meta else None
+        return len(bodies) if self._caller.forward_casts(route, bodies, scope) else 0
 
     def forward_reply(self, forwarded: _ForwardedCall, body: Body) -> bool:
         """See `SwitchedCall.forward_reply`."""

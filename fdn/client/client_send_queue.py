@@ -3,7 +3,7 @@
 The queue outlives connections: a call, cast or event that was not sent on one connection is sent on the next.
 
 Consecutive casts or events to one target without meta share one entry. They are sent as one RUN envelope if the node
-accepts those (section 4.16). So are consecutive events whose meta holds only the same headers.
+accepts those (section 4.16). So are consecutive messages whose meta holds only the same headers.
 
 A body above the node's frame limit is sent in chunks. It stays first in the queue until its last chunk is sent.
 
@@ -130,7 +130,7 @@ class ClientSendQueue:
         has_one_way: Whether a cast or an event was ever queued.
         is_throttled: Whether the overload throttle stalls the messages that need credit.
         takes_runs: Whether the connected node accepts RUN envelopes on this channel.
-        takes_header_runs: Whether the node also accepts a RUN of events with headers.
+        takes_header_runs: Whether the node also accepts a RUN with headers.
         superseded: The number of queued casts and events that a newer value with `latest=` has replaced.
         limits: The body sizes that the connected node accepts on this channel.
     """
@@ -144,7 +144,7 @@ class ClientSendQueue:
         self._data_count = self._data_bytes = 0  # the messages in `_data` and `_held_back`, and their bytes
         self._open: QueuedEnvelope | None = None  # the last entry, while further messages may join it
         self._open_free_bytes = 0  # the bytes that may still join `_open`
-        self._open_headers_bytes = 0  # the size of its headers, which each event repeats if the RUN is split
+        self._open_headers_bytes = 0  # the size of its headers, which each message repeats if the RUN is split
         self.space_freed = Signal()
         self.waiters: collections.OrderedDict[Signal, None] = collections.OrderedDict()
         self.last_served: object = None
@@ -265,8 +265,10 @@ class ClientSendQueue:
             self.put(last := QueuedEnvelope(kind, to, 0, body, on_sent=on_sent))
             self._open, self._open_free_bytes = last, _RUN_BYTES_MAX - size
 
-    def put_with_headers(self, to: str, body: bytes, headers: Mapping[str, str], on_sent: Callable[[], object]) -> None:
-        """Queue an event whose meta holds only headers."""
+    def put_with_headers(
+        self, kind: int, to: str, body: bytes, headers: Mapping[str, str], on_sent: Callable[[], object] | None = None
+    ) -> None:
+        """Queue a cast or event whose meta holds only headers."""
         last = self._open
         size = len(body) + self._open_headers_bytes
         if (
@@ -281,7 +283,7 @@ class ClientSendQueue:
             self._data_count += 1
             self._data_bytes += len(body)
         else:
-            self.put(last := QueuedEnvelope(Kind.EVENT, to, 0, body, meta={Meta.HEADERS: {**headers}}, on_sent=on_sent))
+            self.put(last := QueuedEnvelope(kind, to, 0, body, meta={Meta.HEADERS: {**headers}}, on_sent=on_sent))
             self._open = last
             self._open_free_bytes = _RUN_BYTES_MAX - len(body)
             self._open_headers_bytes = sum(map(len, (*headers, *headers.values())))

@@ -295,14 +295,16 @@ def _decode_singly(packed: memoryview) -> list[ReceivedEnvelope]:
 
 
 def _split_run(packed: memoryview) -> list[memoryview]:
-    """Split a RUN into its EVENTs, so that an undecodable event does not lose the others.
+    """Split a RUN into its CASTs or EVENTs, so that an undecodable one does not lose the others.
 
     Any other envelope is returned unchanged.
     """
     if packed[:2] != _ENVELOPE_OF_SIX + bytes((Kind.RUN,)):
         return [packed]
-    _, *shared, bodies = elements(packed)
-    head = b"".join((_ENVELOPE_OF_SIX, bytes((Kind.EVENT,)), *shared))
+    _, to, number, *shared, bodies = elements(packed)
+    # Events have the id of their subscription, and casts the id 0.
+    kind = Kind.CAST if number == b"\x00" else Kind.EVENT
+    head = b"".join((_ENVELOPE_OF_SIX, bytes((kind,)), to, number, *shared))
     return [memoryview(head + body) for body in elements(bodies)]
 
 

@@ -55,6 +55,8 @@ CHANNELS: Final = ("coordination", "data", "events")
 PROBE: Final = "scout"  # the socket name of the connection that `ClientConnection.make_probe` returns
 # The feature that allows a RUN of events with headers.
 _HEADER_RUNS: Final = "header_runs"
+# The feature that allows a RUN of casts with headers, and any RUN of casts to a client.
+_CAST_RUNS: Final = "cast_runs"
 # by channel, the feature that allows RUN envelopes, which pack several messages
 _RUNS: Final = {"data": "runs", "events": "event_runs"}
 # The lowest and the highest protocol version that this client speaks.
@@ -503,6 +505,7 @@ class ClientConnection:
 
     def _dial(self, link: ClientLink, endpoint: str, now: float, seconds: float) -> None:
         self._epoch += 1
+        runs = _RUNS["events"], _HEADER_RUNS, _CAST_RUNS
         hello = {
             "versions": _VERSIONS,
             "cluster": self._cluster,
@@ -510,7 +513,7 @@ class ClientConnection:
             "channel": link.name,
             "epoch": self._epoch,
             "role": "client",
-            "features": [FEATURE, CHUNKS, DTYPES, "handled", "begun", "marks", _FLOWS, _RUNS["events"], _HEADER_RUNS],
+            "features": [FEATURE, CHUNKS, DTYPES, "handled", "begun", "marks", _FLOWS, *runs],
         }
         if link.former is not None:
             hello["former"] = link.former
@@ -582,7 +585,8 @@ class ClientConnection:
             link.supports_match = isinstance(features := body.get("features"), list) and "match" in features
             link.has_streams = isinstance(features, list) and "streams" in features
             link.send_queue.takes_runs = isinstance(features, list) and _RUNS[link.name] in features
-            link.send_queue.takes_header_runs = isinstance(features, list) and _HEADER_RUNS in features
+            header_runs = _CAST_RUNS if link.name == "data" else _HEADER_RUNS
+            link.send_queue.takes_header_runs = isinstance(features, list) and header_runs in features
             link.has_flows = isinstance(features, list) and _FLOWS in features
             link.ends_subscriptions = isinstance(features, list) and "subscription_end" in features
             link.on_welcome(pair_of(body.get("credit")) or (0, 0))

@@ -324,8 +324,10 @@ class Core(ConnectionListener):
     ) -> None:
         """Queue a CAST."""
         self.casts += 1
-        if headers or send_options:
+        if send_options:
             self._put("data", QueuedEnvelope(Kind.CAST, target, 0, body, meta=meta_of(headers, send_options)))
+        elif headers:
+            self._send_queues["data"].put_with_headers(Kind.CAST, target, body, headers)
         else:
             self._send_queues["data"].put_plain(Kind.CAST, target, body)
 
@@ -341,7 +343,7 @@ class Core(ConnectionListener):
             self._send_queues["events"].put_plain(Kind.EVENT, subject, body, self._on_event_sent)
             return
         if headers and not send_options:
-            self._send_queues["events"].put_with_headers(subject, body, headers, self._on_event_sent)
+            self._send_queues["events"].put_with_headers(Kind.EVENT, subject, body, headers, self._on_event_sent)
             return
         meta = meta_of(headers, send_options)
         self._put("events", QueuedEnvelope(Kind.EVENT, subject, 0, body, meta=meta, on_sent=self._on_event_sent))
@@ -438,8 +440,11 @@ class Core(ConnectionListener):
 
     def reply(self, job: ClientJob, value: Any, now: float) -> None:
         """End a job with its handler's result. A result that cannot be sent fails the job."""
+        if not job.number:  # the result of a cast is discarded
+            self._finish_job(job, Kind.REPLY, b"", now)
+            return
         try:
-            body = encode(value) if job.number else b""  # the result of a cast is discarded
+            body = encode(value)
             self._send_queues["data"].check_size(body)
         except BadRequest as error:
             self.fail(job, blame_handler(error), now)
@@ -548,6 +553,8 @@ class Core(ConnectionListener):
                 self._calls.pop(call.number).finish(received.body)
             case Kind.CALL | Kind.CAST if channel == "data":
                 self._on_call(received, now)
+            case Kind.RUN if channel == "data" and not received.id and isinstance(received.body, list):
+                self._on_cast_run(received, now)
             case Kind.ACK if channel == "events" and received.id in self._calls:
                 self._calls.pop(received.id).finish(received.body)
             # The id 0 means that the node has refused a cast or an event.
@@ -738,6 +745,17 @@ class Core(ConnectionListener):
         else:
             service.dropped += 1
             self._drops.report("cast", service.name, rejection or "too many requests wait for the handler")
+
+    def _on_cast_run(self, run: ReceivedEnvelope, now: float) -> None:
+        """Start or queue the casts of a RUN. If the service cannot take them together, handle each as a CAST."""
+        service = self._services.get(run.to)
+        if service is not None and service.admit_run(run, self.connection.links["data"].epoch, now):
+            self._run_next(service, now)
+            # Let the handlers run before the next read. Otherwise a burst would fill the queue, and cause read pauses.
+            self.reads_paused_until = max(self.reads_paused_until, now)
+        else:
+            for body in run.body:
+                self._on_call(run._replace(kind=Kind.CAST, body=body), now)
 
     def _on_cancel(self, job: ClientJob) -> None:
         # A task worker's job stays in `_jobs`, because the node still awaits its reply.

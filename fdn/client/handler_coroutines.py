@@ -37,7 +37,8 @@ async def serve_job(client: Driver, job: ClientJob) -> None:
             if not client._BLOCKS and hasattr(result, "__await__"):
                 result = await result
             client._run_now(core.reply, job, result, client._clock())
-            replied()
+            if job.deadline_at:
+                replied()
     except BaseException as error:  # SystemExit, too: the caller needs a reply
         client._run_now(core.fail, job, client._failure(error), client._clock())
 

@@ -44,7 +44,6 @@ class ClientJob:
         over: Whether the job has been replied to, or needs no reply any more.
         is_cancelled: Whether the node has cancelled a task worker's run, whose reply it still awaits.
         done: Whether the handler has finished.
-        signal: Fires when the job is over or cancelled, and when an item or credit arrives.
         series: The conflation series of a waiting cast with `latest=`, or None.
     """
 
@@ -66,13 +65,20 @@ class ClientJob:
         self.over = False
         self.is_cancelled = False
         self.done = False
-        self.signal = Signal()
+        self._signal: Signal | None = None
+
+    @property
+    def signal(self) -> Signal:
+        """Fires when the job is over or cancelled, and when an item or credit arrives. Only streams wait for it."""
+        if self._signal is None:
+            self._signal = Signal()
+        return self._signal
 
     @property
     def headers(self) -> Mapping[str, str]:
-        """The caller's headers."""
+        """A copy of the caller's headers, because the casts of a RUN share their meta."""
         headers = self.meta.get(Meta.HEADERS)
-        return headers if isinstance(headers, dict) else {}
+        return dict(headers) if isinstance(headers, dict) else {}
 
     @property
     def caller(self) -> str:
@@ -89,10 +95,10 @@ class ClientJob:
     def end(self) -> None:
         """Mark the job as needing no further reply, and wake a handler that waits on one of its streams."""
         self.over = True
-        if self.request is None:
-            self.signal.fire()
-        else:
+        if self.request is not None:
             self.abort_items()
+        elif self._signal is not None:
+            self._signal.fire()
 
     def abort_items(self) -> None:
         """Make an incomplete request stream raise, so that the handler cannot mistake it for a complete one."""
@@ -248,6 +254,16 @@ class ServedName:
         if job.series is not None:
             self._queued_by_series[job.series] = job
         self._waiting.append(job)
+        return True
+
+    def admit_run(self, run: ReceivedEnvelope, epoch: int, now: float) -> bool:
+        """Queue a job for each cast of a RUN. Return False, without effect, if the queue would become half full."""
+        if self.takes_items or len(self._waiting) + len(run.body) >= WAITING_MAX // 2:
+            return False
+        for payload in run.body:
+            job = ClientJob(self, run, epoch, now)
+            job.payload = payload
+            self._waiting.append(job)
         return True
 
     def next_job(self, now: float) -> ClientJob | None:

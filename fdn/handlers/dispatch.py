@@ -52,7 +52,7 @@ from fdn.scopes.context import Scope, end_deadline, get_callees, lift_callbacks,
 from fdn.scopes.process_exits import from_signal
 from fdn.settings import CallSettings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
-from fdn.transports.wire.runs import split_run
+from fdn.transports.wire.runs import bodies_of, run_length, split_run
 from fdn.warnings.messages import DELIVERY_ENDS_EARLY
 
 __all__ = ("PING", "ClientForwarder", "DispatchStats", "Dispatcher", "no_longer_served")
@@ -374,6 +374,9 @@ class Dispatcher(QueuedJobs):
 
     def on_run(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Handle a received RUN: consecutive casts to one method, in one frame."""
+        if envelope.meta is not None:  # only a client's RUN has meta, and only headers
+            headers = envelope.meta.get(MetaKey.HEADERS) if origin.is_client else None
+            envelope.meta = {int(MetaKey.HEADERS): headers} if headers else None
         if (
             origin.is_client
             and self.client_forwarder is not None
@@ -391,7 +394,12 @@ class Dispatcher(QueuedJobs):
                 arguments = []  # perhaps only one cast is invalid, so handle them singly
             if arguments and not origin.is_client and self._accept_run(method, arguments, origin, ticket):
                 return
-        for cast in split_run(envelope):
+        forwarded = 0
+        if method is not None and method.is_switched and method.workers is not None and not origin.is_client:
+            forwarded = method.workers.forward_run(origin.peer, bodies_of(envelope), None)
+            if forwarded == run_length(envelope):
+                return
+        for cast in split_run(envelope, meta=envelope.meta)[forwarded:]:
             self.on_cast(origin, cast, ticket)
 
     def _accept_run(self, method: Method, arguments: list[Any], origin: Origin, ticket: Ticket) -> bool:

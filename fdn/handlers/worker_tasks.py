@@ -20,7 +20,7 @@ import asyncio
 import collections
 import contextvars
 import operator
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from fdn.handlers.callees import callees_var
@@ -243,6 +243,10 @@ class WorkerTasks:
         if not self._awake:
             self._wake_one()
         return True
+
+    def forward_run(self, peer: str, bodies: Sequence[Any], headers: Mapping[str, str] | None) -> int:
+        """Forward the first casts of a run past the queue, and return their number. It is a hook for subclasses."""
+        return 0
 
     def resize(self, concurrency: int) -> None:
         """Change the number of tasks. A surplus task ends after its job."""
