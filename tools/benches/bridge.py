@@ -25,7 +25,7 @@ from fdn.testing import ProcessCluster
 from fdn.testing.node_process import first_line
 from tools.benches.bridge_tunnel import measure_tunnel
 from tools.benches.bridge_typed import LOADS, measure_typed
-from tools.runs import RunParser, Targets, at_least, at_most, report
+from tools.runs import RunParser, Targets, announce, at_least, at_most, report
 from tools.testing import components
 
 __all__ = ("app", "run", "verdict")
@@ -137,8 +137,8 @@ async def _measure(cluster: ProcessCluster, pid: int, addresses: dict[str, str],
                 rounds.append((*own, *bridged, bridged[0] / own[0]))
             medians = (round(statistics.median(it), 2) for it in zip(*rounds, strict=True))
             names = ("client_per_s", "client_us", "bridge_per_s", "bridge_us", "ratio")
-            rates[kind] = dict(zip(names, medians, strict=True))
-        return {"rates": rates, **await _unread_pull(client, pid, addresses["pull"])}
+            rates[kind] = announce(kind, dict(zip(names, medians, strict=True)))
+        return {"rates": rates, **announce("pull", await _unread_pull(client, pid, addresses["pull"]))}
 
 
 async def _unread_pull(client: fdn.Client, pid: int, address: str) -> dict[str, Any]:

@@ -32,6 +32,7 @@ def measure_tunnel(cluster: "ProcessCluster", calls: int, rounds: int) -> dict[s
     """Return the medians of the messages a second, and of each round's ratios to the direct rate."""
     from fdn.hosting.processes.ports import free_port  # the programs start without fdn
     from fdn.testing.node_process import first_line
+    from tools.runs import announce
 
     first = free_port(3)
     bound, proxied, tunnelled = (f"tcp://127.0.0.1:{first + it}" for it in range(3))
@@ -54,7 +55,7 @@ def measure_tunnel(cluster: "ProcessCluster", calls: int, rounds: int) -> dict[s
             rows.append((*rates, rates[1] / rates[0], rates[2] / rates[0]))
         medians = (round(statistics.median(it), 2) for it in zip(*rows, strict=True))
         names = ("direct_per_s", "proxy_per_s", "tunnel_per_s", "proxy_ratio", "ratio")
-        result[name] = dict(zip(names, medians, strict=True))
+        result[name] = announce(f"tunnel, {name}", dict(zip(names, medians, strict=True)))
     return result
 
 

@@ -18,6 +18,7 @@ from fdn.hosting.processes.ports import free_port
 from fdn.testing import ProcessCluster
 from fdn.testing.node_process import first_line
 from tools.benches.against import compare, unpacked
+from tools.runs import announce
 
 __all__ = ("LOADS", "measure_typed")
 
@@ -58,7 +59,8 @@ def measure_typed(root: Path, commit: str, names: Sequence[str], calls: int, rou
             count = max(LOADS[name].window, int(calls * LOADS[name].share))
             turns = [{side: sides[side].turn(name, count) for side in rotated(sides, it)} for it in range(rounds)]
             for part in ("bridge", "node", "both"):
-                figures[f"{name}_{part}"] = compare([{side: it[part] for side, it in turn.items()} for turn in turns])
+                comparison = compare([{side: it[part] for side, it in turn.items()} for turn in turns])
+                figures[f"{name}_{part}"] = announce(f"{name}_{part}", comparison)
     return figures
 
 

@@ -28,7 +28,7 @@ from fdn.services.alerts.trends import ResourceTrend
 from fdn.services.foresight.detectors import OUTLIER_THRESHOLDS, WARM_UP, OutlierThresholds, SeriesDetector
 from tools.benches import scores, session_patterns
 from tools.benches.cross_validation import CANDIDATES, FALSE_ALARMS_MAX, SeriesCategory, cross_validate
-from tools.runs import SOME, RunParser, Targets, equal, report, say
+from tools.runs import SOME, RunParser, Targets, announce, equal, report, say
 
 __all__ = ("run", "verdict")
 
@@ -224,7 +224,7 @@ def run(arguments: Sequence[str]) -> int:
     for folder, kind in sets.items():
         known = cost.observations
         try:
-            result[folder.name] = _KINDS[kind](folder, options.out, cost)
+            result[folder.name] = announce(folder.name, _KINDS[kind](folder, options.out, cost))
         except (OSError, KeyError, ValueError) as error:
             parser.error(f"cannot evaluate {folder} as a set for {kind}: {error!r}")
         if cost.observations == known:

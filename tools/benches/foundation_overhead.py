@@ -16,7 +16,7 @@ from fdn.foundation import Channels, Config, Coordination, Events, Foundation
 from fdn.foundation.section import live_section
 from fdn.foundation.session import current
 from fdn.hosting.processes.launcher import launch
-from tools.runs import SOME, Misses, RunParser, Targets, report, table
+from tools.runs import SOME, Misses, RunParser, Targets, announce, report, table
 
 __all__ = ("run", "verdict")
 
@@ -53,7 +53,7 @@ def run(arguments: Sequence[str]) -> int:
                 raise SystemExit(f"tools: {name} did not start")
         stack.callback(Foundation.shutdown)
         _wait_for_voters(3)
-        figures = {name: _compare(*forms, options.duration) for name, forms in _operations().items()}
+        figures = {name: announce(name, _compare(*forms, options.duration)) for name, forms in _operations().items()}
     result = {"nodes": 3, "added_max": max(row["added"] for row in figures.values()), **figures}
     return report(options.json, result, verdict(result), lambda _: table(figures))
 

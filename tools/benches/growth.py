@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final
 
 import fdn
-from tools.runs import Targets, at_most, table
+from tools.runs import Targets, announce, at_most, table
 
 __all__ = ("lay_out", "measure", "summarise", "verdict")
 
@@ -28,7 +28,7 @@ verdict: Final = Targets({"operations.*.ratio": at_most(_RATIO_MAX)})
 def measure(rounds: int, sizes: Sequence[int] = _SIZES) -> dict[str, Any]:
     """The result of `summarise` for every operation."""
     asyncio.run(_round(sizes[0]))  # imports and caches would flatter the ratios
-    runs = [[asyncio.run(_round(size)) for size in sizes] for _ in range(rounds)]
+    runs = [[announce(f"{size} names, µs", asyncio.run(_round(size))) for size in sizes] for _ in range(rounds)]
     costs = {name: [min(run[place][name] for run in runs) for place in range(len(sizes))] for name in runs[0][0]}
     return summarise(sizes, costs)
 

@@ -14,7 +14,7 @@ from typing import Final
 
 import fdn
 from fdn.testing import ProcessCluster
-from tools.runs import SOME, RunParser, Targets, at_least, report, say
+from tools.runs import SOME, RunParser, Targets, announce, at_least, report
 
 __all__ = ("healthy", "hung", "run", "verdict")
 
@@ -73,11 +73,10 @@ async def _measure(endpoint: str, rounds: int, seconds: float) -> dict[str, floa
     async with fdn.Client(endpoint, cluster="bench", timeout=_PATIENCE_S) as client:
         await _rate(client, seconds / 4)  # opens the links
         for number in range(rounds):
-            say(f"round {number + 1}")
-            alone.append(await _rate(client, seconds))
+            alone.append(announce(f"round {number + 1}, alone", await _rate(client, seconds)))
             async with _hung_subscriber(client) as ticks:
                 waiting.append(ticks)
-                beside.append(await _rate(client, seconds))
+                beside.append(announce(f"round {number + 1}, beside a hung subscriber", await _rate(client, seconds)))
     return {
         "alone_per_s": round(statistics.median(alone)),
         "beside_hung_per_s": round(statistics.median(beside)),

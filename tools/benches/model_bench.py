@@ -18,7 +18,7 @@ import psutil
 
 import fdn
 from fdn.testing import NodeProcess, ProcessCluster
-from tools.runs import NONE, SOME, RunParser, Targets, equal, report, say
+from tools.runs import NONE, SOME, RunParser, Targets, announce, equal, report, say
 
 __all__ = ("run", "verdict")
 
@@ -96,7 +96,9 @@ class _Bench:
             async with asyncio.timeout(_TIMEOUT_S):
                 while sum(model.replicas for model in await self._node.models.ls()) < 9:  # noqa: ASYNC110
                     await asyncio.sleep(0.2)
-            result = await self._throughput(rounds) | await self._slow_replica() | await self._kill()
+            result = announce("throughput", await self._throughput(rounds))
+            result |= announce("slow replica", await self._slow_replica())
+            result |= announce("kill", await self._kill())
         is_equal = self._difference <= _DIFFERENCE_MAX
         return result | {"vectors": self._compared, "difference_max": self._difference, "vectors_equal": is_equal}
 

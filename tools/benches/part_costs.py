@@ -56,7 +56,7 @@ def run(arguments: Sequence[str]) -> int:
     """Measure both trees in turns, and print the medians."""
     from tools.benches import trace_cost
     from tools.benches.against import unpacked
-    from tools.runs import RunParser, report, say, table
+    from tools.runs import RunParser, announce, report, say, table
 
     parser = RunParser("bench parts", __doc__, json_file=True)
     parser.option("--against", _RELEASED, "the commit to compare with")
@@ -74,7 +74,11 @@ def run(arguments: Sequence[str]) -> int:
         trees = (_ROOT, released)
         for tree in trees:
             _child(tree, "-c", _IDLE)  # compiles the bytecode
-        rounds = [[_child(tree, __file__) | _child(tree, "-c", _IDLE) for tree in trees] for _ in range(options.rounds)]
+        sides = dict(zip(("checkout", options.against), trees, strict=True))
+        rounds = [
+            [announce(name, _child(tree, __file__) | _child(tree, "-c", _IDLE)) for name, tree in sides.items()]
+            for _ in range(options.rounds)
+        ]
     new, old = (
         {name: round(statistics.median(each[name] for each in side), 1) for name in side[0]}
         for side in zip(*rounds, strict=True)

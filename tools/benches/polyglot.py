@@ -19,7 +19,7 @@ from fdn.testing import ProcessCluster, eventually
 from tools.benches.peers import environment, machine, servers
 from tools.clients.typescript_build import build
 from tools.progress import StepFailedError
-from tools.runs import SOME, RunParser, Targets, report, say
+from tools.runs import SOME, RunParser, Targets, announce, report, say
 
 __all__ = ("run", "verdict")
 
@@ -47,7 +47,9 @@ def run(arguments: Sequence[str]) -> int:
             for name in [*runs] * options.rounds:
                 say(f"measuring {name}")
                 with _nodes(_COPIES[name]) if name in _COPIES else servers.synced_redis(redis) as address:
-                    runs[name].append(_measure(program, name.partition("_")[0], address, options.seconds))
+                    runs[name].append(
+                        announce(name, _measure(program, name.partition("_")[0], address, options.seconds))
+                    )
     rates = {name: {load: statistics.median_low(it[load] for it in runs[name]) for load in _LOADS} for name in runs}
     result["tasks_per_s"] = rates
     result["to_bullmq"] = {

@@ -31,7 +31,7 @@ from tools.benches.peers import environment, machine, servers
 from tools.benches.peers.work_load import measure_async
 from tools.benches.work_app import Counter, add_one, three_steps
 from tools.progress import StepFailedError
-from tools.runs import NONE, SOME, RunParser, Targets, report
+from tools.runs import NONE, SOME, RunParser, Targets, announce, report
 
 __all__ = ("run", "verdict")
 
@@ -79,9 +79,10 @@ def run(arguments: Sequence[str]) -> int:
                 print(f"measuring {name}", flush=True)
                 try:
                     if name in _SYSTEMS:
-                        runs.setdefault(name, []).append(_system(name, python, seconds))
+                        runs.setdefault(name, []).append(announce(name, _system(name, python, seconds)))
                     else:
-                        result |= importlib.import_module(f"tools.benches.work_{name}").measure(options.quick)
+                        module = importlib.import_module(f"tools.benches.work_{name}")
+                        result |= announce(name, module.measure(options.quick))
                 except Exception as error:  # the other parts' figures stay valid
                     traceback.print_exc()
                     result["failed"][name] = repr(error)

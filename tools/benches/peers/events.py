@@ -20,7 +20,7 @@ from fdn.bench.events import EventContestant, EventPlan, EventRound, one_round, 
 from fdn.bench.plan import ROUNDS, rotated
 from tools.benches.peers import environment, nats_peer, servers
 from tools.progress import StepFailedError
-from tools.runs import SOME, Targets, exit_status
+from tools.runs import SOME, Targets, announce, exit_status
 
 __all__ = ("FORMS", "calibrated", "measure", "run", "table", "verdict")
 
@@ -87,7 +87,9 @@ def measure(
         _say(f"round {number} of {ROUNDS}")
         for n, form, name in rotated(work, number):
             amount = {"size": plan.size, **_amount(name, counts[n, form, name])}
-            figures[name][n, form].append(one_round(contestants[name], n, form, amount))
+            figure = one_round(contestants[name], n, form, amount)
+            figures[name][n, form].append(figure)
+            announce(f"{name}, {n} subscribers, {form}, events a second", round(figure.events_per_s))
     return figures
 
 

@@ -21,7 +21,7 @@ from fdn.bench.worker import BenchProcess
 from fdn.hosting.processes.ports import free_port
 from tools.benches.peers import environment, machine
 from tools.progress import StepFailedError
-from tools.runs import SOME, Targets, exit_status
+from tools.runs import SOME, Targets, announce, exit_status
 
 __all__ = ("GridPlan", "measure", "run", "table", "verdict")
 
@@ -105,7 +105,7 @@ def measure(plan: GridPlan, skipped: Mapping[str, str]) -> dict[str, Any]:
                     plan.say(f"grid: {round_trip_s * 1000:g} ms, {_size(size)}, {senders} senders")
                     rates = _cell(who, plan, size, senders)
                     at = {"round_trip_ms": round_trip_s * 1000, "size": size, "senders": senders}
-                    cells += [{**at, "who": name, **_figures(of, size)} for name, of in rates.items()]
+                    cells += [announce("cell", {**at, "who": name, **_figures(of, size)}) for name, of in rates.items()]
     return {
         "plan": {"seconds": plan.seconds, "rounds": plan.rounds},
         "skipped": dict(skipped),

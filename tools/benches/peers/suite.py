@@ -27,7 +27,7 @@ from fdn.bench.shared import SharedPlan, measure_shared
 from tools.benches.peers import budgets, environment, footprint, machine, servers
 from tools.benches.peers.contestants import PEERS, Contestant, everyone
 from tools.progress import StepFailedError
-from tools.runs import SOME, Misses, Targets, exit_status
+from tools.runs import SOME, Misses, Targets, announce, exit_status
 
 __all__ = ("IN_FLIGHT", "PARTS", "SuitePlan", "measure", "measure_side_by_side", "progress", "run", "table", "verdict")
 
@@ -114,14 +114,15 @@ def run(root: Path, plan: SuitePlan, out: Path | None) -> int:
 def _measure_saving(
     plan: SuitePlan, python: Path | None, skipped: Mapping[str, str], out: Path | None
 ) -> dict[str, Any]:
-    """Measure part by part. An interrupted run leaves its finished parts in `OUT.partial`."""
-    if out is None or (out.exists() and not out.is_file()):
-        return measure(plan, python, skipped)
-    partial, result = out.with_name(out.name + ".partial"), dict[str, Any]()
+    """Measure part by part. An interrupted run has printed its finished parts, and leaves them in `OUT.partial`."""
+    is_saved = out is not None and (out.is_file() or not out.exists())
+    partial, result = Path(f"{out}.partial"), dict[str, Any]()
     for part in filter(plan.parts.__contains__, PARTS):
-        result = measure(dataclasses.replace(plan, parts=(part,)), python, skipped) | result
-        partial.write_text(json.dumps(result, indent=1) + "\n", encoding="utf-8")
-    partial.unlink()
+        result = announce(part, measure(dataclasses.replace(plan, parts=(part,)), python, skipped)) | result
+        if is_saved:
+            partial.write_text(json.dumps(result, indent=1) + "\n", encoding="utf-8")
+    if is_saved:
+        partial.unlink()
     return result
 
 
