@@ -233,6 +233,13 @@ class MemoryConnection(SendQueue):
         """See `Connection.backoff_s`. Over a cut cable, it reports one retransmission a second."""
         return 1.0 if self._listener is not None and self.cable.is_cut else 0.0
 
+    @property
+    def is_host_silent(self) -> bool:
+        """See `Connection.is_host_silent`."""
+        network, ours = self._transport.network, self._transport
+        theirs = network.owner(self._endpoint) if self._listener is None else self._listener.transport
+        return theirs is not None and (network.drops_packets(ours, theirs) or network.drops_packets(theirs, ours))
+
     def stats(self) -> ConnectionStats:
         """See `Connection.stats`."""
         return self._stats(self._intake)

@@ -95,7 +95,11 @@ class Cables:
         """Return whether nothing passes from one end to another."""
         if receiver is None:
             return False
-        if sender.host.is_paused or receiver.host.is_paused or sender.host.is_gone:
+        return sender.host.is_paused or receiver.host.is_paused or self.drops_packets(sender, receiver)
+
+    def drops_packets(self, sender: CableEnd, receiver: CableEnd) -> bool:
+        """Return whether not even TCP's own packets pass. The kernel of a paused process still sends those."""
+        if sender.host.is_gone:
             return True
         if not self._cuts:
             return False

@@ -232,6 +232,13 @@ class Connection(Protocol):
         """TCP's current delay between retransmissions of unacknowledged packets; 0 if none are known to be lost."""
 
     @property
+    def is_host_silent(self) -> bool:
+        """Whether TCP waits in vain for the peer's host: the dial has no response yet, or packets are retransmitted.
+
+        It is False for a peer that is merely stopped or slow, because its kernel still responds.
+        """
+
+    @property
     def backlog(self) -> int:
         """Bytes that wait in the queue, as estimated for its bounds."""
 

@@ -82,7 +82,7 @@ class MemberSettings:
     seeds: tuple[str, ...] = ()
     overlay: Callable[[MemberClaim, random.Random], Overlay] | None = lambda claim, rng: FullMesh()
     is_partial: bool = False
-    core: Callable[[MemberClaim, SwimSettings, random.Random], Swim] = Swim
+    core: type[Swim] = Swim
     redial_least_s: float = 0.05
     redial_most_s: float = 2.0
     keeps_changes: bool = True
@@ -114,7 +114,7 @@ class Member:
         me = NodeId(process.name)
         endpoints = {_CHANNEL: _SCHEME + me}
         claim = MemberClaim(me, (process.life, 0), Status.ALIVE, name=me, endpoints=endpoints, by=me)
-        self.swim = settings.core(claim, settings.swim, process.rng)
+        self.swim = settings.core(claim, settings.swim, process.rng, is_host_silent=self._is_host_silent)
         self.changes: list[MemberChanged] = []
         self.on_changed: Callable[[], object] = lambda: None
         self._healer = PartitionHealer(
@@ -241,6 +241,15 @@ class Member:
         if lag_s >= _LATE_S:
             self._noticed, self._due = self._due, math.inf
             self._feed(RanLate(lag_s))
+
+    def _is_host_silent(self, peer: NodeId) -> bool:
+        """Return whether TCP would be retransmitting to a peer. Any loss in either direction may cause that."""
+        if self._overlay is None:  # datagrams are not acknowledged
+            return False
+        process = self._process
+        paths = process.network.path(process.name, peer), process.network.path(peer, process.name)
+        rng = process.world.rng("retransmissions")
+        return any(path is None or rng.random() < path.loss for path in paths)
 
     def _feed(self, input: Input) -> None:
         self._carry_out(self.swim.handle(input, self._process.now))

@@ -5,6 +5,7 @@ from typing import Final
 
 from tools.sim import eventual_scenarios, line_scenarios, raft_scenarios, register_scenarios, swim_scenarios
 from tools.sim.crowd_study import CROWD
+from tools.sim.cut_study import CUTS
 from tools.sim.hyparview_study import HYPARVIEW
 from tools.sim.overhead_study import OVERHEAD
 from tools.sim.partition_study import PARTITION
@@ -33,5 +34,5 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
 }
 
 STUDIES: Final[Mapping[str, Study]] = {
-    study.name: study for study in (HYPARVIEW, PLUMTREE, SWIM, PARTITION, OVERHEAD, SITES, RAFT_DEATHS, CROWD)
+    study.name: study for study in (HYPARVIEW, PLUMTREE, SWIM, PARTITION, CUTS, OVERHEAD, SITES, RAFT_DEATHS, CROWD)
 }

@@ -53,7 +53,8 @@ _PAPER: Final[Mapping[str, Any]] = {
 class _PaperSwim(Swim):
     """SWIM and Lifeguard as published, without fdn's additions."""
 
-    def __init__(self, me: MemberClaim, settings: SwimSettings, rng: random.Random) -> None:
+    def __init__(self, me: MemberClaim, settings: SwimSettings, rng: random.Random, **evidence: Any) -> None:
+        del evidence  # the papers know nothing of connections
         super().__init__(me, settings, rng)
         self._prober.is_plain = True
 

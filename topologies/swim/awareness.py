@@ -9,7 +9,7 @@ signs of that, and multiplies the probe timers, so that the node accuses later a
 - A refutation adds one, because another member could not reach this node.
 
 Beyond the paper: a node that sees on its own clock that it runs late needs no failed probe. It raises the score at
-once, so that its timeouts grow by about that lag.
+once, so that its timeouts grow by about that lag. A network cut explains the failed probes, so it resets the score.
 """
 
 import math
@@ -51,6 +51,10 @@ class LocalHealth:
     def on_accused(self) -> None:
         """Count an accusation that this node had to refute."""
         self._worsen(1)
+
+    def on_cut(self) -> None:
+        """Reset the score, because the members that have not replied are behind a network cut."""
+        self.score = 0
 
     def on_lag(self, timeouts: float) -> None:
         """Count a delay of this node itself, measured in acknowledgement timeouts."""

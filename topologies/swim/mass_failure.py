@@ -57,12 +57,16 @@ class MassFailureDetector:
         elif was_proven and after.status is Status.ALIVE and after.incarnation[0] == before.incarnation[0]:
             self._proven.clear()  # a firewall has refused the connections, and the other verdicts may be wrong too
 
+    def is_late(self, now: float) -> bool:
+        """Return whether this node has run late recently."""
+        return now < self.late_at + _MASS_FAILURE_INTERVALS * self._interval_s
+
     def is_moot(self, claim: MemberClaim, now: float) -> bool:
         """Return whether gossiping a suspicion is pointless, because its verdict will come before any refutation can.
 
         That holds for a refused connection, during a mass failure in which this node runs late.
         """
-        is_swamped = now < min(self.active_until, self.late_at + _MASS_FAILURE_INTERVALS * self._interval_s)
+        is_swamped = now < self.active_until and self.is_late(now)
         return is_swamped and claim.status is Status.SUSPECT and claim.reason.startswith(REFUSED)
 
     def recent_proven_deaths(self, now: float) -> tuple[MemberClaim, ...]:

@@ -223,6 +223,11 @@ class Prober:
         seq = self._probed.get(peer)
         return [self._start(peer, now) if seq is None else PingPeer(peer, seq)]
 
+    def next_seq(self) -> int:
+        """Return a sequence number that no other Ping of this node has."""
+        self._seq += 1
+        return self._seq
+
     def on_link_lost(self, peer: NodeId, now: float) -> list[ProbeEvent]:
         """Probe at once, and repeat the Ping with exponential backoff until helpers are asked.
 

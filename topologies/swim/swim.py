@@ -31,6 +31,8 @@ Where we depart, and why:
   reach every member. A lost link's peer is probed even if it has stopped being a neighbour, and so is an occasional
   non-neighbour (`fdn.topologies.swim.non_neighbour_probes`). In a large cluster two neighbours take turns to probe each
   other, and mass failures have their own rules (`fdn.topologies.swim.mass_failure`).
+- When many hosts stop acknowledging packets together, one member probes all members at once, and reports the silent
+  ones (`fdn.topologies.swim.cut_detector`).
 - A stall of this node (a stopped process, a paused host) counts against no peer: all timers that would accuse a peer
   are delayed by as much. After more than a probe interval, the probes restart. The peers have closed the links that
   carried them, and would otherwise be accused of not replying.
@@ -60,7 +62,7 @@ The driver's duties, in order:
 
 import math
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import assert_never
 
 import msgspec
@@ -69,6 +71,7 @@ from fdn.topologies.cluster_sizes import HUGE_MEMBERS
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.awareness import LocalHealth
 from fdn.topologies.swim.claim_history import ClaimHistory, ClaimHistoryEntry
+from fdn.topologies.swim.cut_detector import CUT_OFF, SWEEPING, CutDetector, CutFound
 from fdn.topologies.swim.gossiper import Gossiper
 from fdn.topologies.swim.interface import (
     ClaimsBroadcast,
@@ -127,6 +130,7 @@ _DOUBTED_INTERVALS = 10.0  # how long a returned member's verdicts are doubted, 
 # the announcement of a join storm
 _BUSY = Gossip((), is_busy=True)
 _STARVED_TURNS_SKIPPED = 3
+_SWEEP_MEMBERS_MIN = 3  # other members; with fewer, no cut has two members on each side
 _BROADCAST_SENDER = NodeId("")  # the sender of a claim that came by broadcast
 
 
@@ -139,13 +143,20 @@ class Swim:
         rng: Seeded by the driver; the only source of randomness.
         is_overloaded: Returns whether the machine is short of processor time right now. It is called after a stall,
             which overload would explain, and when joiners are admitted.
+        is_host_silent: Returns whether TCP gets no response from a member's host just now. It must be False for a
+            process that is merely stopped or slow. Without it, a cut is detected one member at a time.
 
     Attributes:
         is_joining: Set by the driver while this node waits for its first member list; the seed may be busy.
     """
 
     def __init__(
-        self, me: MemberClaim, settings: SwimSettings, rng: random.Random, is_overloaded: Callable[[], bool] = bool
+        self,
+        me: MemberClaim,
+        settings: SwimSettings,
+        rng: random.Random,
+        is_overloaded: Callable[[], bool] = bool,
+        is_host_silent: Callable[[NodeId], bool] = lambda peer: False,
     ) -> None:
         # the default, `bool`, returns False
         self._is_overloaded = is_overloaded
@@ -161,6 +172,7 @@ class Swim:
         self._admission = self._join_storm.admission
         self._non_neighbours = NonNeighbourProbes(self._membership, settings, rng)
         self._mass_failure = MassFailureDetector(settings)
+        self._cuts = CutDetector(settings, is_host_silent)
         self._exchange = PushPullExchange(self._membership, settings, rng)
         self.is_joining = False
         self._neighbours: frozenset[NodeId] | None = None  # None under a full mesh
@@ -306,7 +318,9 @@ class Swim:
             if verdict_at != math.inf:
                 due = min(due, verdict_at, self._remind_at)
             probe_at = self._prober.next_deadline()
-            due = min(due, self._non_neighbours.due_at, due if probe_at is None else probe_at)
+            due = min(
+                due, self._non_neighbours.due_at, self._cuts.next_deadline(), due if probe_at is None else probe_at
+            )
             due = min(due, self._admission.due_at, self._join_storm.announce_at if self.waiting else due)
         return None if due == math.inf else due
 
@@ -335,6 +349,7 @@ class Swim:
         if self.is_starved(last_now) or self._is_overloaded():
             self._admission.starved_at = now
         self._suspicions.postpone(lag_s)
+        self._cuts.cancel()
         if lag_s <= self._settings.probe_interval_s:
             self._prober.postpone(lag_s)
         elif not self._left:
@@ -367,6 +382,8 @@ class Swim:
                 interval_s = self._settings.probe_interval_s
                 self._prober.extend(now, self._settings.crowd_intervals_max * interval_s)
                 self._suspicions.extend(now, interval_s, self._settings.crowd_intervals_max * interval_s)
+                self._cuts.cancel()
+            self._carry_out(self._cuts.tick(now), now)
             if self._has_preview or (
                 self.is_joining and (self.is_starved(now) or now < self._join_storm.announced_until)
             ):
@@ -402,6 +419,7 @@ class Swim:
             self._on_waiting(sender, message)
             return
         self._suspicions.on_any_message(sender)
+        self._cuts.on_alive(sender)
         # compared below, to learn whether this message has made this node refute
         refutations = self._refutation_count
         subjects = {claim.subject: claim for claim in message.claims[:CLAIMS_MAX]}
@@ -415,6 +433,8 @@ class Swim:
                 self._send(sender, self._ack(seq, sender))
             case PingReq(seq, target):
                 self._on_ping_req(sender, seq, target, now)
+            case Ack(seq) if self._cuts.owns(seq):
+                self._cuts.on_ack(sender, seq)
             case Ack(seq, _, neighbours):
                 if neighbours:
                     self._prober.on_neighbours(sender, tuple(filter(self._is_live, neighbours[:NEIGHBOURS_MAX])))
@@ -422,7 +442,8 @@ class Swim:
                 if relay is not None:
                     self._send(relay.requester, Ack(relay.seq, self._claims_for(relay.requester)))
             case Nack(seq):
-                self._prober.on_nack(sender, seq)
+                if not self._cuts.owns(seq):
+                    self._prober.on_nack(sender, seq)
             case Gossip():
                 if message.is_busy and self._is_live(sender):
                     self._join_storm.on_announced(now)
@@ -567,11 +588,9 @@ class Swim:
         if peers is not None:
             self._gossiper.queue.set_neighbours(self._prober.watched)
 
-    def _on_broadcast(self, claims: tuple[MemberClaim, ...], now: float) -> None:
+    def _on_broadcast(self, claims: tuple[MemberClaim, ...], now: float, sender: NodeId = _BROADCAST_SENDER) -> None:
         self._is_broadcast = True
-        self._apply_claims(
-            Gossip(claims), {claim.subject: claim for claim in claims[:CLAIMS_MAX]}, _BROADCAST_SENDER, now
-        )
+        self._apply_claims(Gossip(claims), {claim.subject: claim for claim in claims[:CLAIMS_MAX]}, sender, now)
         self._is_broadcast = False
 
     def _remind(self, now: float) -> None:
@@ -750,6 +769,7 @@ class Swim:
             return
         if before is not None or after.status is not Status.ALIVE:  # a plain join is not worth a history entry
             self._history.add(after, sender, now)
+        self._note_cut(after, now)
         is_arrival = after.status in _LIVE and (before is None or before.status not in _LIVE)
         if is_arrival or after.status is Status.ALIVE:
             self._on_arrival(now)
@@ -780,7 +800,8 @@ class Swim:
             self._gossiper.queue.set_neighbours(self._prober.watched)
         # the same process is still live after an accusation
         if before is not None and before.status is not Status.ALIVE and before.incarnation[0] == after.incarnation[0]:
-            self._prober.on_refuted(peer)
+            if not before.reason.startswith(CUT_OFF):  # such a member was unreachable, and not slow
+                self._prober.on_refuted(peer)
             self._doubted_until[peer] = now + _DOUBTED_INTERVALS * self._settings.probe_interval_s
         if after.status is Status.SUSPECT:
             self._suspicion_count += 1
@@ -827,9 +848,62 @@ class Swim:
         verdict = msgspec.structs.replace(held, status=Status.DEAD, by=self.me.subject, reason=reason)
         self._apply(verdict, self.me.subject, now)
 
+    # -- cuts
+
+    def _on_probe_failed(self, failure: ProbeFailed, now: float) -> None:
+        """Suspect the probed member. If it is the first sign of a cut, start a sweep."""
+        peer = failure.peer
+        through = f", nor through {len(failure.helpers)} others" if failure.helpers else ""
+        reason = f"no answer in {failure.waited_s:.2f} s{through}"
+        if not self._may_sweep(peer, now):
+            self._suspect(peer, reason, now)
+            return
+        self._suspect(peer, reason + SWEEPING, now)
+        seqs = {member: self._prober.next_seq() for member in self._membership.live()}
+        self._cuts.start(seqs, now)
+        announcement = (self._membership.table[peer],)
+        self._out += [Send(member, Ping(seq, announcement)) for member, seq in seqs.items()]
+
+    def _may_sweep(self, peer: NodeId, now: float) -> bool:
+        """Return whether this peer's failed probe starts a sweep. In a huge cluster, it would dial too many members."""
+        return (
+            self._membership.table[peer].status is Status.ALIVE
+            and (self._neighbours is None or peer in self._neighbours)
+            and _SWEEP_MEMBERS_MIN <= self._membership.live_count <= HUGE_MEMBERS
+            and not self.is_cluster_slow(now)
+            and self._cuts.is_sweep_due(peer, now)
+        )
+
+    def _on_cut_found(self, cut: CutFound, now: float) -> None:
+        """Accuse the members behind a cut, and notify all other members directly.
+
+        The accusations are not gossiped. The cut may have split this side of the overlay, and queued verdicts would
+        reach the other side when the cut ends.
+        """
+        reason = f"{CUT_OFF} together with {len(cut.silent) - 1} others"
+        if cut.status is Status.DEAD:
+            reason += "; not refuted"
+        claims = tuple(
+            msgspec.structs.replace(self._membership.table[peer], status=cut.status, by=self.me.subject, reason=reason)
+            for peer in filter(self._is_live, cut.silent)
+        )
+        if claims:
+            notice = Gossip(claims, is_told=True)
+            self._out += [Send(peer, notice) for peer in filter(self._is_live, cut.others)]
+            self._on_broadcast(claims, now, self.me.subject)
+
+    def _note_cut(self, claim: MemberClaim, now: float) -> None:
+        """Process what an accepted claim reveals about a cut."""
+        if claim.status is Status.ALIVE:
+            self._cuts.on_alive(claim.subject)
+        elif claim.reason.endswith(SWEEPING):
+            self._cuts.on_announced(now)
+        elif claim.reason.startswith(CUT_OFF) and not self._mass_failure.is_late(now):
+            self._awareness.on_cut()
+
     # -- sending
 
-    def _carry_out(self, events: list[ProbeEvent], now: float) -> None:
+    def _carry_out(self, events: Iterable[ProbeEvent | CutFound], now: float) -> None:
         for event in events:
             match event:
                 case PingPeer(peer, seq):
@@ -839,9 +913,10 @@ class Swim:
                         self._send(helper, PingReq(seq, peer, self._claims_for(helper)))
                 case SendNack(requester, seq):
                     self._send(requester, Nack(seq, self._claims_for(requester)))
-                case ProbeFailed(peer, waited_s, helpers):
-                    asked = f", nor through {len(helpers)} others" if helpers else ""
-                    self._suspect(peer, f"no answer in {waited_s:.2f} s{asked}", now)
+                case ProbeFailed():
+                    self._on_probe_failed(event, now)
+                case CutFound():
+                    self._on_cut_found(event, now)
                 case _:
                     assert_never(event)
 

@@ -147,6 +147,13 @@ class ZmqConnection(SendQueue):
         return max(backoff_s(self._descriptor), 0.0 if self._detour is None else self._detour.backoff_s)
 
     @property
+    def is_host_silent(self) -> bool:
+        """See `Connection.is_host_silent`."""
+        if self._descriptor < 0:
+            return not self._resolving
+        return self._state is not _State.OVER and backoff_s(self._descriptor) > 0
+
+    @property
     def lingers_until(self) -> float | None:
         """Loop time until which a closed connection may still be sending, or None while it is open."""
         return self._linger_until

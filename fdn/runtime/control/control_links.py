@@ -387,6 +387,11 @@ class ControlLinks:
         link = self._links.get((node, Channel.GOSSIP))
         return 0.0 if link is None else link.handshake_s
 
+    def is_host_silent(self, node: str) -> bool:
+        """Whether TCP gets no response from that node's host. Send on `gossip` first: no link means a failed dial."""
+        link = self._links.get((node, Channel.GOSSIP))
+        return link is None or link.is_host_silent
+
     def is_down(self, node: str) -> bool:
         """Whether a kept link to that node is not open, and has lost a connection or failed a dial."""
         links = (self._links.get((node, channel)) for channel in self._kept_channels(node))

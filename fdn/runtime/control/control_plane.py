@@ -206,7 +206,7 @@ class ControlPlane:
         node, pump = NodeId(identity.node), self._pump
         self._own.start(pump.on_other_timer, self._may_defer_beats, self._saves_work, self.is_join_storm)
         pump.on_wake = self._on_wake
-        self._swim = swim.Swim(me, swim_settings, self._rng, self._is_overloaded)
+        self._swim = swim.Swim(me, swim_settings, self._rng, self._is_overloaded, self.links.is_host_silent)
         sync = records.RecordsSettings.local() if self._settings.pace == "local" else records.RecordsSettings()
         # `incarnation[0]` is the boot generation, which rises at each restart of the node.
         self._records = records.Records(node, identity.incarnation[0], sync, self._rng, self._saves_work)

@@ -105,6 +105,7 @@ class RelayConnection(SendQueue):
     """
 
     backoff_s = 0.0  # no retransmission: a lost frame ends the connection
+    is_host_silent = False  # it has no TCP connection to the peer
 
     def __init__(
         self,

@@ -137,6 +137,7 @@ class Link:
         # The default `bool`, called without an argument, returns False.
         self.is_relayed: Callable[[], bool] = bool
         self.was_connected = False
+        self._ended_silent = False  # whether the newest attempt has ended without a response of the peer's host
         # The start of the newest attempt, and the handshake timeout that it has been granted so far.
         self._dialled_at = self._timeout_s = 0.0
         self._key: bytes | None = None  # the peer's public key, from its WELCOME
@@ -172,6 +173,11 @@ class Link:
     def epoch(self) -> int:
         """The link epoch of the newest attempt, as sent in its HELLO."""
         return self._epoch
+
+    @property
+    def is_host_silent(self) -> bool:
+        """See `Connection.is_host_silent`. Between two attempts, it describes the last one."""
+        return self._ended_silent if self._dialled is None else self._dialled.is_host_silent
 
     def open(self) -> None:
         """Dial if the link is idle. After a recent failure, the dial waits for the rest of the backoff."""
@@ -339,7 +345,7 @@ class Link:
         self._timer = None
         self.state = LinkState.DIALING
         self._epoch += 1
-        self.was_connected = False
+        self.was_connected = self._ended_silent = False
         self._dialled_at = self._loop.time()
         epoch = self._epoch
         try:
@@ -478,6 +484,8 @@ class Link:
             self._timer = self._loop.call_later(self._settings.redial_min_s, self._dial)
             return
         was_open = self.state is LinkState.OPEN
+        # A cut ends an open connection by a heartbeat timeout. The redial shows at once if the cause was another.
+        self._ended_silent = was_open or (kind is EventKind.UNREACHABLE and self.is_host_silent)
         dropped = self._end_attempt(f"{kind.value}{': ' if detail else ''}{detail}")
         self._owner.on_link_lost(self, ConnectionEvent(kind, self.endpoint, detail), was_open, dropped)
 

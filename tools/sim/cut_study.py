@@ -1,0 +1,191 @@
+"""`sim cuts`: how fast a network cut is detected, and whether that detection declares live members dead.
+
+Each case runs twice on the same seeds. In `swept`, SWIM learns which hosts acknowledge no packets
+(`topologies.swim.cut_detector`). In `plain` it does not, and finds silent members one by one.
+"""
+
+import dataclasses
+import functools
+import random
+import statistics
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim import MemberClaim, Status, Swim, SwimSettings
+from tools.runs import announce, table
+from tools.sim.membership import Member
+from tools.sim.network import Path, Rule
+from tools.sim.partition_study import settings_for
+from tools.sim.simulation import Simulation
+from tools.sim.study import Study, StudyRequest
+from tools.sim.swim_scenarios import member
+
+__all__ = ("CUTS", "LOOK_ALIKES", "CutCluster")
+
+_MESH_MAX: Final = 32  # the default of `overlay.mesh_members_max`
+_SETTLES_S: Final = 10.0
+_GIVES_UP_S: Final = 120.0
+_POLL_S: Final = 0.1
+_FAULT_S: Final = 12.0  # longer than a cut's detection, and shorter than that of a large group's stall
+_RECOVERS_S: Final = 15.0
+
+
+class _PlainSwim(Swim):
+    """SWIM without evidence about hosts."""
+
+    def __init__(self, me: MemberClaim, settings: SwimSettings, rng: random.Random, **evidence: Any) -> None:
+        del evidence
+        super().__init__(me, settings, rng)
+
+
+class CutCluster:
+    """A formed cluster, divided into the sides `one` and `other`.
+
+    Args:
+        seed: The seed of all random choices.
+        count: The number of members. More than 32 have HyParView.
+        side: The number of members in `one`.
+        is_swept: Whether SWIM gets evidence about hosts.
+    """
+
+    def __init__(self, seed: int, count: int, side: int, *, is_swept: bool = True) -> None:
+        self.simulation = simulation = Simulation(seed)
+        simulation.world.is_noted = False
+        settings = settings_for(count, _MESH_MAX)
+        settings = dataclasses.replace(settings, core=Swim if is_swept else _PlainSwim, keeps_changes=True)
+        names = [f"n{number}" for number in range(count)]
+        for name in names:
+            simulation.add(name, functools.partial(Member, settings))
+        self._members = {name: member(simulation.processes[name]) for name in names}
+        claims = {NodeId(name): each.swim.me for name, each in self._members.items()}
+        for name, each in self._members.items():
+            simulation.processes[name].call(each.learn, claims)
+        simulation.run(_SETTLES_S)
+        simulation.world.rng("sides").shuffle(names)
+        self.one, self.other = names[:side], names[side:]
+
+    def time_cut(self) -> dict[str, float]:
+        """Cut the sides apart. Return the seconds until each suspects the other and declares it dead, and to heal.
+
+        The figures that begin with `minority` are those of the side `one`.
+        """
+        began = self.simulation.world.now
+        rules = self.impose(self.one, self.other, None)
+        suspect, dead = (Status.SUSPECT, Status.DEAD), (Status.DEAD,)
+        pending = {
+            "suspect_s": lambda: self._believe(self.other, self.one, suspect),
+            "dead_s": lambda: self._believe(self.other, self.one, dead),
+            "minority_suspect_s": lambda: self._believe(self.one, self.other, suspect),
+            "minority_dead_s": lambda: self._believe(self.one, self.other, dead),
+        }
+        took = dict.fromkeys(pending, _GIVES_UP_S)
+        while pending and (passed_s := self.simulation.world.now - began) < _GIVES_UP_S:
+            for figure in [figure for figure, holds in pending.items() if holds()]:
+                took[figure] = round(passed_s, 1)
+                del pending[figure]
+            self.simulation.run(_POLL_S)
+        self.simulation.run(5.0)
+        self.lift(rules)
+        healed_at = self.simulation.world.now
+        while not self._is_whole() and self.simulation.world.now < healed_at + _GIVES_UP_S:
+            self.simulation.run(_POLL_S)
+        return took | {"whole_s": round(self.simulation.world.now - healed_at, 1)}
+
+    def impose(self, one: Sequence[str], other: Sequence[str], path: Path | None) -> list[Rule]:
+        """Set the path between two groups in both directions. None drops all packets."""
+        return [self.simulation.network.impose(one, other, path), self.simulation.network.impose(other, one, path)]
+
+    def lift(self, rules: Sequence[Rule]) -> None:
+        for rule in rules:
+            self.simulation.network.lift(rule)
+
+    def accused(self, status: Status) -> set[str]:
+        """Return the members to which any member has ever given this status."""
+        changes = (change for each in self._members.values() for change in each.changes)
+        return {change.subject for change in changes if change.after is not None and change.after.status is status}
+
+    def _believe(self, ours: Sequence[str], theirs: Sequence[str], statuses: Sequence[Status]) -> bool:
+        return all(
+            (claim := self._members[name].swim.claim_about(NodeId(peer))) is not None and claim.status in statuses
+            for name in ours
+            for peer in theirs
+        )
+
+    def _is_whole(self) -> bool:
+        return all(each.swim.stats().members == len(self._members) - 1 for each in self._members.values())
+
+
+def _stall(cluster: CutCluster) -> None:
+    """Stop one side's processes together, as on one overloaded machine."""
+    processes = [cluster.simulation.processes[name] for name in cluster.one]
+    for process in processes:
+        process.stop()
+    cluster.simulation.run(_FAULT_S)
+    for process in processes:
+        process.resume()
+
+
+def _hold(cluster: CutCluster) -> None:
+    """Hold one side's messages while its timers run: Lifeguard's slow members."""
+    processes = [cluster.simulation.processes[name] for name in cluster.one]
+    for process in processes:
+        process.hold_messages()
+    cluster.simulation.run(_FAULT_S)
+    for process in processes:
+        process.release_messages()
+
+
+def _disturb(cluster: CutCluster, *, path: Path | None, lasts_s: float, bridges: int = 0) -> None:
+    """Change the path between the sides for a time. `bridges` members of the other side still reach all members."""
+    rules = cluster.impose(cluster.one, cluster.other[bridges:], path)
+    cluster.simulation.run(lasts_s)
+    cluster.lift(rules)
+
+
+# Faults that resemble a lasting cut, and are none.
+LOOK_ALIKES: Final[Mapping[str, Callable[[CutCluster], None]]] = {
+    "stall": _stall,
+    "slow": _hold,
+    "loss of 20 %": functools.partial(_disturb, path=Path(loss=0.2), lasts_s=30.0),
+    "loss of 50 %": functools.partial(_disturb, path=Path(loss=0.5), lasts_s=30.0),
+    "cut of 3 s": functools.partial(_disturb, path=None, lasts_s=3.0),
+    "bridge": functools.partial(_disturb, path=None, lasts_s=30.0, bridges=1),
+}
+
+
+def _measure(request: StudyRequest) -> Mapping[str, Any]:
+    count, seeds = request.nodes, range(request.seed, request.seed + request.seeds)
+    cuts: dict[str, Any] = {}
+    look_alikes: dict[str, Any] = {}
+    variants = {"plain": False, "swept": True}
+    for side in sorted({count // 2, max(1, count // 3), 1}, reverse=True):
+        for variant, is_swept in variants.items():
+            runs = [CutCluster(seed, count, side, is_swept=is_swept).time_cut() for seed in seeds]
+            row = {figure: statistics.median(run[figure] for run in runs) for figure in runs[0]}
+            title = f"{side} of {count}, {variant}"
+            cuts[title] = announce(
+                title, row | {"dead_s_max": max(run[it] for run in runs for it in ("dead_s", "minority_dead_s"))}
+            )
+    for name, fault in LOOK_ALIKES.items():
+        for variant, is_swept in variants.items():
+            counts = {"suspected": 0, "declared_dead": 0}
+            for seed in seeds:
+                fault(cluster := CutCluster(seed, count, count // 2, is_swept=is_swept))
+                cluster.simulation.run(_RECOVERS_S)
+                counts["suspected"] += len(cluster.accused(Status.SUSPECT))
+                counts["declared_dead"] += len(cluster.accused(Status.DEAD))
+            look_alikes[f"{name}, {variant}"] = announce(f"{name}, {variant}", counts)
+    return {"cuts": cuts, "look_alikes": look_alikes}
+
+
+CUTS: Final = Study(
+    name="cuts",
+    summary="seconds to detect a cut, and live members declared dead by faults that resemble one",
+    nodes=36,
+    messages=1,
+    cycles=1,
+    measure=_measure,
+    table=lambda result: [*table(result["cuts"]), "", *table(result["look_alikes"])],
+    seeds=3,
+)

@@ -1,0 +1,171 @@
+"""Detection of a network cut: many members become unreachable at the same moment.
+
+SWIM finds silent members one by one, and each failed probe makes the prober doubt itself
+(`fdn.topologies.swim.awareness`). That suits a slow member, but makes a healthy one behind a cut wait for a minute.
+
+TCP distinguishes the two. The kernel of a stopped or starved process still acknowledges packets and accepts
+connections. Behind a cut it does not, and the driver reports such a member's *host* as *silent*.
+
+When the probe of a neighbour fails and its host is silent, the prober starts a *sweep*:
+
+1. It pings all members at once. Its accusation of that neighbour goes with each Ping, and ends in `SWEEPING`. Members
+   that learn of such an accusation start no sweep for a while, so a cut costs only a few sweeps.
+2. After the acknowledgement timeout, members that have replied ping the remaining members for it.
+3. After one probe interval, it suspects all members that have not replied and whose hosts are silent.
+4. It keeps pinging them. After `suspicion_multiplier` intervals, it declares them dead.
+
+Step 4 omits the factor log n of the suspicion timeout. That factor pays for gossip, and a sweep reaches each member
+directly. The following rules keep a sweep from causing false deaths:
+
+- A sweep accuses no member whose host responds.
+- Step 3 needs a quarter of the cluster on this node's side. A smaller group is probably itself the fault.
+- Step 4 needs a quarter of the cluster on the other side. A smaller group keeps the ordinary suspicion timeout.
+- If a member proves alive while its host is still silent, some path joins the sides. The sweep then accuses no further.
+- `Swim` cancels a sweep when this node stalls, or all members may be slow.
+"""
+
+import itertools
+import math
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import msgspec
+
+from fdn.topologies.identity import NodeId
+from fdn.topologies.swim.messages import Status
+from fdn.topologies.swim.probe import PingPeer, SendPingReqs
+from fdn.topologies.swim.settings import SwimSettings
+
+__all__ = ("CUT_OFF", "SWEEPING", "CutDetector", "CutFound")
+
+SWEEPING: Final = "; its host is silent"  # suffix of the reason of the accusation that starts a sweep
+CUT_OFF: Final = "cut off"  # prefix of the reason of a sweep's accusations
+_SIDE_MEMBERS_MIN: Final = 2
+_SIDE_SHARE_MIN: Final = 0.25
+_COOLDOWN_INTERVALS: Final = 10.0  # least time from any member's sweep to this node's next
+# TCP retransmits within this time, and a dial lasts longer. So the state of a connection is most telling then.
+_HOST_CHECK_S: Final = 1.0
+
+
+class CutFound(msgspec.Struct, frozen=True):
+    """Accuse the `silent` members with this status, and notify the `others`."""
+
+    status: Status
+    silent: tuple[NodeId, ...]
+    others: tuple[NodeId, ...]
+
+
+class _Sweep:
+    """One sweep in progress. Each time is infinite once its step is done."""
+
+    def __init__(self, seqs: Mapping[NodeId, int], settings: SwimSettings, now: float) -> None:
+        self.members = tuple(seqs)
+        self.silent = dict(seqs)  # the members without any sign of life, and the sequence numbers of their Pings
+        self.replied: list[NodeId] = []
+        self.is_bridged = False  # whether a member behind a silent host has proved alive
+        self.intervals = 0  # completed probe intervals
+        self.helpers_at = now + settings.ack_timeout_s
+        self.check_at = now + _HOST_CHECK_S
+        self.interval_ends_at = now + settings.probe_interval_s
+
+    def is_side(self, count: int) -> bool:
+        """Return whether this many members are enough for one side of a cut."""
+        return count >= max(_SIDE_MEMBERS_MIN, _SIDE_SHARE_MIN * (len(self.members) + 1))
+
+
+class CutDetector:
+    """Runs this node's sweeps.
+
+    Args:
+        settings: Intervals and counts.
+        is_host_silent: Returns whether TCP gets no response from a member's host just now.
+    """
+
+    def __init__(self, settings: SwimSettings, is_host_silent: Callable[[NodeId], bool]) -> None:
+        self._settings = settings
+        self._is_host_silent = is_host_silent
+        self._sweep: _Sweep | None = None
+        self._targets: dict[int, NodeId] = {}  # the members of the latest sweep, by sequence number
+        self._cooldown_until = -math.inf
+
+    def is_sweep_due(self, peer: NodeId, now: float) -> bool:
+        """Return whether the failed probe of this neighbour calls for a sweep."""
+        return self._sweep is None and now >= self._cooldown_until and self._is_host_silent(peer)
+
+    def start(self, seqs: Mapping[NodeId, int], now: float) -> None:
+        """Start a sweep. The caller sends each member a Ping with its sequence number in `seqs`."""
+        self._sweep = _Sweep(seqs, self._settings, now)
+        self._targets = {seq: peer for peer, seq in seqs.items()}
+
+    def cancel(self) -> None:
+        """End the sweep, if there is one. Its suspects keep their ordinary suspicion timeouts."""
+        self._sweep = None
+
+    def on_announced(self, now: float) -> None:
+        """Record that some member, which may be this node, has started a sweep."""
+        self._cooldown_until = now + _COOLDOWN_INTERVALS * self._settings.probe_interval_s
+
+    def owns(self, seq: int) -> bool:
+        """Return whether a sequence number belongs to a sweep, and not to an ordinary probe."""
+        return seq in self._targets
+
+    def on_ack(self, sender: NodeId, seq: int) -> None:
+        """Process an Ack for which `owns` is true. It comes from the Ping's target, or through a helper."""
+        if (sweep := self._sweep) is None:
+            return
+        target = self._targets[seq]
+        if sender == target and target not in sweep.replied:
+            sweep.replied.append(target)
+        self._acquit(sweep, target)
+
+    def on_alive(self, peer: NodeId) -> None:
+        """Record that a member has sent any message, or has refuted an accusation."""
+        # In the first interval, a member's message may just overtake this node's dial.
+        if self._sweep is not None and self._sweep.intervals:
+            self._acquit(self._sweep, peer)
+
+    def next_deadline(self) -> float:
+        """Return when `tick` is due; infinite without a sweep."""
+        sweep = self._sweep
+        return math.inf if sweep is None else min(sweep.helpers_at, sweep.check_at, sweep.interval_ends_at)
+
+    def tick(self, now: float) -> list[PingPeer | SendPingReqs | CutFound]:
+        """Return the events of the steps that are due."""
+        if (sweep := self._sweep) is None:
+            return []
+        events: list[PingPeer | SendPingReqs | CutFound] = []
+        if now >= sweep.helpers_at:
+            sweep.helpers_at = math.inf
+            count = min(self._settings.indirect_count, len(sweep.replied))
+            helpers = itertools.cycle(sweep.replied)  # in turns, so that a single bridge is among them
+            for peer, seq in sweep.silent.items():
+                events.append(SendPingReqs(peer, seq, tuple(itertools.islice(helpers, count))))
+        if now >= min(sweep.check_at, sweep.interval_ends_at):
+            sweep.check_at = math.inf
+            sweep.silent = {peer: seq for peer, seq in sweep.silent.items() if self._is_host_silent(peer)}
+        if now >= sweep.interval_ends_at:
+            events += self._end_interval(sweep)
+        return events
+
+    def _acquit(self, sweep: _Sweep, peer: NodeId) -> None:
+        if sweep.silent.pop(peer, None) is not None and self._is_host_silent(peer):
+            sweep.is_bridged = True
+
+    def _end_interval(self, sweep: _Sweep) -> list[PingPeer | CutFound]:
+        sweep.intervals += 1
+        sweep.interval_ends_at += self._settings.probe_interval_s
+        silent = tuple(sweep.silent)
+        others = tuple(peer for peer in sweep.members if peer not in sweep.silent)
+        events: list[PingPeer | CutFound] = []
+        if sweep.intervals == 1:
+            if sweep.is_bridged or len(silent) < _SIDE_MEMBERS_MIN or not sweep.is_side(len(sweep.replied) + 1):
+                self.cancel()
+                return []
+            events.append(CutFound(Status.SUSPECT, silent, others))
+        elif sweep.intervals >= self._settings.suspicion_multiplier:
+            self.cancel()
+            return (
+                [CutFound(Status.DEAD, silent, others)] if sweep.is_side(len(silent)) and not sweep.is_bridged else []
+            )
+        # Each Ping carries the suspicion, so that a suspect refutes as soon as the cut ends.
+        return events + [PingPeer(peer, seq) for peer, seq in sweep.silent.items()]
