@@ -53,9 +53,9 @@ _MESH: Final = MemberSettings(swim=SwimSettings.lan(), seeds=("n0", "n1"), keeps
 _FEW_LINKS: Final = dataclasses.replace(_MESH, overlay=_hyparview, is_partial=True)
 
 
-def settings_for(count: int, mesh_max: int = _MESH_MAX) -> MemberSettings:
-    """Return the member settings for a cluster of this size."""
-    return _MESH if count <= mesh_max else _FEW_LINKS
+def settings_for(count: int, mesh_max: int | None = None) -> MemberSettings:
+    """Return the member settings for a cluster of this size. `mesh_max` overrides the largest full mesh."""
+    return _MESH if count <= (mesh_max or _MESH_MAX) else _FEW_LINKS
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
