@@ -42,7 +42,7 @@ from fdn.hosting.processes import prefork
 from fdn.values.durations import to_seconds
 from tools.runs import MEASURED, NONE, SOME, RunParser, Targets, report, say
 from tools.soaks import cluster_clients, cluster_nodes
-from tools.soaks.cluster_nodes import Crowd
+from tools.soaks.cluster_app import Crowd
 from tools.soaks.cluster_tasks import WAVE, run_tasks
 
 __all__ = ("run", "verdict")

@@ -22,7 +22,7 @@ import fdn
 from fdn.hosting.process_tuning import settle_process
 from fdn.hosting.processes.launcher import LaunchedProcess, launch
 from tools.runs import NONE, SOME, Targets, at_most, say
-from tools.soaks.cluster_nodes import TASK_NAMES, app, stuck
+from tools.soaks.cluster_app import TASK_NAMES, app, stuck
 from tools.soaks.cluster_tasks import REQUEST_S, WAVE, run_tasks
 
 __all__ = ("measure", "verdict")

@@ -13,44 +13,12 @@ from typing import Any, Final
 import fdn
 from fdn.hosting.process_tuning import settle_process
 
-__all__ = ("TASK_NAMES", "USE_SIGNAL", "Crowd", "app", "level", "stuck")
+__all__ = ("USE_SIGNAL",)
 
-TASK_NAMES: Final = tuple(f"square{number}" for number in range(50))
 USE_SIGNAL: Final = signal.SIGUSR1  # makes each node of the process call a service and take a lock
-_TASK_S: Final = 0.2
 _SWITCH_S: Final = 0.1  # each thread that waits for the shared interpreter lock wakes this often
 _PAUSE_S: Final = 0.5  # between two reports
 _QUIET_S: Final = 8.0  # after a change, until the views surely show it; then the reporter sleeps
-
-app = fdn.App("crowd")
-stuck: set[int] = set()  # the numbers whose runs never end in this process
-
-
-class Crowd(fdn.Config):
-    """The configuration that the soak changes."""
-
-    level: int = 0
-
-
-def _declare(name: str) -> None:
-    """Give each name a function of its own, because `Client.work` finds the name by the function."""
-
-    @app.task(name=name)
-    async def square(number: int) -> int:
-        await asyncio.sleep(_TASK_S)  # so that a kill interrupts some runs
-        if number in stuck:
-            await asyncio.Future()
-        return number * number
-
-
-for _name in TASK_NAMES:
-    _declare(_name)
-
-
-@app.service("level")
-async def level(node: fdn.Node) -> int:
-    """Return the configured level, as this node sees it."""
-    return node.config(Crowd).now.level
 
 
 class _Changes(logging.Handler):
@@ -91,12 +59,17 @@ async def _echo(text: str) -> str:
 async def _serve(plan: dict[str, Any]) -> None:
     changes = _Changes()
     logging.getLogger("fdn").addHandler(changes)
+    apps = []
+    if plan["features"]:
+        from tools.soaks.cluster_app import app  # imported late, because a plain member loads no tasks
+
+        apps.append(app)
     settle_process()
     if len(plan["nodes"]) > 1:
         sys.setswitchinterval(_SWITCH_S)
         if sys.platform == "linux":  # a thread that wakes would displace the one that holds the interpreter lock
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-    nodes = [fdn.Node(*[app] * plan["features"], **settings) for settings in plan["nodes"]]
+    nodes = [fdn.Node(*apps, **settings) for settings in plan["nodes"]]
     await asyncio.gather(*(node.start() for node in nodes))
     if plan["serves"]:
         nodes[0].serve("echo", _echo)

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import fdn
 from tools.runs import say
-from tools.soaks.cluster_nodes import TASK_NAMES
+from tools.soaks.cluster_app import TASK_NAMES
 
 __all__ = ("REQUEST_S", "WAVE", "run_tasks")
 
