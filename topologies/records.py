@@ -203,8 +203,7 @@ class RecordPublished(msgspec.Struct, frozen=True):
 RecordsEffect = RecordSend | RecordChanged | RecordPublished
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class RecordsSettings:
+class RecordsSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The size limits and the sync interval of the records. `AntiEntropySettings` has the details of comparison.
 
     Attributes:

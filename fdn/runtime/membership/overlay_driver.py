@@ -21,7 +21,6 @@ from fdn.runtime.loops.core_pump import CorePump
 from fdn.scopes.background import settle
 from fdn.settings import Settings
 from fdn.topologies import overlay, switching
-from fdn.topologies.client_server import ClientServer, ClientServerSettings
 from fdn.topologies.cluster_sizes import LARGE_MEMBERS
 from fdn.topologies.full_mesh import FullMesh
 from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
@@ -329,6 +328,10 @@ class OverlayDriver:
             case Shape.CLIENT_SERVER:
                 if self.members and not (self.is_server or any(map(self._is_server, self.members.values()))):
                     raise ValueError(f"no member carries the tag {chosen.server_tag!r}")
+                try:  # imported late, because only an operator chooses this overlay
+                    from fdn.topologies.client_server import ClientServer, ClientServerSettings
+                except OSError as error:  # such as a lack of file descriptors
+                    raise ValueError(f"the overlay cannot be loaded: {error}") from error
                 parts = ClientServerSettings(
                     server_tag=chosen.server_tag, homes=chosen.homes, clients_max=chosen.clients_max
                 )
