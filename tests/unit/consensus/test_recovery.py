@@ -1,8 +1,10 @@
 """Three of five are gone for good: the longest log that remains becomes a group of its own."""
 
+import dataclasses
 import random
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from fdn.consensus.errors import RecoveryRefused
@@ -46,6 +48,12 @@ def test_the_log_that_an_election_would_prefer():
 def test_a_majority_needs_no_recovery():
     with pytest.raises(RecoveryRefused, match="a, b, c are a majority"):
         choose([holding(it, 1) for it in "abc"])
+
+
+def test_a_log_that_knows_that_it_is_old_completes_no_majority():
+    old = holding("c", 1)
+    old = dataclasses.replace(old, summary=msgspec.structs.replace(old.summary, is_rolled_back=True))
+    assert choose([holding("a", 1, 1), holding("b", 1), old]).node == "a"
 
 
 def test_a_witness_has_nothing_to_go_on_with():

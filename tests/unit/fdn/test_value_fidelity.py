@@ -65,6 +65,16 @@ def warned(caplog) -> list[str]:
     return re.findall(r"\[fdn warning (\w+)\]", caplog.text)
 
 
+class Profile(BaseModel):
+    name: str = ""
+    age: int = 0
+
+
+def test_a_partial_update_arrives_without_the_fields_that_it_has_not_set():
+    arrived = decode(received_form(encode(Profile(age=3))), decoder_of(Profile))
+    assert arrived.model_dump(exclude_unset=True) == {"age": 3}
+
+
 @pytest.mark.parametrize("size", [0, 1_000_000])
 def test_nested_models_keep_their_values_and_their_unset_fields(size):
     home = Home(pets={uuid.uuid4(): [Dog(x=None), Cat(name="a")]}, rows=[Update()])

@@ -247,6 +247,14 @@ def test_machines_that_apply_the_same_commands_hold_the_same_state(seed: int):
     assert [row.key for row in rows] == sorted(row.key for row in rows)
 
 
+def test_a_snapshot_keeps_the_locks(machine: Machine):
+    claim = apply(machine, SessionCommand(LogIndex(2), 1, 0, AddClaim(ClaimKind.LOCK, "x")))
+    other = Machine(MachineLimits())
+    other.load(machine.dump())
+    guarded = Txn(then=(Put("k", b"v"),), guards=(Guard(ClaimKind.LOCK, "x", claim.token),))
+    assert isinstance(apply(other, SessionCommand(LogIndex(2), 2, 0, guarded)), TxnResult)
+
+
 def test_a_snapshot_may_be_cut_anywhere(machine: Machine):
     for number in range(200):
         apply(machine, put(f"key-{number}", bytes(1000), number + 1))

@@ -1,3 +1,4 @@
+import dataclasses
 import random
 
 import pytest
@@ -70,6 +71,24 @@ def test_entries_are_applied_when_they_are_committed_and_then_reads_are_served()
     applied, read = it.flush()
     assert applied == Apply((entry(1), entry(2)), {I(2): 7})
     assert (read.request, read.outcome, read.index) == (8, RequestOutcome.DONE, 1)  # type: ignore[union-attr]
+
+
+def test_a_read_waits_for_the_batch_that_applies_its_index():
+    it = state(entry(1), entry(2))
+    it.settings = dataclasses.replace(it.settings, apply_bytes_max=1)
+    it.complete_when_applied(I(2), 8)
+    it.commit(I(2))
+    assert [[type(effect) for effect in it.flush()] for _ in range(2)] == [[Apply], [Apply, RequestResult]]
+
+
+def test_a_snapshot_covers_nothing_that_was_applied_while_it_was_written():
+    it = state(entry(1), entry(2))
+    it.commit(I(1))
+    it.flush()
+    it.take_snapshot()
+    it.commit(I(2))
+    it.flush()
+    assert it.on_snapshot_taken(I(1), 10, bytes(32)).index == 1
 
 
 def test_a_stopping_member_leaves_no_request_waiting():

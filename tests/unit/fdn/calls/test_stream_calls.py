@@ -9,6 +9,7 @@ import pytest
 
 import fdn
 from fdn.calls.reply_stream import Stream
+from fdn.calls.stream_calls import OpenCall
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.handshake import Identity, Role
@@ -379,3 +380,13 @@ async def test_a_quiet_stream_outlives_the_closing_of_idle_links():
         assert first._data.links.first[second.id, Channel.DATA].opened_count == 1  # the one that carried it stayed
         await asyncio.sleep(5)
         assert all(link.connection is None for link in first._data.links.first.values())  # and then it is closed
+
+
+@virtual
+async def test_a_first_error_that_no_watcher_reads_does_not_reach_the_loop():
+    loop, faults = asyncio.get_running_loop(), []
+    loop.set_exception_handler(lambda _, fault: faults.append(fault["message"]))
+    call = OpenCall("any", "n2", "n2", 1, None, print, print)
+    call.first_reply = loop.create_future()
+    call.resolve_first_reply(fdn.Unreachable("n2 has left"))  # frees the future, which reports an unread error
+    assert faults == []

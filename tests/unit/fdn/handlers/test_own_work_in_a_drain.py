@@ -81,3 +81,24 @@ async def test_members_and_clients_are_refused_and_a_ready_instance_is_preferred
         cluster[1].serve("where", lambda: "ready")
         await asyncio.sleep(1)
         assert {await cluster[0].call("where") for _ in range(4)} == {"ready"}
+
+
+@virtual
+async def test_a_handler_that_outlasts_the_drain_finds_its_node_unreachable():
+    app, errors = fdn.App("shop"), []
+
+    @app.service("hang")
+    async def hang(node: fdn.Node) -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            try:
+                await node.call("price")
+            except fdn.Error as error:
+                errors.append(type(error))
+
+    async with Cluster(1, app=app, drain_timeout_s=1) as cluster:
+        await cluster[0].cast("hang")
+        await asyncio.sleep(1)
+        await cluster.stop(0)
+    assert errors == [fdn.Unreachable]

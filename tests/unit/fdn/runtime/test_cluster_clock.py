@@ -94,7 +94,7 @@ async def test_one_wrong_clock_of_three_changes_nothing_and_is_a_problem(wrong, 
         for each in cluster.nodes:
             assert (await stored(each), each._wall()) == ([0, 1], pytest.approx(cluster.now.timestamp(), abs=0.3))
             holder = each._parts.get("streaming")._driver
-            assert holder.disk.store.base_index(holder.replicas["orders"].row.uid) == 0
+            assert holder.disk.store.base_index(holder.replicas["orders"].metadata.uid) == 0
 
 
 @pytest.mark.long
@@ -112,7 +112,7 @@ async def test_a_copy_that_starts_alone_deletes_nothing_by_its_own_clock():
         await cluster.start("n3", join=())
         await asyncio.sleep(10)
         holder = cluster["n3"]._parts.get("streaming")._driver
-        assert holder.disk.store.base_index(holder.replicas["orders"].row.uid) == 0
+        assert holder.disk.store.base_index(holder.replicas["orders"].metadata.uid) == 0
         for name in ("n1", "n2"):
             await cluster.start(name, join=(cluster["n3"].endpoint,))
         await asyncio.sleep(15)
@@ -223,3 +223,35 @@ async def test_a_cron_timer_and_an_override_follow_the_correction_of_a_lone_node
 @pytest.mark.parametrize(("known_s", "offset_s"), [(-YEAR_S, 11), (YEAR_S, 11), (10.5, 10.5), (9.9, 10), (12.1, 12)])
 def test_a_wrong_time_moves_to_the_middle_of_the_round_trip_and_a_right_one_stays(known_s, offset_s):
     assert offset_between(10, 12, known_s) == offset_s
+
+
+@virtual
+async def test_replies_alarms_and_retention_ignore_the_wrong_clock_of_any_node():
+    """Each clock is wrong in turn, so the test meets the holder and the leaders wherever they are."""
+    app, rings = fdn.App("shop"), []
+    app.stream("orders", ["orders.>"], keep="1h")
+
+    @app.actor("box", idle=1)
+    class Box:
+        state: int
+        me: fdn.ActorContext
+
+        def arm(self) -> int:
+            self.me.alarm(self.ring, after=1)
+            self.state += 1
+            return self.state
+
+        def ring(self) -> None:
+            rings.append(self.state)
+
+    async with Cluster(3, app=app) as cluster:
+        await cluster[0].publish("orders.new", 0, durable=True)
+        for count, node in enumerate(cluster.nodes, start=1):
+            skew(cluster, node.name, YEAR_S)
+            await cluster[0].actor(Box, 1, id=node.name).arm()
+            await asyncio.sleep(4)
+            assert count in rings, "the alarm has not rung"
+            assert await cluster[0].actor(Box, 1, id=node.name).arm() == count, "the reply has expired"
+            driver = node._parts.get("streaming")._driver
+            assert not driver.disk.store.base_index(driver.replicas["orders"].metadata.uid), "the event is gone"
+            skew(cluster, node.name, 0)

@@ -66,6 +66,23 @@ async def test_a_watch_continues_when_only_its_holder_knows_that_the_reply_is_lo
         assert (await asyncio.wait_for(change, 1.0)).key == "k"
 
 
+@virtual
+async def test_a_watch_is_sent_again_when_a_failed_dial_has_dropped_it(monkeypatch):
+    async with Cluster(4, consensus=THREE_VOTE) as cluster:
+        leader, node = await leader_and(cluster, "")
+        since = await node.kv.put("k", "first")
+        watcher = node._consensus.started_member
+        with monkeypatch.context() as patch:
+            patch.setattr(watcher._detours, "send", lambda *message: True)
+            change = asyncio.ensure_future(anext(node.kv.watch("k", since=since + 1)))
+            await cluster.advance(0.1)
+        await leader.kv.put("k", "second")
+        assert not change.done()
+        for holder in cluster.nodes:
+            watcher.on_lost(holder.id, UNDELIVERED)
+        assert (await asyncio.wait_for(change, 1.0)).key == "k"
+
+
 @pytest.mark.parametrize("is_request", [False, True])
 @virtual
 async def test_a_watch_from_now_keeps_its_start_when_its_first_poll_is_repeated(is_request):

@@ -10,6 +10,8 @@ from fdn.cli.root import run
 from fdn.coordination.raft_group.recovery import SurvivingLogs, recover_from
 from fdn.errors import ConfigError, Conflict
 from fdn.testing import Cluster, until, virtual
+from tests.unit.fdn.coordination.raft_group.test_rollback import incidents
+from tests.unit.fdn.coordination.voters import three_voters
 
 
 @virtual
@@ -93,3 +95,21 @@ async def test_a_node_that_has_lost_its_consensus_log_keeps_its_streams(copies: 
         assert [event.payload async for event in node.replay("orders.>")] == ["tea", "milk"]
         await cluster.advance(2)
         assert (await node.streams.info("orders")).problem == ""
+
+
+@virtual
+async def test_a_machine_that_returns_after_a_recovery_reports_the_keys_that_it_loses() -> None:
+    async with three_voters() as cluster:
+        cluster.kill("n3")
+        await cluster[0].kv.put("lost", "yes")
+        cluster.kill("n1")
+        cluster.kill("n2")
+        await cluster.advance(1)
+        survivor, returning = (cluster[name].settings.data_dir for name in ("n3", "n1"))
+        assert run(["raft", "recover", survivor, "--yes"]) == 0
+        cluster_id = json.loads(Path(survivor, "identity.json").read_text())["cluster_id"]  # noqa: ASYNC240
+        await (await cluster.start("n3", join=())).kv.put("later", "yes")
+        assert run(["raft", "recover", returning, "--into", cluster_id, "--yes"]) == 0
+        await cluster.start("n1", join=("memory://n3",))
+        await until(lambda: incidents(cluster["n1"]), "the loss shows")
+        assert "were discarded" in incidents(cluster["n1"])[0].read_text()

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from fdn.consensus.forks import first_difference
 from fdn.errors import NoQuorum
 from fdn.settings import ConsensusSettings
 from fdn.testing import Cluster, until, virtual
@@ -231,3 +232,19 @@ async def test_the_only_voter_leads_again_beside_a_learner_and_without_it():
         for count in (1, 2):
             await crash(cluster, *cluster.nodes[:count])
             assert (await (await cluster.start("n1")).kv.get("k")).value == b"kept"
+
+
+@virtual
+async def test_two_starts_from_one_backup_write_two_histories(tmp_path):
+    """Both starts lead in the same term, and write at the same indexes."""
+    async with Cluster(1) as cluster:
+        await cluster[0].kv.put("k", "old")
+        await back_up(cluster, cluster[0], tmp_path)
+        summaries = []
+        for value in ("one", "other"):
+            await crash(cluster, cluster[0])
+            restore(cluster[0], tmp_path)
+            node = await cluster.start("n1")
+            await node.kv.put("k", value)
+            summaries.append(node._consensus.started_member._rollback.summary())
+        assert first_difference(*summaries)

@@ -113,3 +113,26 @@ async def test_the_kind_of_release_2_and_the_command_that_takes_it_back(script, 
     assert history.changes_only_numbers(release) == (kind == "numbers")
     assert history.changes_secret(release) == (kind == "secret")
     assert history.command_without(release) == f"fdn config {command}"
+
+
+@virtual
+async def test_a_value_that_an_operator_has_repeated_is_not_taken_back():
+    async with Cluster(1) as cluster:
+        history = await (await play(cluster, "10 20 20")).history()
+    assert history.values_without([2, 3]) == {}
+
+
+@virtual
+async def test_the_healers_trial_yields_to_an_operator():
+    async with Cluster(2) as cluster:
+        await play(cluster, "10 20 try:2 30")
+        assert [node.config(Till).now.cents for node in cluster.nodes] == [30, 30]
+
+
+@virtual
+async def test_the_end_of_an_experiment_keeps_no_value_of_its_trial():
+    async with Cluster(2) as cluster:
+        take_back = await play(cluster, "10 20 try:2")
+        await take_back.end("unproven")
+        await cluster.advance(1)
+        assert [node.config(Till).now.cents for node in cluster.nodes] == [20, 20]

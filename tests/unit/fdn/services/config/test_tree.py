@@ -61,3 +61,11 @@ def test_an_override_that_does_not_fit_cancels_no_other():
     now = section.snapshot
     assert (now.batch, now.db.pool, now.db.limit, now.open) == (2, 4, 5, False)
     assert "shop.batch" in section.problem
+
+
+def test_a_release_of_several_paths_makes_one_snapshot():
+    tree, section = running(SavedTree(state=state(1, batch=2)))
+    snapshots = []
+    section.on_change = lambda values, snapshot: snapshots.append((snapshot.batch, snapshot.open))
+    tree.apply(state(2, batch=3, open=False))
+    assert snapshots == [(3, False)]

@@ -23,6 +23,14 @@ def test_a_copy_reports_its_seal_after_the_sync_and_refuses_the_former_leader():
     host.send.assert_called_once_with("b", SealedLog("s", "u", 4, "a", (3, 5), 7))
 
 
+@pytest.mark.parametrize(("boot", "leads"), [(7, True), (8, False)])
+def test_a_restarted_leader_does_not_continue_its_epoch(boot, leads):
+    """Its followers may hold batches of that epoch that its own disk has lost."""
+    copy = LogReplica(Mock(), "a", boot, ROW, {0: 0, 2: 5}, 0)
+    copy.on_metadata(ROW.next_version(leader="a", boot=7, sealed=5))
+    assert copy.is_leader == leads
+
+
 def test_the_newest_epoch_beats_a_longer_log_of_an_older_epoch():
     copy = LogReplica(host := Mock(), "a", 7, ROW, {0: 0}, 0)
     copy.on_message(SealedLog("s", "u", 3, "b", (1, 9), 8), 0.0)

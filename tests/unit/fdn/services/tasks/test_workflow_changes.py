@@ -581,3 +581,74 @@ async def test_a_retry_excuses_no_edit_before_the_failed_step(old, new, fails_at
         error = (await run.info()).error
         assert effects[effects.index("retry") + 1 :] == added
         assert reason in error if reason else not error
+
+
+@virtual
+async def test_a_workflow_whose_arguments_no_longer_fit_does_not_fail_without_its_undos():
+    new = fdn.App("shop")
+
+    @new.workflow
+    async def order(flow: fdn.Flow, coupon: str) -> None:
+        await flow.step(charge, 1, undo=refund)
+
+    async with Cluster(1) as cluster:
+        old = await cluster.start("old", app_of("charge, 1, undo=refund"), stateless=True)
+        run = await cluster[0].submit("order")
+        await cluster.advance(2)
+        await old.stop()
+        await cluster.start("new", new, stateless=True)
+        await run.cancel()
+        await cluster.advance(3)
+        assert effects == ["charge", "refund payment"]
+
+
+async def decline() -> None:
+    raise ValueError("declined")
+
+
+async def hold(seconds: int) -> None:
+    await asyncio.sleep(seconds)
+
+
+UNDECIDED = (
+    "async def winner(): await flow.step(hold, 0){}; "
+    "await flow.race(flow.signal('stop'), winner()); hold, 1, undo_before=refund"
+)
+AFTER_A_CANCELLED_SLEEP = (
+    "job = asyncio.create_task(flow.sleep(99));await asyncio.sleep(0);job.cancel(); "
+    "{}screen; charge, 1; await flow.sleep(99)"
+)
+FORESEEN = {
+    "a removed step decides a race": (
+        UNDECIDED.format(";await flow.step(hold, 99, undo_before=refund)"),
+        UNDECIDED.format(""),
+    ),
+    "an equal call follows a cancelled sleep": (
+        AFTER_A_CANCELLED_SLEEP.format(""),
+        AFTER_A_CANCELLED_SLEEP.format("charge, 1; "),
+    ),
+}
+
+
+@pytest.mark.parametrize("edit", FORESEEN)
+@virtual
+async def test_a_check_foresees_the_parking_when(edit):
+    old, new = FORESEEN[edit]
+    async with Cluster(1, app=app_of(old), drain_timeout_s=1) as cluster:
+        run = await cluster[0].submit("order")
+        await cluster.advance(2)
+        with pytest.raises(AssertionError, match="does not fit"):
+            replay(app_of(new), await run.export())
+
+
+@virtual
+async def test_a_stored_failure_that_overtakes_an_added_step_fails_the_workflow_and_does_not_park_it():
+    lines = (
+        "async def fails(): await flow.step(decline); "
+        "async def goes_on(): {}await flow.step(hold, 1);await flow.step(charge, 1);await flow.signal('go'); "
+        "await asyncio.gather(fails(), goes_on(), return_exceptions={})"
+    )
+    async with rollout(lines.format("", True), lines.format("await flow.step(screen);", False)) as (cluster, run):
+        await run.signal("go")
+        await cluster.advance(2)
+        assert (await run.status(), (await run.info()).error) == ("failed", "ValueError: declined")

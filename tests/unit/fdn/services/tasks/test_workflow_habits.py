@@ -283,3 +283,43 @@ async def test_a_mock_and_a_partial_are_steps_with_their_functions_names():
     async with Cluster(1, app=app_of(source, charge=mock.MagicMock(name="charge", return_value=1))) as cluster:
         run = await cluster[0].submit("order")
         assert (await run.result(9), [it.name for it in await run.steps()]) == ([1, 2], ["charge", "note"])
+
+
+@virtual
+async def test_a_replay_gets_a_childs_end_where_the_first_run_has_learnt_of_it():
+    """The child ends just before a step of another branch, but the run learns of the step's end first."""
+    source = """
+        seen = []
+        async def branch(name, work):
+            await work
+            seen.append(name)
+        await asyncio.gather(branch("child", flow.child("child")), branch("step", flow.step(outlast_child)))
+        await flow.step(note, seen[0])
+        await flow.sleep(5)
+        return seen[0]
+    """
+    has_ended = asyncio.Event()
+
+    async def outlast_child() -> None:
+        await has_ended.wait()
+        await asyncio.sleep(0.02)
+
+    app = app_of(source, outlast_child=outlast_child)
+
+    @app.task
+    async def child() -> None:
+        await asyncio.sleep(1.1)
+        has_ended.set()
+
+    async with Cluster(1, app=app, parts=UNCACHED) as cluster:
+        assert [await (await cluster[0].submit("order")).result(20)] == effects
+
+
+@virtual
+async def test_a_step_cannot_change_the_workflows_objects():
+    async def spoil(items: list[int]) -> None:
+        items.append(2)
+
+    source = "items = [1]; await flow.step(spoil, items); return items"
+    async with Cluster(1, app=app_of(source, spoil=spoil)) as cluster:
+        assert await (await cluster[0].submit("order")).result(10) == [1]

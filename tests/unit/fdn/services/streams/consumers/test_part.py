@@ -1,7 +1,7 @@
 import asyncio
 
 import fdn
-from fdn.testing import Cluster, virtual
+from fdn.testing import Cluster, until, virtual
 
 
 @virtual
@@ -25,3 +25,23 @@ async def test_an_app_waits_for_its_stream_and_a_stop_repeats_nothing(caplog):
         await cluster.start("n1")
         await cluster.advance(6)
         assert seen == [0, 1, 2]
+
+
+@virtual
+async def test_an_event_whose_handler_a_stop_cancels_is_handled_again():
+    app, seen = fdn.App(), []
+    app.stream("orders", ["orders"])
+
+    @app.subscribe("orders", durable="billing")
+    async def bill(order: int):
+        seen.append(order)
+        if len(seen) == 1:
+            await asyncio.Event().wait()
+
+    async with Cluster(1) as cluster:
+        worker = await cluster.start("worker", app, stateless=True, drain_timeout_s=1)
+        await worker.publish("orders", 7, durable=True)
+        await until(lambda: seen, "the handler runs")
+        await worker.stop()
+        await cluster.start("worker")
+        await until(lambda: seen == [7, 7], "the handler runs again")
