@@ -29,7 +29,7 @@ __all__ = ("play",)
 
 _SEEDS_PER_JOB: Final = 10
 _WHOLE: Final = {"cluster": cluster.main, "cost": cost.main, "healing": healing.main}
-_MUTANTS: Final = "`mutants` instead of a scenario plays each planted bug of tests/mutants until a seed sees it."
+_MUTANTS: Final = "`mutants` instead of a scenario plants each bug of tests/mutants, and checks that its drill fails."
 _REAL: Final = (
     "`options` compares tasks with a model of their options. "
     "`raft-real` is no simulation: it kills, stops and cuts off real nodes while clients use their store; `lines-real` "
@@ -180,12 +180,17 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
 
 def _hunt(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="python3 -m tools sim mutants", description=_MUTANTS)
-    parser.add_argument("names", nargs="*", metavar="NAME", help="only these, as raft/vote-twice")
-    parser.add_argument("--seeds", type=_positive, default=100, metavar="N", help="at most, for each (100)")
-    parser.add_argument("--json", action="store_true", help="for programs instead of the table")
+    add = parser.add_argument
+    add("names", nargs="*", metavar="NAME", help="only these, such as raft/vote-twice, or the folder raft")
+    add("--search", action="store_true", help="play each bug's generator instead of its drill, which is slow")
+    add("--seeds", type=_positive, default=100, metavar="N", help="the most seeds of one search (100)")
+    add("--jobs", type=_positive, default=os.cpu_count() or 1, metavar="N", help="the mutants that run at once")
+    add("--json", action="store_true", help="for programs instead of the table")
     options = parser.parse_args(arguments)
     try:
-        return mutants.hunt(options.names, options.seeds, options.json)
+        return mutants.hunt(
+            options.names, options.seeds, always_searches=options.search, jobs=options.jobs, as_json=options.json
+        )
     except ValueError as error:
         parser.error(str(error))
 

@@ -80,8 +80,7 @@ class Recipe:
         kinds: The kinds of fault to draw from.
         nodes: The number of state nodes, or None to draw it.
         only: The numbers of the faults that happen, or None for all.
-        is_plain: Whether the seed draws only the basic cases, and always has faults. A case that is added to the
-            generator stays out of a plain seed, so that the rare seeds of tests/mutants keep their course.
+        is_plain: Whether the seed draws only the basic cases, and always has faults.
     """
 
     seed: int
