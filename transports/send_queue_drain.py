@@ -12,6 +12,9 @@ because one `send` on a ZeroMQ socket costs about 2 us, and an append here 0.3 u
 Detecting an idle pass costs one more pass. The first call or reply after a socket read (`_read_count`) is often the
 only one, so it leaves without that detection. Only a further message schedules the end of the pass.
 
+A pass that ends with several messages marks the connection as *busy* for a short time. Then the first call or reply of
+a pass waits for the others too. Sent alone, it would wake three more threads.
+
 Large messages leave in chunks (`fdn.transports.chunked_transfers`), which alternate with small messages. After each
 chunk, the same number of bytes of small messages may pass.
 
@@ -62,6 +65,7 @@ _CLOCK_S = 0.005  # between two clock stamps, for a peer that measures the age o
 _EARLY_FLUSH_MIN = 32
 
 _FOLLOW_UP_S = 0.001  # after this time a message leaves at once again, even without a socket read in between
+_BUSY_S = 0.02  # a connection stays busy for this long after a pass has ended with several messages
 
 
 class QueuedBatch:
@@ -180,6 +184,7 @@ class SendQueueDrain(abc.ABC):
         self._on_idle: Callable[[], None] | None = None
         self._lone_read_count = 0  # the value of `_read_count` when a message last left alone
         self._lone_sent_at = 0.0
+        self._busy_until = 0.0  # no message leaves alone before this loop time
         # the owner of the connection may replace this callback and `receivers`
         self.on_dropped: Callable[[Envelope, str], None] = lambda envelope, reason: None
         self.receivers = PeerReceivers()
@@ -453,8 +458,10 @@ class SendQueueDrain(abc.ABC):
         self._loop.call_soon(self._end_pass)
 
     def _follows_lone_send(self) -> bool:
-        """Return whether a message has just left alone, so that this one should be batched. If not, record this one."""
+        """Return whether this message should be batched. If not, record that it leaves alone."""
         turn, now = self._read_count(), self._now()
+        if now < self._busy_until:
+            return True
         if turn and turn == self._lone_read_count and now - self._lone_sent_at < _FOLLOW_UP_S:
             return True
         self._lone_read_count, self._lone_sent_at = turn, now
@@ -473,6 +480,8 @@ class SendQueueDrain(abc.ABC):
             self._notify_idle()
             return
         self._flush()
+        if self._lone_read_count and self._messages_sent - self._sent_before > 1:
+            self._busy_until = self._now() + _BUSY_S
         self._sent_before = self._messages_sent
         self._early_flush_at = max(_EARLY_FLUSH_MIN, (self._messages_sent - before) // 4)
         if self._writable and self._window.open:

@@ -58,6 +58,26 @@ async def test_one_message_for_each_that_comes_in_leaves_at_once_and_needs_no_pa
 
 
 @on_loop
+async def test_shortly_after_a_pass_with_several_messages_the_first_one_is_batched_too():
+    wire = Wire()
+    wire.open()
+
+    async def send_pass(now, *numbers):
+        wire._now = lambda: now
+        wire.turns += 1
+        for number in numbers:
+            wire.send_exempt(reply(number))
+        await turn(3)
+
+    await send_pass(7.0, 1, 2)  # one follower, such as a probe, does not make the connection busy
+    await send_pass(7.001, 3, 4, 5)
+    await send_pass(7.015, 6, 7)
+    await send_pass(7.03, 8, 9)
+    await send_pass(7.1, 10, 11)
+    assert wire.ids == [[1], [2], [3], [4, 5], [6, 7], [8, 9], [10], [11]]
+
+
+@on_loop
 async def test_an_idle_waiter_is_notified_though_messages_leave_by_themselves():
     wire = Wire()
     wire.open()
