@@ -130,7 +130,8 @@ class ZmqListener:
             self, self._port, limits.unread_bytes_max, self._intake.take, self._hang_up, limits.frame_bytes_max
         )
         self._sender = ListenerSender(reactor.loop, limits, self._write)
-        self._pump = SocketPump(reactor, self._socket, channel, self._read if keys is None else self._read_with_key)
+        read = self._read if keys is None else self._read_with_key
+        self._pump = SocketPump(reactor, self._socket, channel, read, reads_first=True)
 
     @property
     def endpoint(self) -> str:

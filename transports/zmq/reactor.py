@@ -17,6 +17,7 @@ socket a *turn*, which drains it up to a budget.
 """
 
 import asyncio
+import functools
 import os
 import select
 from collections.abc import Callable
@@ -141,6 +142,8 @@ class SocketPump:
         channel: Sets the order and the time budget of the socket's turns.
         read: Receives one message, without blocking; called while there is one.
         on_writable: Called whenever the socket would accept a message.
+        reads_first: Whether a wake-up begins with `read`, and not with reading `ZMQ_EVENTS`. That suits a socket which
+            nearly always wakes for a message. Its `read` must tolerate an empty socket.
 
     Attributes:
         fd: The socket's descriptor.
@@ -154,6 +157,7 @@ class SocketPump:
         channel: Channel,
         read: Callable[[], None],
         on_writable: Callable[[], None] | None = None,
+        reads_first: bool = False,
     ) -> None:
         self.rank, share = _WEIGHTS[channel]
         self.carries_payloads = channel.carries_payloads
@@ -169,14 +173,14 @@ class SocketPump:
         self._open = True
         self.was_empty = False
         self._spins = reactor.watch(self)
-        reactor.loop.add_reader(self.fd, self.turn)
+        reactor.loop.add_reader(self.fd, functools.partial(self.turn, True) if reads_first else self.turn)
         reactor.reschedule(self)  # events from before the registration have left no edge
 
-    def turn(self) -> None:
+    def turn(self, expects_message: bool = False) -> None:
         """Read the waiting messages, up to the budget."""
         if not self._open:
             return
-        events = self._get(_EVENTS)
+        events = _POLLIN if expects_message else self._get(_EVENTS)
         # the budget is computed only for a second message: `turn_ends` in loop time, and `left` in messages
         turn_ends = 0.0
         left = 0

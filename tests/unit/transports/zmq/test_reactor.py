@@ -1,6 +1,7 @@
 """Sockets on the loop: no stall, and no socket that starves another."""
 
 import asyncio
+import contextlib
 import functools
 from collections.abc import Callable
 from typing import cast as cast_to
@@ -39,6 +40,32 @@ class Pair:
         self.pump.close()
         self.dialler_socket.close(0)
         self.listener_socket.close(0)
+
+
+@pytest.mark.parametrize("messages", [0, 1, 3])
+def test_a_wake_up_that_reads_first_drains_the_socket_and_leaves_it_armed(messages):
+    async def body() -> None:
+        log = Log[bytes]()
+        reactor = Reactor(asyncio.get_running_loop(), Limits(drain_s_max=1000))
+        with zmq.Context() as context, context.socket(zmq.PAIR) as near, context.socket(zmq.PAIR) as far:
+            near.bind("inproc://first")
+            far.connect("inproc://first")
+
+            def read() -> None:
+                with contextlib.suppress(zmq.Again):
+                    log(near.recv(zmq.NOBLOCK))
+
+            pump = SocketPump(reactor, near, Channel.DATA, read, reads_first=True)
+            await asyncio.sleep(0)  # the turn after the registration
+            for _ in range(messages):
+                far.send(b"early")
+            pump.turn(True)
+            assert log.entries == [b"early"] * messages
+            far.send(b"late")
+            await log.until(lambda: b"late" in log.entries)
+            pump.close()
+
+    asyncio.run(body())
 
 
 def test_a_flood_yields_after_its_budget_and_control_goes_first():
