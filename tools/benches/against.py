@@ -15,7 +15,7 @@ import statistics
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -51,27 +51,35 @@ _Group = Callable[[contextlib.ExitStack, Sequence[str]], _Turn]  # starts proces
 verdict: Final = Targets({f"{name}.ratio": SOME for name in _FIGURES})
 
 
-def run(root: Path, commit: str, rounds: int, into: Path | None) -> int:
-    """Measure, print a table, and write the figures to `into` (`-` is standard output)."""
+def run(root: Path, commit: str, rounds: int, into: Path | None, only: Collection[str] | None = None) -> int:
+    """Measure, print a table, and write the figures to `into` (`-` is standard output).
+
+    Args:
+        only: The groups of figures to measure. None measures all.
+    """
     figures: dict[str, Any] = {}
+    failed: dict[str, str] = {}
     with unpacked(root, commit) as earlier:
         trees = {"old": earlier, "new": root, "old_again": earlier}
         groups: dict[str, _Group] = {
             "messages": _messages,
-            "large messages over TCP": functools.partial(_large_messages, "tcp"),
-            "large messages in shared memory": functools.partial(_large_messages, "shm"),
-            "stored work": _stored_work,
+            "tcp": functools.partial(_large_messages, "tcp"),
+            "shm": functools.partial(_large_messages, "shm"),
+            "work": _stored_work,
             "imports": _imports,
         }
-        for title, group in groups.items():
+        for title in only or groups:
             try:
-                measured = [_round(title, group, trees, number) for number in range(rounds)]
+                measured = [_round(title, groups[title], trees, number) for number in range(rounds)]
             except (Error, subprocess.SubprocessError) as error:  # the other groups' figures stay valid
                 say(f"{title}: {error}")
+                failed[title] = f"{title} was not measured"
             else:
-                figures |= {name: compare([one[name] for one in measured]) for name in measured[0]}
+                for name in measured[0]:
+                    figures[name] = compare([one[name] for one in measured])
+                    say(f"{name}: {figures[name]}")
     result = {"against": commit, "rounds": rounds, **figures}
-    return report(into, result, verdict(result), lambda _: table(figures))
+    return report(into, result, failed if only else verdict(result), lambda _: table(figures))
 
 
 def compare(rounds: Sequence[Mapping[str, float]]) -> dict[str, Any]:

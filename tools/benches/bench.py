@@ -39,6 +39,7 @@ _RESULTS: Final = Path("build", "bench")
 # Written out, so that --help needs nothing but the standard library; a test holds them to those of tools.benches.peers.
 _PEERS: Final = ("pyzmq", "pyzmq-asyncio", "erlang", "zenoh", "nats", "redis")
 _PARTS: Final = ("side_by_side", "shared", "blob", "mixed", "overload", "load", "consensus", "imports", "cluster")
+_AGAINST_GROUPS: Final = ("messages", "tcp", "shm", "work", "imports")
 
 
 def verdict(results: Mapping[str, Any]) -> Misses:
@@ -66,11 +67,12 @@ def bench(root: Path, arguments: Sequence[str]) -> int:
     parser.option("--subscribers", "1,5,50", "for events", type=_numbers)
     parser.option("--duration", 3.0, "seconds of each figure of events")
     parser.add_argument("--against", metavar="COMMIT", help="messages, tasks, actors and imports beside that commit")
+    parser.names("--only", _AGAINST_GROUPS, "with --against, measure only these groups")
     options = parser.parse_args(arguments)
     if options.against is not None:
         from tools.benches import against  # here, because it imports fdn, which is only in .venv
 
-        return against.run(root, options.against, 1 if options.quick else against.ROUNDS, options.json)
+        return against.run(root, options.against, 1 if options.quick else against.ROUNDS, options.json, options.only)
     if options.kinds == ["growth"]:
         from tools.benches import growth
 
