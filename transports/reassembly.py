@@ -338,7 +338,7 @@ class Reassembly:
         incoming.filled = ends
         if ends == size:
             incoming.parts.append(buffer.toreadonly())
-            incoming.buffer = None
+            incoming.buffer, incoming.filled = None, 0
         return True
 
     def _message(self, incoming: _Incoming, message: bytes) -> Envelope | None:

@@ -195,3 +195,11 @@ def test_memory_that_is_not_used_is_given_back():
     assert pool.pooled_bytes == 2 << 20
     pool.trim()
     assert pool.pooled_bytes == 0
+
+
+def test_a_finished_part_counts_once_in_the_pace_of_its_transfer(pool: BufferPool):
+    times = iter((0.0, 1.0))
+    assembly = Reassembly(pool, LIMITS, lambda: next(times))
+    for at, part in ((0, b"aaa"), (3, b"bb")):
+        assembly.on_chunk(1, piece(7, 0, 5, at, part))
+    assert assembly.slow_transfers() == [(5.0, 7, 1)]
