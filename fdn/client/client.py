@@ -390,7 +390,9 @@ class Client(ClientMethods):
             Conflict: This client already serves `name`.
         """
         offering = self._offer_handler(name, handler, version, capabilities, concurrency, handler_timeout)
-        return ClientService(self, await self._run_steps(offering))
+        service = await self._run_steps(offering)
+        service.chains_casts = service.handler.is_async and not service.handler.is_generator  # see `JobTasks`
+        return ClientService(self, service)
 
     async def work(self, task: Callable[..., Any]) -> ClientService:
         """Run a function with `@app.task` for the cluster, until `withdraw`. The connected node fetches the tasks.

@@ -427,6 +427,14 @@ class Core(ConnectionListener):
 
     # -- jobs
 
+    def fill_slots(self, service: ServedName, now: float) -> None:
+        """Start the waiting jobs of a service, as far as its `concurrency` allows."""
+        while (job := service.next_job(now)) is not None:
+            self._effects.append(StartJob(job))
+        if service.expired:
+            self._drops.report("cast", service.name, EXPIRED, service.expired)
+            service.expired = 0
+
     def begin_items(self, job: ClientJob) -> None:
         """Send credit for a job's request stream, because its handler is ready to read."""
         self._grant_items(job)
@@ -749,13 +757,17 @@ class Core(ConnectionListener):
     def _on_cast_run(self, run: ReceivedEnvelope, now: float) -> None:
         """Start or queue the casts of a RUN. If the service cannot take them together, handle each as a CAST."""
         service = self._services.get(run.to)
-        if service is not None and service.admit_run(run, self.connection.links["data"].epoch, now):
-            self._run_next(service, now)
-            # Let the handlers run before the next read. Otherwise a burst would fill the queue, and cause read pauses.
-            self.reads_paused_until = max(self.reads_paused_until, now)
-        else:
+        if service is None or not service.admit_run(run, self.connection.links["data"].epoch, now):
             for body in run.body:
                 self._on_call(run._replace(kind=Kind.CAST, body=body), now)
+            return
+        if service.chains_casts and service.queued == len(run.body) and (first := service.next_job(now)):
+            first.leads_run = True
+            self._effects.append(StartJob(first))
+        else:
+            self.fill_slots(service, now)
+        # Let the handlers run before the next read. Otherwise a burst would fill the queue, and cause read pauses.
+        self.reads_paused_until = max(self.reads_paused_until, now)
 
     def _on_cancel(self, job: ClientJob) -> None:
         # A task worker's job stays in `_jobs`, because the node still awaits its reply.
@@ -776,13 +788,6 @@ class Core(ConnectionListener):
             self._cancel_job(self._jobs.pop(job.number))
         job.signal.fire()
 
-    def _run_next(self, service: ServedName, now: float) -> None:
-        while (job := service.next_job(now)) is not None:
-            self._effects.append(StartJob(job))
-        if service.expired:
-            self._drops.report("cast", service.name, EXPIRED, service.expired)
-            service.expired = 0
-
     def _finish_job(self, job: ClientJob, kind: int, body: bytes, now: float) -> None:
         """End a job, send its last envelope if the caller still waits, and start the next job. Idempotent."""
         if job.done:
@@ -794,7 +799,7 @@ class Core(ConnectionListener):
         job.end()
         # Frees the job's slot, and returns whether another job waits.
         if job.service.on_done():
-            self._run_next(job.service, now)
+            self.fill_slots(job.service, now)
 
     def _cancel_job(self, job: ClientJob) -> None:
         job.end()

@@ -4,6 +4,9 @@ Creating a task costs more than a short handler. So the jobs that arrive togethe
 in one task. The batch ends with the first handler that suspends, sets a context variable or is cancelled. That handler
 keeps the task, and each remaining job gets its own.
 
+The casts of one RUN envelope also share one job and its slot, under the same conditions. The casts that are left in the
+next loop iteration become ordinary jobs.
+
 So jobs begin in their order of arrival, no job waits for a suspended job, and no handler sees another handler's context
 variables or cancellation.
 """
@@ -47,11 +50,16 @@ class JobTasks:
     def start(self, job: ClientJob) -> None:
         """Queue a job, which begins in the next iteration of the loop."""
         self._queued.append(job)
-        if self._batch_task is None and (loop := self._client._loop) is not None:
+        client, loop = self._client, self._client._loop
+        if loop is None:
+            return
+        if self._batch_task is None:
             name = f"fdn-client-{job.service.name}"
             context = job.service.context
             self._batch_task = start_task(self._serve_batch(context), loop, name=name, context=context.copy())
             loop.call_soon(self._end_batch)
+        if job.leads_run:  # runs after the batch's first step
+            loop.call_soon(lambda: client._run_now(client._core.fill_slots, job.service, client._clock()))
 
     def stop(self, job: ClientJob) -> None:
         """Cancel a job's handler."""
@@ -80,7 +88,7 @@ class JobTasks:
             _enter_scope(job)
             before = contextvars.copy_context()
             try:
-                await serve_job(client, job)
+                await (self._serve_run(job, task, ends_at) if job.leads_run else serve_job(client, job))
             finally:
                 self._on_done(job)
             try:  # `_differ`, inlined for speed
@@ -92,6 +100,23 @@ class JobTasks:
             if now < ends_at and (now >= sends_at if queued else client._core.has_effects):
                 client._push()  # also starts the jobs that waited for a slot
                 sends_at = now + _REPLY_LINGER_S
+
+    async def _serve_run(self, job: ClientJob, task: "asyncio.Task[None]", ends_at: float) -> None:
+        """Run a cast, and then the further casts of its RUN, for as long as they can share its job and this task."""
+        client, service, context = self._client, job.service, contextvars.copy_context()
+        core, clock = client._core, client._clock
+        try:
+            while True:
+                await service.handler.call(job, None)
+                if self._batch_task is not task or task.cancelling() or _differ(context, contextvars.copy_context()):
+                    break
+                # A job that is queued here, or has a `StartJob`, may be older than the next cast.
+                if self._queued or core.has_effects or clock() >= ends_at or not service.take_cast(job):
+                    break
+        except BaseException as error:
+            client._run_now(core.fail, job, client._failure(error), clock())
+        else:
+            client._run_now(core.reply, job, None, clock())
 
     def _end_batch(self) -> None:
         """End the current batch, and give each remaining job its own task."""

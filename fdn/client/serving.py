@@ -45,8 +45,11 @@ class ClientJob:
         is_cancelled: Whether the node has cancelled a task worker's run, whose reply it still awaits.
         done: Whether the handler has finished.
         series: The conflation series of a waiting cast with `latest=`, or None.
+        leads_run: Whether the other casts of its RUN wait, although slots are free. The driver runs them in this job's
+            slot with `ServedName.take_cast`, and then calls `Core.fill_slots`.
     """
 
+    leads_run = False
     series: Series | None = None
 
     def __init__(self, service: "ServedName", received: ReceivedEnvelope, epoch: int, now: float) -> None:
@@ -133,9 +136,11 @@ class ServedName:
         expired: The number of casts that have expired in the queue, and that the core has not reported yet.
         signal: Fires when `confirmed` or `error` changes.
         replies_if_cancelled: Whether a cancelled job also gets a reply, as section 4.24 demands of a task worker.
+        chains_casts: Whether the driver accepts a job with `leads_run`.
     """
 
     replies_if_cancelled = False
+    chains_casts = False
 
     def __init__(
         self,
@@ -258,12 +263,21 @@ class ServedName:
 
     def admit_run(self, run: ReceivedEnvelope, epoch: int, now: float) -> bool:
         """Queue a job for each cast of a RUN. Return False, without effect, if the queue would become half full."""
-        if self.takes_items or len(self._waiting) + len(run.body) >= WAITING_MAX // 2:
+        if self.takes_items or run.deadline_ms or len(self._waiting) + len(run.body) >= WAITING_MAX // 2:
             return False
         for payload in run.body:
             job = ClientJob(self, run, epoch, now)
             job.payload = payload
             self._waiting.append(job)
+        return True
+
+    def take_cast(self, job: ClientJob) -> bool:
+        """Give a job the payload of the next waiting cast, if that belongs to the same RUN. Otherwise return False."""
+        if not self._waiting or self._waiting[0].meta is not job.meta:
+            return False
+        job.payload = self._waiting.popleft().payload
+        if self.backlog:
+            self.backlog.on_taken()
         return True
 
     def next_job(self, now: float) -> ClientJob | None:

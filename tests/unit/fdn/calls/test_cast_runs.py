@@ -2,6 +2,7 @@
 
 import asyncio
 import collections
+import contextvars
 
 import msgspec
 import pytest
@@ -124,3 +125,46 @@ async def test_an_undecodable_cast_costs_no_other_of_its_run():
         await sender.cast_many("job", [1, 2, msgspec.Raw(b"\xa2\xff\xff"), 3])
         await sender.call("job", 4)
         assert (seen, service.dropped) == ([0, 1, 2, 3, 4], 1)
+
+
+@pytest.mark.parametrize("at", [1, 5])
+@pytest.mark.parametrize("act", ["sets", "raises", "suspends", "yields", "cancels"])
+@virtual
+async def test_no_cast_of_a_run_affects_or_delays_the_next_one(act, at):
+    variable, seen = contextvars.ContextVar("variable", default="unset"), []
+
+    async def job(number: int) -> None:
+        seen.append((number, variable.get(), asyncio.current_task().cancelling()))
+        if number != at:
+            return
+        if act == "sets":
+            variable.set("set")
+        elif act == "raises":
+            raise ValueError(number)
+        elif act == "cancels":
+            asyncio.current_task().cancel()
+        else:
+            await asyncio.sleep(60 if act == "suspends" else 0)
+
+    async with Cluster(1) as cluster, cluster.client() as sender, cluster.client() as server:
+        await server.serve("job", job, concurrency=4)
+        await sender.call("job", 0)
+        await sender.cast_many("job", range(1, 300))
+        await sender.call("job", 300, timeout=1)
+        assert seen == [(number, "unset", 0) for number in range(301)]
+
+
+@virtual
+async def test_the_casts_of_a_run_use_the_whole_concurrency_and_no_more():
+    begun = []
+
+    async def job(number: int) -> None:
+        begun.append(number)
+        await asyncio.sleep(number and 10)
+
+    async with Cluster(1) as cluster, cluster.client() as sender, cluster.client() as server:
+        await server.serve("job", job, concurrency=8)
+        await sender.call("job", 0)
+        await sender.cast_many("job", range(1, 30))
+        await asyncio.sleep(1)
+        assert begun == list(range(9))
