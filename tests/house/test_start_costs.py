@@ -1,0 +1,96 @@
+"""A plain member's start stays cheap, measured in counts. `python3 -m tools bench start` measures its time."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+# Each module costs about 0.6 ms. Before you raise the limit, check whether a plain member runs the new modules.
+MODULES_MAX = 520
+# The standard decorator takes 2 ms a class. Use `fdn._dataclass`, or a `msgspec.Struct` in the lower packages.
+STANDARD_DATACLASSES_MAX = 16
+LOADED_AT_FIRST_USE = (
+    "fdn.blobs.content",
+    "fdn.blobs.partial_file",
+    "fdn.calls.proxy",
+    "fdn.consensus",
+    "fdn.registry.match_expressions",
+    "fdn.topologies.client_server.client_server",
+)
+
+PROGRAM = """
+import asyncio, dataclasses, gc, importlib, json, sys
+import fdn
+
+if "forked" in sys.argv:
+    from fdn.hosting.processes import prefork
+    for name in prefork.MODULES:
+        importlib.import_module(name)
+
+def scanned():
+    return sum(generation["collections"] for generation in gc.get_stats())
+
+async def main():
+    gc.set_threshold(800)
+    before, scanned_before = set(sys.modules), scanned()
+    async with fdn.Node(bind="tcp://127.0.0.1:0") as node:
+        found = {"collections": scanned() - scanned_before, "threshold": gc.get_threshold()[0]}
+        found["start"] = [name for name in list(sys.modules) if name not in before]
+        classes = {
+            it for name in found["start"] if name.startswith("fdn.") for it in vars(sys.modules[name]).values()
+            if isinstance(it, type) and it.__module__ == name and dataclasses.is_dataclass(it)
+        }
+        found["standard"] = [it.__name__ for it in classes if is_compiled(it)]
+        node.serve("echo", echo)
+        await node.subscribe("numbers", lambda event: None)
+        before = set(sys.modules)
+        await node.call("echo", 1)
+        await node.cast("echo", 1)
+        await node.publish("numbers", 1)
+        found["messages"] = sorted(sys.modules.keys() - before)
+    print(json.dumps(found))
+
+def is_compiled(cls):
+    return getattr(cls.__repr__, "__wrapped__", cls.__repr__).__code__.co_filename == "<string>"
+
+def echo(number: int) -> int:
+    return number
+
+asyncio.run(main())
+"""
+
+
+def costs_of(*arguments):
+    return json.loads(subprocess.check_output([sys.executable, "-c", PROGRAM, *arguments], timeout=120))
+
+
+@pytest.fixture(scope="module")
+def costs():
+    return costs_of()
+
+
+def test_a_start_loads_few_modules(costs):
+    assert "fdn.node" in costs["start"]
+    assert not set(costs["start"]) & set(LOADED_AT_FIRST_USE)
+    assert sum(name.startswith("fdn.") for name in costs["start"]) <= MODULES_MAX
+
+
+def test_a_start_compiles_few_dataclasses(costs):
+    assert "SwimStats" in costs["standard"]  # `dataclasses.asdict` of `node.stats()` needs it to be one
+    assert len(costs["standard"]) <= STANDARD_DATACLASSES_MAX
+
+
+def test_a_start_pauses_the_collector_and_restores_its_threshold(costs):
+    assert costs["collections"] <= 10  # over 100 without the pause
+    assert costs["threshold"] == 800
+
+
+def test_the_first_call_cast_and_event_import_nothing(costs):
+    assert costs["messages"] == []
+
+
+def test_a_forked_node_inherits_all_modules_of_its_start():
+    assert [name for name in costs_of("forked")["start"] if name.startswith("fdn.")] == []
