@@ -134,6 +134,14 @@ class _PendingConsensusRequest:
         # Only watches and wait queue requests have a longer retry interval.
         return bool(self.sent_to) and self.retry_after_s > _RETRY_S
 
+    def backoff_factor(self) -> int:
+        """Return a factor on the retry interval that doubles with each attempt. A long poll does not back off."""
+        return 1 if self._is_long_polling() else min(_STARVED_FACTOR, 1 << max(0, self.attempts - 1))
+
+    def is_about_to_fail(self, now: float) -> bool:
+        """Return whether a caller is about to get a timeout error. A renewal has no caller."""
+        return self.ends_at - now < _RETRY_S and self.request.about is not ConsensusRequestKind.RENEW
+
     def is_overdue(self, now: float) -> bool:
         """Return whether the reply is later than it would be in a healthy cluster."""
         if self._is_long_polling():
@@ -152,6 +160,8 @@ class Requester:
         unanswered_max: The limit for requests in flight. Further requests are refused.
         is_responsive: Whether the user's loop is running. The session of a wedged node is not renewed.
         is_starved: Whether the machine is short of CPU. Replies are then late, and retries would add load.
+        is_cluster_huge: Whether so many members may send requests at once that their retries would swamp the leader.
+            Retries then back off, and `on_overdue` waits until a deadline is near.
         awaits_bootstrap: Whether this node has never known a Raft group. An early failure is then logged as no warning.
 
     Attributes:
@@ -178,8 +188,10 @@ class Requester:
         is_responsive: Callable[[], bool],
         # `bool()` returns False
         is_starved: Callable[[], bool] = bool,
+        is_cluster_huge: Callable[[], bool] = bool,
         awaits_bootstrap: Callable[[], bool] = bool,
     ) -> None:
+        self._is_cluster_huge = is_cluster_huge
         self._is_starved = is_starved
         self._name = name
         self._routes = routes
@@ -474,16 +486,24 @@ class Requester:
             self._backlog.remove(held)
             held[2](self.timeout_error(False))
         self._drain_backlog()  # the user's loop may have freed space in the session's window
-        slowness = self._slowness()
-        self._send(
-            [it for it in self._in_flight.values() if not it.sent_to or now - it.sent_at > it.retry_after_s * slowness]
-        )
-        if slowness == 1 and any(it.is_overdue(now) for it in self._in_flight.values()):
+        slowness, is_huge = self._slowness(), self._is_cluster_huge()
+
+        def is_retry_due(pending: _PendingConsensusRequest) -> bool:
+            factor = max(slowness, pending.backoff_factor()) if is_huge else slowness
+            return not pending.sent_to or now - pending.sent_at > pending.retry_after_s * factor
+
+        self._send(list(filter(is_retry_due, self._in_flight.values())))
+        overdue = (it for it in self._in_flight.values() if it.is_overdue(now))
+        if slowness == 1 and any(not is_huge or it.is_about_to_fail(now) for it in overdue):
             self.on_overdue()
+        not_before = 0.0
+        if is_huge:  # a thousand waiting members would keep the processors busy with their checks alone
+            deadlines = [*(it.ends_at for it in self._in_flight.values()), *(held[1] for held in self._backlog)]
+            not_before = min([now + _STARVED_FACTOR * _CHECK_S, *deadlines])
         if self._backlog:
-            self._schedule_check()
+            self._schedule_check(not_before)
         elif self._in_flight:
-            self._schedule_check(min(pending.next_check_at() for pending in self._in_flight.values()))
+            self._schedule_check(max(not_before, min(it.next_check_at() for it in self._in_flight.values())))
 
     def timeout_error(self, maybe_applied: bool) -> Error:
         """Return the error for a request that has timed out, and log a missing majority once per reason.

@@ -1,7 +1,8 @@
 """The control plane's connections on the `coordination` and `gossip` channels.
 
 A *link* is an outgoing connection, and a *session* is an incoming one. A node sends on its links and receives on its
-sessions, so a reply to a member travels on the replier's own link. There are four kinds of link:
+sessions, so a reply to a member travels on the replier's own link. A huge cluster also uses `ReturnPaths`. There are
+four kinds of link:
 
 - A *kept* link leads to a member that the overlay wants as a neighbour. It redials by itself, and each loss is evidence
   for the failure detector.
@@ -26,6 +27,7 @@ from typing import Protocol
 
 import msgspec
 
+from fdn.runtime.control.return_paths import RETURN_FEATURE, ReturnPaths, may_return
 from fdn.runtime.diagnostics.facts import DialFailed, Fact, HandshakeRefused, LinkDown, LinkUp, SettingsDiffer
 from fdn.runtime.links.greeter import Greeter
 from fdn.runtime.links.link import JOIN_STORM_TIMEOUT_FACTOR, Link
@@ -95,6 +97,9 @@ class LinksOwner(Protocol):
 
     def on_envelope(self, session: Session, envelope: Envelope) -> None:
         """Handle an envelope that arrived on a session."""
+
+    def on_returned(self, node: str, envelope: Envelope) -> None:
+        """Handle a member's envelope that came back on this node's own link; see `ReturnPaths`."""
 
     def on_link_up(self, node: str, channel: Channel) -> None:
         """Handle an opened link to `node`. A message sent on it now either arrives, or the link is lost."""
@@ -167,6 +172,7 @@ class ControlLinks:
         # see `was_paced`
         self._paced: set[str] = set()
         self._slow: set[str] = set()  # endpoints at which the last dial timed out
+        self._returns = ReturnPaths(loop)
         self._sessions = Sessions(
             greeter,
             settings.sessions_max,
@@ -174,8 +180,7 @@ class ControlLinks:
             (1 << 30, 1 << 40),
             self._on_session,
             self._on_session_refused,
-            # Nothing is done when a session closes.
-            lambda session: None,
+            self._returns.on_session_closed,
         )
         self.unsent = 0  # messages dropped because no link to the peer was open, or it was full
 
@@ -194,6 +199,12 @@ class ControlLinks:
     def watch_rivals(self, on_rival: Callable[[str, str, int], None]) -> None:
         """Report name and cluster id of each node whose handshake fails because it has another cluster id."""
         self._greeter.on_rival = on_rival
+
+    def use_return_paths(self) -> None:
+        """Offer and use `ReturnPaths` from now on. Idempotent."""
+        if not self._returns.is_on:
+            self._returns.is_on = True
+            self._greeter.set_feature(RETURN_FEATURE, True)
 
     # -- for the overlay and the healer
 
@@ -292,7 +303,12 @@ class ControlLinks:
         Args:
             endpoint: The address to dial if there is no link. With an empty string, nothing is dialled.
         """
-        link = self._links.get((node, channel)) or self.reach(node, channel, endpoint)
+        link = self._links.get((node, channel))
+        if link is None:
+            # A neighbour may close its kept link at any time, and a reply on that link would be lost.
+            if channel is Channel.COORDINATION and node not in self._wanted and self._returns.try_send(node, envelope):
+                return True
+            link = self.reach(node, channel, endpoint)
         if link is not None:
             connection = link.connection
             if connection is not None and connection.full:
@@ -461,6 +477,7 @@ class ControlLinks:
         self._resting.clear()
         self._transient.clear()
         self._pacer.close()
+        self._returns.close()
         for link in [*self._links.values(), *self._dials.values(), *self._claimed_links.values()]:
             link.close(goodbye)
         self._links.clear()
@@ -488,11 +505,15 @@ class ControlLinks:
         session = self._sessions.of(channel, listener, batch)
         if session is None:
             return
+        if self._returns.is_on and channel is Channel.COORDINATION and batch.envelopes:
+            self._returns.on_request(session)
         for envelope in batch.envelopes:
-            if envelope.kind == Kind.BYE:
-                self._sessions.close(session)
-            else:
+            if envelope.kind != Kind.BYE:
                 self._owner.on_envelope(session, envelope)
+            elif self._returns.uses(session):
+                self._sessions.give_up(session, "all replies are sent")
+            else:
+                self._sessions.close(session)
 
     def _on_session(self, session: Session) -> None:
         if session.is_client or session.lane == DIRECT_LANE:
@@ -611,6 +632,8 @@ class ControlLinks:
             self._discard(link)
 
     def on_link_lost(self, link: Link, event: ConnectionEvent, was_open: bool, dropped: int) -> None:
+        if self._returns.finish_closing(link):
+            return
         self._end_turn(link.peer)
         if self._end_rest(link):
             self._owner.on_links_changed()
@@ -663,7 +686,15 @@ class ControlLinks:
         self._dial_failures[endpoint] = why
 
     def on_link_batch(self, link: Link, batch: Batch) -> None:
-        """Drop the batch. Nodes reply on their own links, so nothing is expected on ours."""
+        """Deliver the replies that came on a return path. Nothing else is expected on a link."""
+        if not self._returns.is_on or link.channel is not Channel.COORDINATION:
+            return
+        for envelope in batch.envelopes:
+            if may_return(envelope):
+                self._owner.on_returned(link.peer, envelope)
+            # `Link` handles only a BYE that leads its batch.
+            elif envelope.kind == Kind.BYE and link.connection is not None and not self._returns.finish_closing(link):
+                link.reconnect("the peer has ended our session")
 
     def _is_claimed_link(self, link: Link) -> bool:
         return self._claimed_links.get((link.peer, link.channel)) is link
@@ -702,7 +733,11 @@ class ControlLinks:
                 continue
             if link.channel is Channel.COORDINATION:
                 self._swept_at[link.peer] = self._loop.time()
-            self._discard(link, "not needed")
+            if link.channel is Channel.COORDINATION and self._returns.is_on:
+                del self._transient[link], self._links[link.peer, link.channel]
+                self._returns.close_gracefully(link, "not needed")
+            else:
+                self._discard(link, "not needed")
             self._owner.on_links_changed()
         if self._transient:
             self._sweeper = self._loop.call_later(_TRANSIENT_IDLE_S, self._sweep)

@@ -270,6 +270,10 @@ class ControlPlane:
         """Whether this machine has lacked processors recently."""
         return self._swim is not None and self._swim.is_starved(self._loop.time())
 
+    def is_huge(self) -> bool:
+        """Whether the cluster has so many members that their requests at once could swamp one node."""
+        return len(self._claims) > HUGE_MEMBERS
+
     def _is_starved_now(self) -> bool:
         """Whether the machine was still overloaded at the last check, or a huge cluster is in a join storm."""
         return (self._was_overloaded and self.is_starved()) or self._is_huge_join_storm()
@@ -515,9 +519,15 @@ class ControlPlane:
 
     def on_envelope(self, session: Session, envelope: Envelope) -> None:
         if envelope.kind == Kind.CORE and not session.is_client:
-            self._on_core(session, envelope)
+            self._on_core(NodeId(session.peer), envelope)
         elif not self.requests.on_envelope(session, envelope):
             self._unknown_kinds += 1
+
+    def on_returned(self, node: str, envelope: Envelope) -> None:
+        if envelope.kind == Kind.CORE:
+            self._on_core(NodeId(node), envelope)
+        else:
+            self.requests.on_reply(node, envelope)
 
     def on_links_changed(self) -> None:
         had_linked_neighbour, self._has_linked_neighbour = (
@@ -548,8 +558,7 @@ class ControlPlane:
 
     # -- incoming messages, and the effects of the cores
 
-    def _on_core(self, session: Session, envelope: Envelope) -> None:
-        sender = NodeId(session.peer)
+    def _on_core(self, sender: NodeId, envelope: Envelope) -> None:
         try:
             # a node never sends to itself over the network, and would trust such a message
             if sender == self._identity.node:
@@ -640,6 +649,8 @@ class ControlPlane:
             self._end_joining()
         if self._has_updates and self.advisor is not None:
             self._has_updates = False
+            if self.is_huge():
+                self.links.use_return_paths()
             if not self._is_huge_and_starved():
                 self._reports.flush()
             self.advisor.on_update()

@@ -172,12 +172,16 @@ class ControlRequests:
         if envelope.kind == Kind.CALL:
             self._on_call(session, envelope)
         elif envelope.kind in (Kind.REPLY, Kind.ERROR):
-            node, future = self._pending.get(envelope.id, ("", None))
-            if future is not None and node == session.peer and not future.done():
-                self._settle(future, envelope)
+            self.on_reply(session.peer, envelope)
         else:
             return envelope.kind == Kind.CANCEL  # handlers here are quick, and the requester ignores a late reply
         return True
+
+    def on_reply(self, sender: str, envelope: Envelope) -> None:
+        """Handle a REPLY or an ERROR. It counts only if its request went to `sender`."""
+        node, future = self._pending.get(envelope.id, ("", None))
+        if future is not None and node == sender and not future.done():
+            self._settle(future, envelope)
 
     async def close(self) -> None:
         """Cancel the running handlers, and fail this node's pending requests."""

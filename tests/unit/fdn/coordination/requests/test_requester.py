@@ -30,7 +30,7 @@ DONE = TxnResult(True, ((),), 9)
 class Played:
     """Who leads, and what was asked of whom."""
 
-    def __init__(self, is_starved: bool = False) -> None:
+    def __init__(self, is_starved: bool = False, is_huge: bool = False) -> None:
         self.leads = "a"
         self.asked: list[tuple[str, ConsensusRequest]] = []
         self.begun = 0
@@ -44,6 +44,7 @@ class Played:
             unanswered_max=4,
             is_responsive=lambda: True,
             is_starved=lambda: is_starved,
+            is_cluster_huge=lambda: is_huge,
         )
 
     def leader(self) -> str:
@@ -174,6 +175,19 @@ async def test_a_starved_machine_retries_a_request_later(is_starved, pause_s):
     asked_at = loop.time()
     await played.next()
     assert loop.time() - asked_at == pytest.approx(pause_s, rel=0.1)
+    await played.requester.close()
+
+
+@virtual
+async def test_in_a_huge_cluster_retries_back_off_and_voters_are_pinged_only_before_the_deadline():
+    played, loop, overdue_at = Played(is_huge=True), asyncio.get_running_loop(), []
+    ends_at = loop.time() + 30
+    played.requester.on_overdue = lambda: overdue_at.append(loop.time())
+    played.requester.send_request(ConsensusRequestKind.READ, b"", 30.0, played.outcomes.append)
+    await asyncio.sleep(30.1)
+    assert len(played.asked) == 6  # after 0, 1, 3, 7, 15 and 23 s
+    assert ends_at - 1 < overdue_at[0] < ends_at - 0.5
+    assert len(played.outcomes) == 1
     await played.requester.close()
 
 
