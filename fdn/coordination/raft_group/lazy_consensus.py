@@ -213,7 +213,7 @@ class LazyConsensus:
     ) -> None:
         """Gossip this node's Raft status, if it has changed. `Standing` describes the fields."""
         settings, self._last_status = self.settings, (role, term, voters, has_read_replica)
-        standing = Standing(
+        status = Standing(
             cluster_id=self.identity.cluster_id,
             role=role,
             term=term,
@@ -235,20 +235,20 @@ class LazyConsensus:
             # a seed joins only itself
             visits=self._is_visitor and not (settings.join and self.bootstrap.may_bootstrap),
         )
-        self._holds_echo_back = len(self.members) > HUGE_MEMBERS and self._is_needless_echo(standing)
+        self._holds_echo_back = len(self.members) > HUGE_MEMBERS and self._is_needless_echo(status)
         if not self._holds_echo_back:
-            self._gossiped = standing
-        self.control.set_raft_status(standing, gossips=not self._holds_echo_back)
+            self._gossiped = status
+        self.control.set_raft_status(status, gossips=not self._holds_echo_back)
 
-    def _is_needless_echo(self, standing: Standing) -> bool:
+    def _is_needless_echo(self, status: Standing) -> bool:
         """Return whether a status adds only adopted values to the gossiped one, and a live log replica gossips them."""
-        if self._gossiped is None or self._gossiped.cluster_id or self.identity.node in standing.first_voters:
+        if self._gossiped is None or self._gossiped.cluster_id or self.identity.node in status.first_voters:
             return False
-        adopted = {name: getattr(standing, name) for name in _ADOPTED}
-        return standing == msgspec.structs.replace(self._gossiped, **adopted) and any(
+        adopted = {name: getattr(status, name) for name in _ADOPTED}
+        return status == msgspec.structs.replace(self._gossiped, **adopted) and any(
             it.standing.role
-            and it.standing.cluster_id == standing.cluster_id
-            and standing.confirmed in ("", it.standing.confirmed)
+            and it.standing.cluster_id == status.cluster_id
+            and status.confirmed in ("", it.standing.confirmed)
             for it in self.members.values()
             if it.standing is not None and it.status == "alive" and not it.me
         )
