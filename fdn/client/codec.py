@@ -303,7 +303,7 @@ def _split_run(packed: memoryview) -> list[memoryview]:
         return [packed]
     _, to, number, *shared, bodies = elements(packed)
     # Events have the id of their subscription, and casts the id 0.
-    kind = Kind.CAST if number == b"\x00" else Kind.EVENT
+    kind = Kind.CAST if bytes(number) == b"\x00" else Kind.EVENT
     head = b"".join((_ENVELOPE_OF_SIX, bytes((kind,)), to, number, *shared))
     return [memoryview(head + body) for body in elements(bodies)]
 
