@@ -21,6 +21,10 @@ yields; with equal logs, the one with the lower id.
 
 A split vote recurs if two nodes start within the duration of one election. The lost election has just measured that
 duration for this network, these disks and this load, so the retry is spread over a multiple of it.
+
+In a quiescent group (`fdn.consensus.raft.quiescence`), the deadline is T/4 after the next heartbeat is due. It starts
+no election, but ends the quiescence. The follower then counts the leader as silent for 3T/4, which a sentinel has
+observed. So for another T/4 it refuses its vote, and a running leader has that long to send a heartbeat.
 """
 
 import math
@@ -30,6 +34,7 @@ from fdn.consensus.raft.settings import RaftSettings
 
 __all__ = ("ElectionTimer",)
 
+_GRACE = 0.25  # of T: how late a quiescent leader's heartbeat may be, and then how long the leader has to react
 _SPREAD = 8  # two nodes that start at random within this many election durations collide in one case of four
 _RETRY_DOUBLINGS_MAX = 16  # far past T for any settings; keeps the power small
 
@@ -40,6 +45,7 @@ class ElectionTimer:
     Attributes:
         deadline: When to start an election, or to retry it.
         heard_at: When a leader was last heard; minus infinity once the leader is forgotten.
+        is_quiescent: Whether the deadline ends this follower's quiescence, instead of starting an election.
         rank: This node's position in the campaign order, from the leader's heartbeats; -1 if it has none.
         yields_until: This node does not campaign before this time.
         stale_messages_until: Until this time, messages from the lost leader may predate the loss of its connection.
@@ -50,6 +56,7 @@ class ElectionTimer:
         self._rng = rng
         self._retries = 0
         self.heard_at = -math.inf
+        self.is_quiescent = False
         self.rank = -1
         self.yields_until = -math.inf
         self.stale_messages_until = -math.inf
@@ -63,6 +70,7 @@ class ElectionTimer:
     def on_leader(self, now: float, voters_count: int) -> None:
         """Record contact from a leader, and set the deadline within the slot of this node's rank."""
         self.heard_at = now
+        self.is_quiescent = False
         self._retries = 0
         timeout = self._settings.election_timeout_s
         if self.rank < 0 or voters_count <= 1:
@@ -71,12 +79,26 @@ class ElectionTimer:
             slot = timeout / voters_count
             self.deadline = now + timeout + (min(self.rank, voters_count - 1) + self._rng.random()) * slot
 
+    def quiesce(self, now: float, pause_s: float) -> None:
+        """Expect the leader's next heartbeat within `pause_s`."""
+        self.is_quiescent = True
+        self.deadline = now + pause_s + _GRACE * self._settings.election_timeout_s
+
+    def unquiesce(self, now: float, voters_count: int) -> None:
+        """End the quiescence, and set the deadline as if the leader had been silent for at most 3T/4."""
+        timeout = self._settings.election_timeout_s
+        self.on_leader(max(self.heard_at, now - (1 - _GRACE) * timeout), voters_count)
+        if self.rank == 0:
+            # Keep-alives are rarer than heartbeats. The later half of the slot tolerates an equal pause of the leader.
+            self.deadline = (self.deadline + self.heard_at + timeout + timeout / max(voters_count, 1)) / 2
+
     def on_connection_lost(self, now: float) -> None:
         """Forget the leader, and schedule an election at the turn of this node's rank.
 
         The deadline is never delayed.
         """
         self.heard_at = -math.inf
+        self.is_quiescent = False
         self.stale_messages_until = now + self._settings.heartbeat_interval_s
         turn = (max(self.rank, 0) + self._rng.random()) * self._settings.stagger_s
         self.deadline = min(self.deadline, now + turn)
@@ -94,6 +116,7 @@ class ElectionTimer:
 
     def restart(self, now: float) -> None:
         """Set the deadline to a random time between T and 2T from now."""
+        self.is_quiescent = False
         self.deadline = now + self._settings.election_timeout_s * (1 + self._rng.random())
 
     def on_split(self, now: float, took_s: float) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from fdn.consensus.identity import LogIndex, NodeId, Term
 from fdn.consensus.raft.messages import (
+    KEEP_ALIVE,
     AppendEntries,
     AppendEntriesReply,
     Entry,
@@ -33,11 +34,14 @@ class Follower:
         self._matched = (Term(0), LogIndex(0))  # a term, and the index up to which our log matches its leader's
 
     def on_heartbeat(self, sender: NodeId, message: Heartbeat) -> None:
-        """Take the leader's commit index, and reply to the heartbeat."""
+        """Take the leader's commit index, and reply to the heartbeat unless it is a keep-alive."""
         state = self._state
         if not state.is_impaired:  # after a loss of entries, the leader may think that our log is longer than it is
             state.commit(min(message.commit_index, state.log.last_index))
-        state.send(sender, HeartbeatReply(state.term, message.round, state.settings.priority))
+        if message.round == KEEP_ALIVE and message.pause_s:
+            return
+        can_quiesce = state.settings.quiescent_round_s > 0 and not state.is_impaired
+        state.send(sender, HeartbeatReply(state.term, message.round, state.settings.priority, can_quiesce=can_quiesce))
 
     def on_append(self, sender: NodeId, message: AppendEntries) -> bool:
         """Append entries from the leader of the current term, or reject them with a hint.

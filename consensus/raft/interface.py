@@ -382,7 +382,7 @@ class PeerStatus:
     match_index: LogIndex
     next_index: LogIndex
     inflight_messages: int
-    contact_age_s: float  # seconds since its last message
+    contact_age_s: float  # seconds since its last message; in a quiescent group, since it last owed no reply
 
 
 @dataclass(frozen=True, slots=True)

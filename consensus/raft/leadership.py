@@ -37,6 +37,7 @@ from fdn.consensus.raft.messages import (
     ReadIndexReply,
     TimeoutNow,
 )
+from fdn.consensus.raft.quiescence import Quiescence
 from fdn.consensus.raft.quorum import quorum_value
 from fdn.consensus.raft.reads import HeartbeatRounds, LeaderReads, PendingRead
 from fdn.consensus.raft.replication import Replication
@@ -71,6 +72,7 @@ class Leadership:
         self._term = state.term  # `state.term` may be newer when this leadership is closed
         self.resignation: Resignation | None = None
         self._replication = Replication(state, unreachable)
+        self._quiescence = Quiescence(state, self._replication)
         self._rounds = HeartbeatRounds()
         self._reads = LeaderReads()
         self._change: MemberChange | None = None
@@ -160,6 +162,7 @@ class Leadership:
                 if self._replication.on_reply(sender, message) and self._change is not None:
                     self._on_match(sender, progress.match_index)
             case HeartbeatReply():
+                progress.can_quiesce = message.can_quiesce
                 # The `min` keeps a reply from confirming a round that has not begun.
                 self._replication.on_heartbeat_reply(sender, min(message.round, self._rounds.newest), message.priority)
             case InstallSnapshotReply():
@@ -171,6 +174,7 @@ class Leadership:
     def on_connection_lost(self, peer: NodeId) -> None:
         if peer in self._replication.followers:
             self._replication.on_connection_lost(peer)
+            self.unquiesce()
 
     def on_chunk_read(self, chunk: ChunkRead) -> None:
         self._replication.on_chunk_read(chunk)
@@ -242,10 +246,30 @@ class Leadership:
         if not lease_s:
             self._rounds.void()
         ranks = self._replication.ranks()
+        self._quiescence.on_round(number, ranks, is_idle=not lease_s and self._is_idle())
         # The rank is a follower's turn to campaign if this leader falls silent; -1 if it may not lead.
-        self._replication.broadcast_heartbeat(number, lambda node: ranks.get(node, -1), lease_s)
+        self._replication.broadcast_heartbeat(
+            number, lambda node: ranks.get(node, -1), lease_s, self._quiescence.pause_s
+        )
         # Every round, also one begun for a read, postpones the next periodic heartbeat.
-        self._heartbeat_at = state.now + state.settings.heartbeat_interval_s
+        self._heartbeat_at = self._quiescence.next_heartbeat_at()
+
+    # -- quiescence
+
+    @property
+    def is_quiescent(self) -> bool:
+        return self._quiescence.is_active
+
+    def _is_idle(self) -> bool:
+        """Return whether all entries are committed, and neither members nor leadership are changing."""
+        state = self._state
+        return state.commit_index == state.log.last_index and self._change is None and self._transfer is None
+
+    def unquiesce(self) -> None:
+        """Resume the usual heartbeats at once, if this leader is quiescent."""
+        self._quiescence.on_activity()
+        if self._quiescence.is_active:
+            self._send_heartbeats()
 
     # -- membership changes
 
@@ -382,6 +406,7 @@ class Leadership:
 
     def on_tick(self) -> None:
         state = self._state
+        self._quiescence.excuse_silence()
         if state.now >= self._quorum_deadline():
             self.resignation = Resignation(Cause.QUORUM_LOST, f"nothing heard from {', '.join(self._silent_voters())}")
             return
@@ -389,7 +414,7 @@ class Leadership:
             self._hand_over(Cause.STORAGE_HANGS)
             return
         if state.now >= self._heartbeat_at:
-            self._send_heartbeats()
+            self._on_heartbeat_due()
         self._replication.on_tick()
         if self._transfer is not None and state.now >= self._transfer.deadline:
             self._end_transfer(Refusal.TIMED_OUT, f"{self._transfer.target} did not take over in time")
@@ -398,6 +423,13 @@ class Leadership:
             self._change = None
             detail = f"{', '.join(change.laggards)}; they stay learners"
             self._state.refuse(change.wanted.request, Refusal.NOT_CAUGHT_UP, detail)
+
+    def _on_heartbeat_due(self) -> None:
+        if self._quiescence.needs_round():
+            self._send_heartbeats()
+        else:
+            self._quiescence.send_keep_alives()
+            self._heartbeat_at = self._quiescence.next_heartbeat_at()
 
     def _quorum_deadline(self) -> float:
         """Return when this leader must step down, unless it hears from a majority again."""
@@ -445,6 +477,8 @@ class Leadership:
             self._promote()
         self._confirm_reads()
         self._replication.send_appends()
+        if self._quiescence.is_active and not self._is_idle():
+            self.unquiesce()  # after the appends, which a writer is waiting for
         if self._transfer is not None:
             self._send_timeout_now()
 

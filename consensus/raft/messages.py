@@ -19,6 +19,7 @@ from fdn.consensus.raft.lineage import Lineage
 __all__ = (
     "CHUNK_BYTES_MAX",
     "ENTRIES_MAX",
+    "KEEP_ALIVE",
     "NUMBER_MAX",
     "TERM_LEAP_MAX",
     "AppendEntries",
@@ -39,6 +40,7 @@ __all__ = (
     "Snapshot",
     "SnapshotState",
     "TimeoutNow",
+    "Unquiesce",
     "decode",
     "encode",
     "validation_error",
@@ -51,6 +53,9 @@ ENTRIES_MAX: Final = 65_536  # in one message
 CHUNK_BYTES_MAX: Final = 4_194_304
 _DIGEST_BYTES: Final = 32
 _LEASE_MAX_S: Final = 3600.0
+_PAUSE_MAX_S: Final = 3600.0
+
+KEEP_ALIVE: Final = 0  # the `round` of a heartbeat that wants no reply
 
 
 class EntryKind(enum.IntEnum):
@@ -147,7 +152,13 @@ class AppendEntriesReply(_RaftMessage, frozen=True, tag="AppendEntriesReply/1"):
     priority: int = 0
 
 
-class Heartbeat(_RaftMessage, frozen=True, tag="Heartbeat/1"):
+class _HeartbeatTail(_RaftMessage, frozen=True, kw_only=True):
+    """The fields of `Heartbeat` that follow `history`."""
+
+    pause_s: float = 0.0  # if above 0, the leader is quiescent, and its next heartbeat comes within this time
+
+
+class Heartbeat(_HeartbeatTail, frozen=True, tag="Heartbeat/1"):
     """A leader's heartbeat. The replies confirm reads and extend the lease. Dissertation section 6.4."""
 
     term: Term
@@ -157,7 +168,13 @@ class Heartbeat(_RaftMessage, frozen=True, tag="Heartbeat/1"):
     lease_s: float = 0.0  # elect no other leader for this long after hearing this
 
 
-class HeartbeatReply(_RaftMessage, frozen=True, tag="HeartbeatReply/1"):
+class _HeartbeatReplyTail(_RaftMessage, frozen=True, kw_only=True):
+    """The fields of `HeartbeatReply` that follow `history`."""
+
+    can_quiesce: bool = False  # the follower agrees to quiescence; an older release never does
+
+
+class HeartbeatReply(_HeartbeatReplyTail, frozen=True, tag="HeartbeatReply/1"):
     """A follower's reply to a heartbeat: it is alive, and knows no later leader.
 
     `round` echoes the heartbeat's. `priority` is the follower's `RaftSettings.priority`.
@@ -166,6 +183,12 @@ class HeartbeatReply(_RaftMessage, frozen=True, tag="HeartbeatReply/1"):
     term: Term
     round: int
     priority: int = 0
+
+
+class Unquiesce(_RaftMessage, frozen=True, tag="Unquiesce/1"):
+    """A quiescent follower's notice that the leader may have failed. See `fdn.consensus.raft.quiescence`."""
+
+    term: Term
 
 
 class InstallSnapshot(_RaftMessage, frozen=True, tag="InstallSnapshot/1"):
@@ -229,6 +252,7 @@ Message = (
     | TimeoutNow
     | ReadIndex
     | ReadIndexReply
+    | Unquiesce
 )
 
 _encoder = msgspec.msgpack.Encoder()
@@ -272,6 +296,8 @@ def validation_error(message: Message) -> str | None:
         case Heartbeat():
             if not 0.0 <= message.lease_s <= _LEASE_MAX_S:
                 return f"a lease of {message.lease_s} s is out of range"
+            if not 0.0 <= message.pause_s <= _PAUSE_MAX_S:
+                return f"a pause of {message.pause_s} s is out of range"
             return _out_of_range(message.commit_index, message.round)
         case HeartbeatReply():
             return _out_of_range(message.round)
@@ -279,7 +305,7 @@ def validation_error(message: Message) -> str | None:
             return _out_of_range(message.index, message.offset)
         case ReadIndexReply():
             return _out_of_range(message.index)
-        case RequestVoteReply() | PreVoteReply() | TimeoutNow() | ReadIndex():
+        case RequestVoteReply() | PreVoteReply() | TimeoutNow() | ReadIndex() | Unquiesce():
             return None
 
 

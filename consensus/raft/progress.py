@@ -32,7 +32,8 @@ class Progress:
         is_needed: Whether entries are sent to the follower at once, and not deferred.
         sent_at: When entries were last sent.
         due_at: When deferred entries or a deferred commit notice must be sent; infinity if nothing is deferred.
-        heard_at: When the follower's last reply arrived.
+        heard_at: When the follower's last reply arrived. Quiescence advances it while the follower owes no reply.
+        can_quiesce: Whether the follower's last heartbeat reply has agreed to quiescence.
         round: The last heartbeat round to which the follower replied.
         priority: The follower's election priority, from its replies.
         is_lost: Whether its connection has ended, and no reply has arrived since.
@@ -45,6 +46,7 @@ class Progress:
     __slots__ = (
         "_inflight",
         "_inflight_bytes",
+        "can_quiesce",
         "commit_sent",
         "due_at",
         "heard_at",
@@ -75,6 +77,7 @@ class Progress:
         self.sent_at = -math.inf
         self.due_at = math.inf
         self.heard_at = now
+        self.can_quiesce = False
         self.round = 0
         self.priority = 0
         self.is_lost = False

@@ -10,7 +10,7 @@ no two state machines apply different entries at one index.
 Where to look: the voters are in `configuration` and `quorum`; when to ask for votes in `election_timer`;
 what a leader does in `leadership`, how it sends in `replication` and `progress`; what waits for the disk in
 `durability`; reads in `reads`; snapshots in `snapshots`; one change of members in `membership`; a follower's answers in
-`follower`. This module holds the roles, and how one becomes another.
+`follower`; an idle group in `quiescence`. This module holds the roles, and how one becomes another.
 
 Where we go beyond the dissertation or depart from it, and why:
 
@@ -18,6 +18,7 @@ Where we go beyond the dissertation or depart from it, and why:
   steps down without a majority (section 6.2): a node cut off for a while disturbs no member when it comes back.
 - A follower whose connection to the leader ends forgets it at once (`election_timer`); the others then do not refuse.
 - Writes are asynchronous, at the leader and at followers (section 10.2 has the leader's half); see `durability`.
+- An idle group quiesces: most heartbeats stop, and a silent leader is replaced as soon as ever (`quiescence`).
 - A witness votes and holds no data (`replication`).
 - Configurations take effect when appended, as in the dissertation, and every change of voters is joint.
 - A voter whose removal is not committed campaigns (section 4.2.2), but only after it has refused an older log.
@@ -95,6 +96,7 @@ from fdn.consensus.raft.messages import (
     RequestVote,
     RequestVoteReply,
     TimeoutNow,
+    Unquiesce,
 )
 from fdn.consensus.raft.quorum import VoteResult, vote_result
 from fdn.consensus.raft.reads import ForwardedReads, PendingRead
@@ -241,6 +243,11 @@ class Raft:
         return self._state.is_behind
 
     @property
+    def is_quiescent(self) -> bool:
+        """Whether the group is idle, so that a message to a member may stay without a reply for long."""
+        return self._timer.is_quiescent if self._leadership is None else self._leadership.is_quiescent
+
+    @property
     def role(self) -> RaftRole:
         """The current role. Like `leader` and `configuration`, it is much cheaper than `status`."""
         return self._state.role
@@ -350,7 +357,18 @@ class Raft:
             self._tally_votes()
 
     def _election_at(self) -> float:
-        return self._timer.deadline + (0.0 if self._state.leader is None else self._state.extra_timeout_s)
+        is_extended = self._state.leader is not None and not self._timer.is_quiescent
+        return self._timer.deadline + (self._state.extra_timeout_s if is_extended else 0.0)
+
+    def _unquiesce(self) -> None:
+        """End the quiescence, if any, because the leader may have failed. A follower notifies all other members."""
+        state = self._state
+        if self._leadership is not None:
+            self._leadership.unquiesce()
+        elif self._timer.is_quiescent:
+            self._timer.unquiesce(state.now, len(state.configuration.voters))
+            for node in sorted(state.configuration.members - {state.me}):
+                state.send(node, Unquiesce(state.term))
 
     def _on_tick(self) -> None:
         state = self._state
@@ -387,6 +405,7 @@ class Raft:
         if message.term - state.term > TERM_LEAP_MAX:
             self._ignored += 1
             return
+        self._unquiesce()  # the sender campaigns, or is in another term
         if isinstance(message, PreVote):
             self._on_pre_vote(sender, message)
             return
@@ -433,6 +452,8 @@ class Raft:
                 self._follower.on_committed(message.index)
                 for request in self._forwarded.on_reply(message.context):
                     state.complete_when_applied(message.index, request)
+            case Unquiesce():
+                self._unquiesce()
             case _:
                 return False
         return True
@@ -504,7 +525,9 @@ class Raft:
 
     def _on_election_timeout(self) -> None:
         state = self._state
-        if not state.may_campaign:
+        if self._timer.is_quiescent:
+            self._unquiesce()
+        elif not state.may_campaign:
             self._timer.restart(state.now)
             if state.leader is not None:
                 self._become_follower(state.term, None, Cause.ELECTION_TIMEOUT)
@@ -660,6 +683,8 @@ class Raft:
             if isinstance(message, Heartbeat):
                 self._timer.rank = message.rank
             self._timer.on_leader(state.now, len(state.log.configuration.voters))
+            if isinstance(message, Heartbeat) and message.pause_s:
+                self._timer.quiesce(state.now, message.pause_s)
             self._refused_pre_votes.clear()
         match message:
             case Heartbeat():

@@ -24,6 +24,7 @@ import blake3
 from fdn.consensus.identity import LogIndex, NodeId
 from fdn.consensus.raft.interface import ChunkRead, ProgressState, ReadChunk
 from fdn.consensus.raft.messages import (
+    KEEP_ALIVE,
     AppendEntries,
     AppendEntriesReply,
     Heartbeat,
@@ -233,12 +234,19 @@ class Replication:
 
     # -- heartbeats
 
-    def broadcast_heartbeat(self, round_: int, rank: Callable[[NodeId], int], lease_s: float) -> None:
+    def broadcast_heartbeat(
+        self, round_: int, rank: Callable[[NodeId], int], lease_s: float, pause_s: Callable[[NodeId], float]
+    ) -> None:
         self._round = round_
         for node, progress in self.followers.items():
             # A follower does not verify this commit index, so it must not exceed the follower's match index.
             commit_index = min(self._state.commit_index, progress.match_index)
-            self._state.send(node, Heartbeat(self._state.term, commit_index, round_, rank(node), lease_s))
+            heartbeat = Heartbeat(self._state.term, commit_index, round_, rank(node), lease_s, pause_s=pause_s(node))
+            self._state.send(node, heartbeat)
+
+    def send_keep_alive(self, node: NodeId, rank: int, pause_s: float) -> None:
+        """Send a heartbeat that carries no commit index, and gets no reply."""
+        self._state.send(node, Heartbeat(self._state.term, LogIndex(0), KEEP_ALIVE, rank, pause_s=pause_s))
 
     def on_heartbeat_reply(self, node: NodeId, round_: int, priority: int) -> None:
         """Record a heartbeat reply. If the follower is behind, an append or its reply may be lost, so send another."""

@@ -22,6 +22,9 @@ class RaftSettings:
             starts.
         priority: Among the followers that hold all committed entries, those with a higher priority campaign first. It
             never prevents an election.
+        quiescent_round_s: A group that was idle for this long quiesces, and then has one heartbeat round in this time.
+            A higher value saves messages, and a leader that hears nobody steps down that much later. With 0, this
+            member keeps its group from quiescing.
         lease_s: How long voters promise a leader to elect no other, counted from each heartbeat; 0 for no leases. With
             it, lease reads need no round trip, and a closed connection no longer speeds up an election. It must be at
             most `election_timeout_s`, and is useful only above `heartbeat_interval_s`.
@@ -66,6 +69,7 @@ class RaftSettings:
     election_timeout_s: float = 0.25
     stagger_s: float = 0.01
     priority: int = 0
+    quiescent_round_s: float = 0.0
     lease_s: float = 0.0
     lease_idle_s: float = 10.0
     clock_drift_max: float = 0.05
@@ -112,4 +116,6 @@ class RaftSettings:
             raise ValueError(f"clock_drift_max is {self.clock_drift_max}; it is a share and must be below 1")
 
 
-_MAY_BE_ZERO = frozenset({"lease_s", "defer_s", "defer_after_commits", "clock_drift_max", "trailing_entries"})
+_MAY_BE_ZERO = frozenset(
+    {"quiescent_round_s", "lease_s", "defer_s", "defer_after_commits", "clock_drift_max", "trailing_entries"}
+)

@@ -247,7 +247,8 @@ class ConsensusSettings:
     # not wait.
     stable_s: Seconds = duration(2.0, 0.0, 86400.0)
 
-    # Seconds between the leader's heartbeats. Lower detects a silent leader sooner, and costs messages.
+    # Seconds between the leader's heartbeats. Lower detects a silent leader sooner, and costs messages. A group that is
+    # idle for four election timeouts quiesces, and sends far fewer.
     heartbeat_interval_s: Seconds = duration(0.08, 0.001, 60.0)
 
     # Seconds without a message from the leader before an election starts. A closed connection starts one sooner. Higher

@@ -104,6 +104,7 @@ class KvClientSettings:
         patience_s: The timeout of an operation. Its outcome is then unknown, unless every attempt was refused.
         retry_s: The mean backoff after a refusal, before the client tries another member.
         repeat_s: The wait for a reply, before the same request with the same number goes to another member.
+        idle_periods: The start and the end of each period in which no operation begins, in virtual seconds.
         ends_at_s: No operation begins after this much virtual time.
     """
 
@@ -113,6 +114,7 @@ class KvClientSettings:
     patience_s: float = 1.0
     retry_s: float = 0.02
     repeat_s: float = 0.3
+    idle_periods: Sequence[tuple[float, float]] = ()
     ends_at_s: float
 
 
@@ -207,6 +209,9 @@ class KvClient:
     def _begin(self) -> None:
         if self._process.world.elapsed_s > self._settings.ends_at_s:
             self._act_at = None
+            return
+        if any(start <= self._process.world.elapsed_s < end for start, end in self._settings.idle_periods):
+            self._pause()
             return
         rng = self._process.rng
         key = rng.choice(self._settings.keys)

@@ -48,6 +48,10 @@ _SETTINGS: Final = RaftSettings(
 _LEASE_SETTINGS: Final = dataclasses.replace(_SETTINGS, lease_s=0.25)
 _LEASE_KINDS: Final = (*(kind for kind in KINDS if kind != "drift"), *("pause",) * 12)
 _JUMPS: Final = 12
+_IDLE_SETTINGS: Final = dataclasses.replace(_SETTINGS, quiescent_round_s=1.0)
+# Two rounds in a second, so that the group quiesces between faults and between lease reads.
+_IDLE_LEASE_SETTINGS: Final = dataclasses.replace(_LEASE_SETTINGS, quiescent_round_s=0.5, lease_idle_s=0.2)
+_LATENCY_S: Final = 0.1  # allowed for the messages and writes of an election
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,6 +85,8 @@ class _Group:
 
 
 _CHANGING: Final = _Group(spares_count=2)
+_IDLE: Final = _Group(raft=_IDLE_SETTINGS, spares_count=2)
+_IDLE_LEASE: Final = _Group(raft=_IDLE_LEASE_SETTINGS, lease_reads=True, has_witness=True)
 
 
 def _plan(kinds: Sequence[str], simulation: Simulation, count: int) -> tuple[Fault, ...]:
@@ -113,6 +119,25 @@ def _plan_leases(simulation: Simulation, count: int) -> tuple[Fault, ...]:
     return tuple(made)
 
 
+def _plan_idle(group: _Group, kinds: Sequence[str], simulation: Simulation, count: int) -> tuple[Fault, ...]:
+    """Plan faults and membership changes that are rare enough for the group to quiesce between them."""
+    members = group.members(count)
+    names = (*members.voters, *members.spares)
+    schedule = faults.plan(simulation.world.rng("faults"), names, _LOOSE_S, kinds, per_minute=20.0, lasts_s=(0.05, 2.0))
+    if not members.spares:
+        return schedule
+    return (*schedule, *changes(simulation.world.rng("changes"), names, _LOOSE_S, per_minute=9.0))
+
+
+def _idle_periods(simulation: Simulation) -> list[tuple[float, float]]:
+    """Draw the periods without requests. Short bursts of requests separate them."""
+    rng, periods, at_s = simulation.world.rng("idle"), [], 0.0
+    while (start := at_s + rng.uniform(0.02, 0.6)) < _LOOSE_S:
+        at_s = min(start + rng.uniform(0.5, 5.0), _LOOSE_S)
+        periods.append((start, at_s))
+    return periods
+
+
 def _plan_half(simulation: Simulation, count: int) -> tuple[Fault, ...]:
     """Fail half of the voters with data at once. Successive seeds cover each half with each kind of fault."""
     data = _Group().members(count).voters[:-1]
@@ -141,7 +166,13 @@ def _play(group: _Group, simulation: Simulation, count: int, schedule: Sequence[
     names = (*members.voters, *members.spares)
     for name in names:
         simulation.add(name, functools.partial(RaftMember, members, watch))
-    clients = KvClientSettings(servers=names, ends_at_s=_LOOSE_S + _SERVES_AGAIN_S, pause_s=0.1, repeat_s=0.05)
+    clients = KvClientSettings(
+        servers=names,
+        ends_at_s=_LOOSE_S + _SERVES_AGAIN_S,
+        pause_s=0.1,
+        repeat_s=0.05,
+        idle_periods=_idle_periods(simulation) if group.raft.quiescent_round_s else (),
+    )
     for number, name in enumerate(_client_names()):
         simulation.add(name, functools.partial(KvClient, clients, history, number))
     faults.unleash(simulation, schedule)
@@ -163,7 +194,9 @@ def _play(group: _Group, simulation: Simulation, count: int, schedule: Sequence[
     verdict = linearizability.check(operations)
     if not verdict.linearizable:
         raise Violation(str(verdict))
+    quiescence = _isolate_quiescent_leader(group.raft, simulation, watch) if group.raft.quiescent_round_s else {}
     return {
+        **quiescence,
         "operations": len(operations),
         "ok": sum(it.outcome is Outcome.OK for it in operations),
         "unknown": sum(it.outcome is Outcome.UNKNOWN for it in operations),
@@ -173,6 +206,31 @@ def _play(group: _Group, simulation: Simulation, count: int, schedule: Sequence[
         "write_gap_s": gap_s,
         "checker_steps": verdict.steps,
     }
+
+
+def _isolate_quiescent_leader(settings: RaftSettings, simulation: Simulation, watch: RaftWatch) -> Figures:
+    """Cut the idle leader off, with a random minority. It must be replaced, and step down, without any request."""
+    keep_alives, term = watch.keep_alives, max(watch.leaders)
+    leader = watch.leaders[term]
+    configuration = watch.cores[leader].configuration
+    if len(configuration.voters) < 3:
+        return {"keep_alives": keep_alives}
+    if simulation.run(_SETTLES_S, lambda: all(watch.cores[it].is_quiescent for it in configuration.members)) is None:
+        raise Violation(f"the group of {leader} is not quiescent after {2 * _SETTLES_S:g} s of quiet")
+    rng = simulation.world.rng("isolation")
+    simulation.run(rng.uniform(0.0, settings.quiescent_round_s))
+    others = sorted(set(configuration.voters) - {leader, *configuration.witnesses})
+    minority = (leader, *rng.sample(others, (len(configuration.voters) - 3) // 2))
+    majority = tuple(sorted(configuration.members - {*minority}))
+    began = simulation.world.now
+    faults.unleash(simulation, [Cut(0.0, _SETTLES_S, minority, majority)])
+    if simulation.run(2 * settings.election_timeout_s + _LATENCY_S, lambda: max(watch.leaders) > term) is None:
+        raise Violation(f"the quiescent leader {leader} was cut off, and not replaced within two election timeouts")
+    failover_s = simulation.world.now - began
+    limit_s = settings.quiescent_round_s + settings.election_timeout_s
+    if simulation.run(limit_s, lambda: watch.cores[leader].leader != leader) is None:
+        raise Violation(f"the quiescent leader {leader} still leads {limit_s:g} s after its replacement")
+    return {"keep_alives": keep_alives, "failover_s": failover_s}
 
 
 def _clients(simulation: Simulation) -> list[KvClient]:
@@ -242,5 +300,19 @@ SCENARIOS: Final = (
         nodes=3,
         plan=_plan_leases,
         play=functools.partial(_play, _Group(raft=_LEASE_SETTINGS, lease_reads=True)),
+    ),
+    Scenario(
+        name="raft-idle",
+        summary="idle periods between requests, faults and membership changes; a quiescent leader is replaced in time",
+        nodes=3,
+        plan=functools.partial(_plan_idle, _IDLE, tuple(KINDS)),
+        play=functools.partial(_play, _IDLE),
+    ),
+    Scenario(
+        name="raft-idle-lease",
+        summary="idle periods between writes and lease reads, on four voters and a witness",
+        nodes=5,
+        plan=functools.partial(_plan_idle, _IDLE_LEASE, _LEASE_KINDS),
+        play=functools.partial(_play, _IDLE_LEASE),
     ),
 )

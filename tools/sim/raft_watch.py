@@ -20,7 +20,14 @@ from fdn.consensus.raft import (
     Restore,
     Snapshot,
 )
-from fdn.consensus.raft.messages import AppendEntriesReply, PreVote, PreVoteReply, RequestVoteReply
+from fdn.consensus.raft.messages import (
+    KEEP_ALIVE,
+    AppendEntriesReply,
+    Heartbeat,
+    PreVote,
+    PreVoteReply,
+    RequestVoteReply,
+)
 from tools.sim.report import Violation
 
 __all__ = ("RaftWatch", "SyncedLog")
@@ -71,6 +78,7 @@ class RaftWatch:
         applied: The entry that any member has applied at each index.
         answered_index: The highest index whose result has been sent to a client.
         cores: The latest core of each member.
+        keep_alives: The number of keep-alives that quiescent leaders have sent.
     """
 
     def __init__(self) -> None:
@@ -78,6 +86,7 @@ class RaftWatch:
         self.applied: dict[int, Entry] = {}
         self.answered_index = LogIndex(0)
         self.cores: dict[str, Raft] = {}
+        self.keep_alives = 0
         self._seen: dict[str, RaftStatus] = {}
         self._synced: dict[str, SyncedLog] = {}
         self._votes: dict[tuple[str, int], str] = {}
@@ -146,6 +155,8 @@ class RaftWatch:
         if message.term > synced.term and not isinstance(message, PreVote | PreVoteReply):
             raise Violation(f"{name} sends {message}, and its disk knows of term {synced.term} only")
         match message:
+            case Heartbeat():
+                self.keep_alives += message.round == KEEP_ALIVE
             case RequestVoteReply(granted=True):
                 given = self._votes.setdefault((name, message.term), peer)
                 if given != peer:

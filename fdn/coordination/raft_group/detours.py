@@ -83,9 +83,12 @@ class Detours:
         self._silent_ticks: dict[str, int] = {}  # by peer: the ticks since the first unanswered message to it
         self._timer: asyncio.TimerHandle | None = None
 
-    def send(self, peer: str, protocol: str, body: bytes) -> bool:
-        """Send a message without waiting. Return False if no link accepts it."""
-        if self._is_enabled:
+    def send(self, peer: str, protocol: str, body: bytes, expects_reply: bool = True) -> bool:
+        """Send a message without waiting. Return False if no link accepts it.
+
+        With `expects_reply`, the peer is probed if it stays silent.
+        """
+        if self._is_enabled and expects_reply:
             self._silent_ticks.setdefault(peer, 0)
             if self._timer is None:
                 self._tick_later()

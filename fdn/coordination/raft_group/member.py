@@ -87,6 +87,7 @@ __all__ = ("ConsensusMember",)
 
 _log = logging.getLogger("fdn.coordination.seat")
 _LEASE_HEARTBEATS: Final = 2  # the leader's lease in heartbeat intervals; it must last until the next heartbeat's reply
+_QUIESCENT_ROUND_TIMEOUTS: Final = 4  # election timeouts between the heartbeat rounds of an idle group
 _TRANSFER_TIMEOUT_S: Final = 0.5
 _BOOTSTRAP_POLL_S: Final = 0.5
 _AFTER_FAILURE_S: Final = 5.0  # before a log that could not be set aside is opened and checked again
@@ -562,12 +563,13 @@ class ConsensusMember:
             self._me,
             opened,
             thread,
-            lambda peer, body: self._detours.send(peer, RAFT, body),
+            lambda peer, body: self._send_from_replica(peer, RAFT, body),
             self._loop,
             self._rng,
             settings=RaftSettings(
                 heartbeat_interval_s=self._settings.consensus.heartbeat_interval_s,
                 election_timeout_s=self._settings.consensus.election_timeout_s,
+                quiescent_round_s=_QUIESCENT_ROUND_TIMEOUTS * self._settings.consensus.election_timeout_s,
                 lease_s=_LEASE_HEARTBEATS * self._settings.consensus.heartbeat_interval_s,
                 defer_s=self._settings.consensus.defer_s,
                 snapshot_after_entries=self._settings.consensus.log_entries,
@@ -862,9 +864,14 @@ class ConsensusMember:
         else:
             send_fitting(
                 replies,
-                lambda batch: self._detours.send(requester, PROTOCOL, encode(ConsensusReplyBatch(tuple(batch)))),
+                lambda batch: self._send_from_replica(requester, PROTOCOL, encode(ConsensusReplyBatch(tuple(batch)))),
                 lambda reply, oversized: self._refuse_oversized_reply(requester, reply, oversized),
             )
+
+    def _send_from_replica(self, peer: str, protocol: str, body: bytes) -> bool:
+        """Send a Raft message or replies. While the group is quiescent, the peer's silence causes no probe."""
+        expects_reply = self.group is None or not self.group.is_quiescent
+        return self._detours.send(peer, protocol, body, expects_reply)
 
     def _refuse_oversized_reply(self, requester: str, reply: ConsensusReply, oversized: OversizedEnvelope) -> None:
         error = BadRequest(

@@ -433,6 +433,11 @@ class RaftDriver:
         return self._raft.role is RaftRole.STOPPED
 
     @property
+    def is_quiescent(self) -> bool:
+        """Whether the group is idle, so that a message to a member may stay without a reply for long."""
+        return self._raft.is_quiescent
+
+    @property
     def is_impaired(self) -> bool:
         """Whether the disk lost entries that have not been fetched again."""
         return self._raft.is_impaired

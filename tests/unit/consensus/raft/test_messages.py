@@ -27,6 +27,7 @@ from fdn.consensus.raft.messages import (
     Snapshot,
     SnapshotState,
     TimeoutNow,
+    Unquiesce,
     decode,
     encode,
 )
@@ -45,6 +46,7 @@ MESSAGES = [
     InstallSnapshot(T(3), SNAPSHOT, 2, b"xy"),
     InstallSnapshotReply(T(3), I(9), 4, SnapshotState.REFUSED),
     TimeoutNow(T(3)),
+    Unquiesce(T(3)),
     ReadIndex(T(3), 5, True),
     ReadIndexReply(T(3), 5, I(6)),
 ]
@@ -73,6 +75,7 @@ def test_fields_that_an_earlier_version_lacks_have_defaults():
     ("message", "why"),
     [
         (TimeoutNow(T(-1)), "out of range"),
+        (Heartbeat(T(1), LogIndex(0), 1, pause_s=float("nan")), "out of range"),
         (TimeoutNow(T(NUMBER_MAX + 1)), "out of range"),
         (RequestVote(T(1), I(-1), T(0)), "out of range"),
         (Heartbeat(T(1), I(1), -1), "out of range"),
