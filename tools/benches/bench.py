@@ -31,6 +31,7 @@ BENCHES: Final = {
     "parts": "part_costs",
     "polyglot": "polyglot",
     "roadmap": "roadmap.command",
+    "start": "start",
     "work": "work",
 }
 _KINDS: Final = ("cast", "call", "stream", "events")
