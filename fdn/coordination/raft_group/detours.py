@@ -88,7 +88,9 @@ class Detours:
 
         With `expects_reply`, the peer is probed if it stays silent.
         """
-        if self._is_enabled and expects_reply:
+        # In a huge cluster, only the requester watches the route between itself and a log replica.
+        is_watched = not self._control.is_huge() or not self._holds_log(self._me) or self._holds_log(peer)
+        if self._is_enabled and is_watched and expects_reply:
             self._silent_ticks.setdefault(peer, 0)
             if self._timer is None:
                 self._tick_later()
@@ -165,7 +167,9 @@ class Detours:
 
     def _tick_later(self) -> None:
         tick_s = self._consensus.settings.consensus.election_timeout_s
-        self._timer = self._loop.call_later(tick_s * (_STARVED_FACTOR if self._control.is_starved() else 1), self._tick)
+        # In a huge cluster, the probes of all members without a log would swamp a leader that is merely busy.
+        is_slow = self._control.is_starved() or (self._control.is_huge() and not self._holds_log(self._me))
+        self._timer = self._loop.call_later(tick_s * (_STARVED_FACTOR if is_slow else 1), self._tick)
 
     def _tick(self) -> None:
         self._timer = None
@@ -197,6 +201,10 @@ class Detours:
         """Return whether a member may relay. A relay can read and forge messages, so no restricted member may."""
         restrict = self._consensus.restrict
         return self._is_peer(node) and (restrict is None or restrict(node) is None)
+
+    def _holds_log(self, node: str) -> bool:
+        member = self._consensus.members.get(node)
+        return member is not None and member.standing is not None and bool(member.standing.role)
 
     def _is_peer(self, node: str) -> bool:
         member = self._consensus.members.get(node)

@@ -173,6 +173,7 @@ class ConsensusMember:
             unanswered_max=own.requests_max,
             is_responsive=self._control.is_responsive,
             is_starved=self._control.is_starved,
+            is_cluster_huge=self._control.is_huge,
             awaits_bootstrap=lambda: not self._identity.cluster_id,
         )
         self._detours = Detours(consensus, loop, rng, self.on_message, self.requester.on_lost)

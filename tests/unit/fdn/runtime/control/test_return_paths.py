@@ -5,6 +5,7 @@ import contextlib
 
 import pytest
 
+from fdn.coordination.raft_group.detours import Detours
 from fdn.runtime.control import control_links
 from fdn.runtime.links.link import LinkState
 from fdn.settings import OverlaySettings
@@ -69,3 +70,16 @@ async def test_only_a_huge_cluster_offers_return_paths(monkeypatch):
         assert not cluster[0]._control.links._returns.is_on
         await cluster.start()
         assert cluster[0]._control.links._returns.is_on
+
+
+@virtual
+async def test_the_replies_of_a_huge_clusters_leader_cause_no_probes(monkeypatch):
+    monkeypatch.setattr("fdn.runtime.control.control_plane.HUGE_MEMBERS", 1)
+    async with ends_of_a_chain() as (cluster, requester, leader):
+        await leader.kv.put("found", "1")
+        await cluster.advance(10)
+        probed = []
+        monkeypatch.setattr(Detours, "_post", lambda detours, hop, *_: probed.append(hop))
+        async with requester.lock("job"):
+            await cluster.advance(20)
+        assert requester.id not in probed
