@@ -73,7 +73,7 @@ class CutCluster:
         began = self.simulation.world.now
         rules = self.impose(self.one, self.other, None)
         suspect, dead = (Status.SUSPECT, Status.DEAD), (Status.DEAD,)
-        pending = {
+        pending: dict[str, Callable[[], bool]] = {
             "suspect_s": lambda: self._believe(self.other, self.one, suspect),
             "dead_s": lambda: self._believe(self.other, self.one, dead),
             "minority_suspect_s": lambda: self._believe(self.one, self.other, suspect),
