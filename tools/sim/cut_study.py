@@ -62,6 +62,9 @@ class CutCluster:
         for name, each in self._members.items():
             simulation.processes[name].call(each.learn, claims)
         simulation.run(_SETTLES_S)
+        first = simulation.processes[names[0]]
+        while member(first).swim.is_join_storm(first.now):  # no sweep starts during the storm of the formation
+            simulation.run(_SETTLES_S)
         simulation.world.rng("sides").shuffle(names)
         self.one, self.other = names[:side], names[side:]
 
