@@ -33,7 +33,7 @@ _ANY_PORT: Final = "127.0.0.1:0"
 verdict: Final = Targets({"rows.*.fdn": SOME, "rows.*.nats": SOME})
 
 
-class _Contestant(NamedTuple):
+class _RouteProcesses(NamedTuple):
     """The running processes of one route, or of NATS.
 
     Attributes:
@@ -95,7 +95,7 @@ def lay_out(result: Mapping[str, Any]) -> list[str]:
 
 
 @contextlib.contextmanager
-def _fdn(route: str) -> Iterator[_Contestant]:
+def _fdn(route: str) -> Iterator[_RouteProcesses]:
     """Run the processes of one of fdn's routes. A worker without an address to bind is a client."""
     with contextlib.ExitStack() as stack:
         processes: dict[str, BenchProcess] = {}
@@ -108,11 +108,11 @@ def _fdn(route: str) -> Iterator[_Contestant]:
         hub = "" if route == "members" else start("hub", "", is_member=True).ready["endpoint"]
         receiver = start("receiver", hub, is_member=route != "clients")
         sender = start("sender", hub or receiver.ready["endpoint"], is_member=route == "members")
-        yield _Contestant(sender, {role: process.pid for role, process in processes.items()})
+        yield _RouteProcesses(sender, {role: process.pid for role, process in processes.items()})
 
 
 @contextlib.contextmanager
-def _nats(python: Path) -> Iterator[_Contestant]:
+def _nats(python: Path) -> Iterator[_RouteProcesses]:
     """Run nats-server on loopback, and its two clients."""
     program = (str(python), *_WORKER)
     with (
@@ -121,10 +121,10 @@ def _nats(python: Path) -> Iterator[_Contestant]:
         BenchProcess("sender", program, server=server) as sender,
     ):
         (hub,) = (child.pid for child in psutil.Process().children() if child.name() == "nats-server")
-        yield _Contestant(sender, {"hub": hub, "receiver": receiver.pid, "sender": sender.pid})
+        yield _RouteProcesses(sender, {"hub": hub, "receiver": receiver.pid, "sender": sender.pid})
 
 
-def _measure(contestant: _Contestant, name: str, load: str, seconds: float, is_first: bool) -> dict[str, Any]:
+def _measure(contestant: _RouteProcesses, name: str, load: str, seconds: float, is_first: bool) -> dict[str, Any]:
     """Run one turn. Return its figure, and each process's processor time for one message."""
     command = "events" if (name, load) == (_NATS, "casts") else load
     if is_first:

@@ -23,7 +23,7 @@ BURST: Final = 500  # casts or events; at most two bursts are unhandled at a tim
 _TIMEOUT_S: Final = 30.0
 
 
-class _Sender(NamedTuple):
+class _SendMethods(NamedTuple):
     """One library's ways to send. Each takes a target and a payload."""
 
     call: Callable[[str, bytes], Awaitable[Any]]
@@ -31,7 +31,7 @@ class _Sender(NamedTuple):
     publish: Callable[[str, bytes], Awaitable[Any]]
 
 
-class _Tally:
+class _HandledCount:
     """Counts the handled casts and events, so that the sender can wait for them without polling."""
 
     def __init__(self) -> None:
@@ -52,10 +52,10 @@ class _Tally:
         return b""
 
 
-class _Loads:
+class _SenderLoads:
     """The commands of a sender. Each returns its number of messages, and its figure."""
 
-    def __init__(self, sender: _Sender) -> None:
+    def __init__(self, sender: _SendMethods) -> None:
         self._sender = sender
         self._sent = 0
 
@@ -94,8 +94,8 @@ class _Loads:
         return {"messages": self._sent - before, "figure": (self._sent - before) / (time.perf_counter() - began)}
 
 
-async def _send(sender: _Sender) -> None:
-    loads = _Loads(sender)
+async def _send(sender: _SendMethods) -> None:
+    loads = _SenderLoads(sender)
     casts = functools.partial(loads.one_way, sender.cast, "count")
     events = functools.partial(loads.one_way, sender.publish, "ticks")
     await serve_on_loop({}, {"calls": loads.calls, "casts": casts, "events": events, "lone": loads.lone})
@@ -117,10 +117,10 @@ async def _fdn(role: str, join: str = "", bind: str = "") -> None:
 
     async with _fdn_side(role, join, bind) as side:
         if role == "sender":
-            await _send(_Sender(side.call, side.cast, side.publish))
+            await _send(_SendMethods(side.call, side.cast, side.publish))
             return
         if role == "receiver":
-            tally = _Tally()
+            tally = _HandledCount()
             for name, handler in (("echo", echo), ("count", tally.count), ("handled", tally.wait)):
                 serving = side.serve(name, handler)
                 if not bind:
@@ -130,7 +130,7 @@ async def _fdn(role: str, join: str = "", bind: str = "") -> None:
 
 
 async def _nats(role: str, server: str) -> None:
-    client, tally = await importlib.import_module("nats").connect(server), _Tally()
+    client, tally = await importlib.import_module("nats").connect(server), _HandledCount()
 
     async def echo(message: Any) -> None:
         await message.respond(message.data)
@@ -139,7 +139,7 @@ async def _nats(role: str, server: str) -> None:
         await message.respond(await tally.wait(message.data))
 
     if role == "sender":
-        await _send(_Sender(functools.partial(client.request, timeout=_TIMEOUT_S), client.publish, client.publish))
+        await _send(_SendMethods(functools.partial(client.request, timeout=_TIMEOUT_S), client.publish, client.publish))
     else:
         for subject, callback in (("echo", echo), ("ticks", tally.count), ("handled", handled)):
             await client.subscribe(subject, cb=callback)
