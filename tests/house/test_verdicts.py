@@ -212,6 +212,7 @@ RUNS = {
         | {"tunnel": {"one_way_100_b": {"ratio": 0.5}}},
         {"rates.pub.ratio": 0.4, "tunnel.one_way_100_b.ratio": 0.4, "dropped": 0, "growth_mb": 11},
     ),
+    "benches.idle_voters": ({"keys": {"cpu_ratio": 0.5}}, {"keys.cpu_ratio": 0.51}),
     "benches.isolation": (ones("alone_per_s waiting_ticks ratio"), {"waiting_ticks": 0, "ratio": 0.79}),
     "benches.peers.messaging": ({"rows": [{"fdn": 9, "nats": 8}]}, {"rows.0.fdn": 0, "rows.0.nats": 0, "rows": []}),
     "benches.start": (

@@ -25,6 +25,7 @@ __all__ = ("BENCHES", "bench", "table", "verdict")
 BENCHES: Final = {
     "bridge": "bridge",
     "foundation": "foundation_overhead",
+    "idle": "idle_voters",
     "isolation": "isolation",
     "model": "model_bench",
     "nats": "peers.messaging",
