@@ -64,8 +64,8 @@ class ElectionTimer:
         self.restart(now)
 
     def has_recent_leader(self, now: float) -> bool:
-        """Return whether a leader was heard within the election timeout. If so, this node grants no vote."""
-        return now - self.heard_at < self._settings.election_timeout_s
+        """Return whether a leader was heard within the election timeout, or is quiescent. Then no vote is granted."""
+        return self.is_quiescent or now - self.heard_at < self._settings.election_timeout_s
 
     def on_leader(self, now: float, voters_count: int) -> None:
         """Record contact from a leader, and set the deadline within the slot of this node's rank."""

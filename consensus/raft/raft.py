@@ -405,7 +405,9 @@ class Raft:
         if message.term - state.term > TERM_LEAP_MAX:
             self._ignored += 1
             return
-        self._unquiesce()  # the sender campaigns, or is in another term
+        # The sender campaigns, or is in another term. A node that has missed its own removal may do so for ever.
+        if sender in state.configuration.members:
+            self._unquiesce()
         if isinstance(message, PreVote):
             self._on_pre_vote(sender, message)
             return

@@ -197,6 +197,17 @@ def test_a_member_that_lacks_an_entry_keeps_the_group_busy_until_it_has_caught_u
     assert cluster[laggard].status().applied_index == cluster["a"].status().last_index
 
 
+def test_a_voter_that_has_missed_its_removal_does_not_keep_the_group_busy():
+    cluster = idle("abcd")
+    cluster.isolate("d")
+    cluster.change("a", "abc")
+    cluster.elapse(1.0)
+    cluster.heal()
+    cluster.elapse(2.0)
+    assert cluster["d"].role is RaftRole.PRE_CANDIDATE
+    assert (quiescent(cluster), cluster["a"].term) == ("abc", 1)
+
+
 def test_a_member_that_restarts_unnoticed_learns_the_commit_index():
     cluster = idle(phase_s=0.1)
     cluster.crash("c")

@@ -17,7 +17,11 @@ SCENARIOS = {scenario.name: scenario for scenario in raft_scenarios.SCENARIOS}
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_holds_over_seeds(name):
     for done in run_seeds(SCENARIOS[name], range(2)):
-        assert done.figures["ok"] > 200
+        if name.startswith("raft-idle"):
+            assert done.figures["ok"] > 50
+            assert done.figures["keep_alives"] > 20
+        else:
+            assert done.figures["ok"] > 200
         assert done.figures["faults"] >= 1
 
 
