@@ -6,10 +6,11 @@ the nodes. No child outlives the parent, however the parent ends: see `fdn.hosti
 
 import asyncio
 import contextlib
+import functools
 import json
 import os
 import signal
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,7 +20,17 @@ from fdn.hosting.processes.node_spawner import ChildProcess, NodeSpawner
 from fdn.scopes.background import run_all, start_task
 from fdn.transports.channel import Channel
 
-__all__ = ("DRIVER", "VIEWER", "ClusterPlan", "LocalCluster", "LocalNode", "describe_end", "send_signal", "start_error")
+__all__ = (
+    "DRIVER",
+    "VIEWER",
+    "ClusterPlan",
+    "LocalCluster",
+    "LocalNode",
+    "describe_end",
+    "read_start_report",
+    "send_signal",
+    "start_error",
+)
 
 HOST: Final = "127.0.0.1"
 DRIVER: Final = "driver"  # the demonstration's own node
@@ -28,6 +39,7 @@ _START_TIMEOUT_S: Final = 20.0
 _STOP_TIMEOUT_S: Final = 20.0  # a node drains for up to 10 s and stops within 5
 _LOG_TAIL_BYTES: Final = 64 * 1024
 _READY_BYTES_MAX: Final = 64 * 1024
+_REPORT_BEGINNING: Final = b'{"event": "ready"'
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,17 +212,16 @@ class LocalCluster:
         assert node.process.stdout is not None
         try:
             async with asyncio.timeout(_START_TIMEOUT_S):
-                # The first line is the node's start report in JSON. An empty result means that the process has ended.
-                line = await node.process.stdout.readline()
+                report = await read_start_report(node.process.stdout, functools.partial(_append, node.log))
         except TimeoutError:
             self.kill(node)  # otherwise it would count as running
             raise DeadlineExceeded(
                 f"node {node.name} was not ready within {_START_TIMEOUT_S:g} s", hint=f"its log is {node.log}"
             ) from None
-        if not line:
+        if report is None:
             status = await node.process.wait()
             raise start_error(node.name, status, _tail(node.log, log_size), node.log, self.plan)
-        node.ready = json.loads(line)
+        node.ready = report
         node.pump = start_task(_copy_to_log(node.process.stdout, node.log))
 
     def _arguments(self, node: LocalNode, seeds: Sequence[str]) -> list[str]:
@@ -272,6 +283,30 @@ def _tail(log: Path, start: int) -> str:
     with log.open("rb") as stream:
         stream.seek(max(start, log.stat().st_size - _LOG_TAIL_BYTES))
         return stream.read().decode("utf-8", "replace")
+
+
+async def read_start_report(stdout: asyncio.StreamReader, pass_on: Callable[[bytes], object]) -> dict[str, Any] | None:
+    """Return the line of JSON that a node prints when it is ready, or None if its output ends first.
+
+    Args:
+        pass_on: Gets whatever the node's apps print before that line, for example while they are imported.
+    """
+    while True:
+        try:
+            pass_on((await stdout.readuntil(_REPORT_BEGINNING)).removesuffix(_REPORT_BEGINNING))
+        except asyncio.LimitOverrunError as overrun:
+            pass_on(await stdout.read(overrun.consumed))
+        except asyncio.IncompleteReadError as end:
+            pass_on(end.partial)
+            return None
+        else:
+            report: dict[str, Any] = json.loads(_REPORT_BEGINNING + await stdout.readline())
+            return report
+
+
+def _append(log: Path, output: bytes) -> None:
+    with log.open("ab") as stream:
+        stream.write(output)
 
 
 async def _copy_to_log(stdout: asyncio.StreamReader, log: Path) -> None:

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from fdn._dataclass import dataclass
 from fdn.errors import DeadlineExceeded, Error, from_wire
-from fdn.hosting.processes.child_cluster import describe_end, send_signal
+from fdn.hosting.processes.child_cluster import describe_end, read_start_report, send_signal
 from fdn.hosting.processes.interrupt import Interrupt
 from fdn.hosting.processes.leash import SHARED_INPUT
 from fdn.hosting.processes.node_spawner import ChildProcess, NodeSpawner
@@ -310,8 +310,7 @@ class WorkerProcesses:
         worker.pumps = [start_task(_copy_stderr(process.stderr, worker))]
         try:
             async with asyncio.timeout(_START_TIMEOUT_S):
-                # The first line is the worker's start report in JSON. An empty result means that the process has ended.
-                line = await process.stdout.readline()
+                report = await read_start_report(process.stdout, _print)
         except TimeoutError:
             worker.send(signal.SIGKILL)
             raise DeadlineExceeded(
@@ -319,10 +318,10 @@ class WorkerProcesses:
             ) from None
         finally:
             worker.pumps.append(start_task(_copy_stdout(process.stdout)))
-        if not line:
+        if report is None:
             status = await worker.ended()
             raise worker.start_error(status)
-        worker.ready = json.loads(line)
+        worker.ready = report
 
 
 async def supervise(options: WorkerOptions, reporter: WorkerReporter) -> int:
@@ -393,5 +392,9 @@ async def _copy_stderr(stream: asyncio.StreamReader, worker: Worker) -> None:
 async def _copy_stdout(stdout: asyncio.StreamReader) -> None:
     """Copy the app's output to this process's standard output. An unread pipe would block the app."""
     while chunk := await stdout.read(_LINE_BYTES_MAX):
-        sys.stdout.buffer.write(chunk)
-        sys.stdout.buffer.flush()
+        _print(chunk)
+
+
+def _print(output: bytes) -> None:
+    sys.stdout.buffer.write(output)
+    sys.stdout.buffer.flush()

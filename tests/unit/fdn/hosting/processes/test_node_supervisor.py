@@ -35,6 +35,8 @@ if behave == "fail":
     sys.exit(8)
 if behave == "crash":
     raise RuntimeError("no such luck")
+if behave == "chatty":
+    print("x" * 2_000_000 + "\\n{}\\nloading the model", end="")
 ready = {"event": "ready", "name": name, "pid": os.getpid(), "endpoint": "tcp://" + name, "joins": joins}
 print(json.dumps(ready) + "\\nprinted by the app", flush=True)
 if behave == "die":
@@ -123,6 +125,16 @@ def test_supervised_nodes_join_one_another(capfd: pytest.CaptureFixture[str]):
     out, err = capfd.readouterr()
     assert out.count("printed by the app") == 3
     assert {"[a] a line of the log", "[b] a line of the log"} <= set(err.splitlines())
+
+
+def test_an_app_may_print_before_its_node_is_ready(capfd):
+    async def test(some, heard):
+        await some.start()
+        assert some.start_reports()[0]["name"] == "a"
+
+    behave("a", "chatty")
+    with_workers(order("a"), test)
+    assert capfd.readouterr().out == "x" * 2_000_000 + "\n{}\nloading the model" + "printed by the app\n"
 
 
 def test_one_alone_has_no_label(capfd: pytest.CaptureFixture[str]):
