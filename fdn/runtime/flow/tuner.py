@@ -157,7 +157,7 @@ class LinkTuner:
         """Remove one lane after `QUIET` quiet samples. Return whether a lane was removed."""
         if self._quiet < QUIET or self.lanes == 1:
             return False
-        self._quiet = 0
+        self._quiet = self._trial = 0  # a lane on trial is the one that goes
         self.lanes -= 1
         self._best = self._rate
         self.why_lanes = "too little traffic for another lane"

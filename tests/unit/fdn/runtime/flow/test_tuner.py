@@ -24,6 +24,13 @@ def at(rate: float, held_up: bool = True) -> TunerSample:
     return TunerSample(TICK, int(rate * TICK), held_up, True)
 
 
+def test_a_trial_ends_when_its_lane_is_dropped_for_idleness():
+    tuner = LinkTuner(lanes_max=4)
+    for sample in [at(1e6)] * HYSTERESIS_SAMPLES + [IDLE] * QUIET + [at(1e5, held_up=False)] * TRIAL:
+        tuner.on_sample(sample)
+    assert tuner.lanes == 1
+
+
 class Network:
     """Simulated: each connection carries so much, all together no more than the path; the sender always has more."""
 
