@@ -18,10 +18,11 @@ CATCH = "try:\n    return await ask()\nexcept Error:\n    "
         ("notes", "with contextlib.suppress(Error):\n    return await ask()\nawait port.sleep(1)", True),
         ("notes", CATCH + "raise BadRequest() from None\nawait port.sleep(1)", False),
         ("notes", "await repeat(ask)\nawait port.sleep(1)", False),
-        ("repetition", CATCH + "await asyncio.sleep(1)", False),
+        ("system_requests/retry", CATCH + "await asyncio.sleep(1)", False),
     ],
 )
 def test_only_a_listed_loop_may_catch_and_sleep(tmp_path, module, body, is_rejected):
     file = tmp_path / f"{module}.py"
-    file.write_text("async def repeat():\n    while True:\n" + textwrap.indent(body, " " * 8))
-    assert list(violations(tmp_path)) == [f"{file}:2: repeat has a retry loop of its own"] * is_rejected
+    file.parent.mkdir(exist_ok=True)
+    file.write_text("async def with_retries():\n    while True:\n" + textwrap.indent(body, " " * 8))
+    assert list(violations(tmp_path)) == [f"{file}:2: with_retries has a retry loop of its own"] * is_rejected
