@@ -6,7 +6,15 @@ Messages from clients go to the `ClientForwarder` instead, because any node may 
 
 A *ticket* holds the flow-control credit of a received message. A queued job holds its ticket until it begins, so a
 backlog slows the sender. A RUN is one frame with consecutive casts to one method. A *relayed* service is served by a
-client or another cluster, and this node only forwards its jobs.
+client or another cluster, and this node only forwards its jobs. A *switch* (`fdn.calls.switch`) does that at once, in
+place of worker tasks.
+
+Invariants:
+
+- Whoever queues a job or a run adds 1 to `ticket.held` and to `_unfinished`. The base class releases the ticket when
+  the job begins or is refused, and calls `_finish_one` when it ends. A run does both when it is exhausted.
+- An inline cast has three paths, for speed: `on_cast` itself, `_cast_inline`, and `_accept_run`. Each counts the cast,
+  runs it in a fresh context, shows it to the observer, records its time, and reports its failure.
 """
 
 import asyncio
@@ -164,17 +172,18 @@ class Dispatcher(QueuedJobs):
         if self.check_access is not None and (denied := self.check_access(service.name)):
             raise denied
         existing = self._services.get(service.name)
-        if existing is not None and existing.is_replaceable and not service.is_replaceable:
-            # `remove` frees the name at once; only the closing runs in the task.
-            ending = start_task(self.remove(service.name), self._loop, name=f"fdn-yield-{service.name}")
-            self._replaced_closings.add(ending)
-            ending.add_done_callback(self._replaced_closings.discard)
-        taken = [target for target in service.methods if target in self._methods]
-        if service.name in self._services or taken:
+        replaced = existing if existing is not None and existing.is_replaceable and not service.is_replaceable else None
+        taken = [it for it in service.methods if it in self._methods and self._methods[it].service is not replaced]
+        if existing is not replaced or taken:
             raise ConfigError(
                 f"service {service.name!r} is served by this node already{f' ({taken[0]})' if taken else ''}",
                 hint="give it another name, or remove the first",
             )
+        if replaced is not None:
+            # `remove` frees the name at once; only the closing runs in the task.
+            ending = start_task(self.remove(service.name), self._loop, name=f"fdn-yield-{service.name}")
+            self._replaced_closings.add(ending)
+            ending.add_done_callback(self._replaced_closings.discard)
         self._services[service.name] = service
         self._methods.update(service.methods)
         begin, end = (self.begin_job, self.end_job) if switch is None else (self.begin_relayed, self.end_relayed)
@@ -430,7 +439,7 @@ class Dispatcher(QueuedJobs):
             return True
 
         # `job` and `spent` are the `make_job` and `on_exhausted` of the `CastRun`. The run holds the ticket, so its
-        # jobs need none.
+        # jobs need none. `timer.stop(1)` records the finished casts, and returns when the current one began.
         def job() -> Job:
             self._unfinished += 1
             return Job(method, origin, Envelope(_CAST, method.target), _NO_TICKET, 0.0, began=timer.stop(1))

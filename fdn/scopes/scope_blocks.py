@@ -4,6 +4,11 @@ A block normally restores the context variable with a token. That fails in a gen
 context than it began in, out of order, or long after the consumer has left the loop. The block then *revokes* its scope
 instead. It overwrites the scope's fields with the outer values, so that every context that still holds the scope stops
 propagating it.
+
+A block is *open* from `__enter__` on. It then ends either *closed*, by its tokens, or *revoked*.
+
+Revocation cascades. Suppose that block B lies inside block A, and is revoked first. A context may still hold B's scope,
+which now has A's values. So A remembers that scope in `_revoked_within`, and overwrites it too if A is revoked.
 """
 
 import asyncio
@@ -39,7 +44,8 @@ class ScopeBlock:
         self._variable = variable
         self._outer = outer
         self._inner = inner
-        # revoked scopes of nested blocks, which hold the values of `inner`
+        # The scopes of the nested block that was revoked last; they hold the values of `inner`. Earlier ones are not
+        # kept, so a loop of revoked blocks needs constant memory.
         self._revoked_within: list[msgspec.Struct] = []
         self._is_open = True
         self._is_revoked = False
@@ -81,12 +87,14 @@ class ScopeBlock:
         if not self._is_open:
             return
         self._is_open, self._is_revoked, self._watches = False, True, []
-        # `_outer` still holds the values of that revoked block
+        # A revoked parent's values apply nowhere, so take those from outside the parent.
         while self._parent is not None and self._parent._is_revoked:
             self._outer, self._parent = self._parent._outer, self._parent._parent
         scopes = [self._inner, *self._revoked_within]
         for name in self._outer.__struct_fields__:
-            for scope in () if isinstance(getattr(type(self._outer), name), property) else scopes:
+            if isinstance(getattr(type(self._outer), name), property):
+                continue  # a computed field, such as `NestedScope.deadline_at`, has no slot to write
+            for scope in scopes:
                 msgspec.structs.force_setattr(scope, name, getattr(self._outer, name))
         if self._parent is not None:
             self._parent._revoked_within = scopes

@@ -1,4 +1,14 @@
-"""Durable job queues, which outlive their producers and consumers."""
+"""Durable job queues, which outlive their producers and consumers.
+
+An item is dead-lettered when its last try fails (`_fail`), or when a consumer takes it with no tries left, because
+earlier consumers died (`_next_item`). It then moves to the queue `NAME.failed`. What follows depends on `tries`:
+
+- With an explicit number, the item stays there until `retry_failed`.
+- With the default, the program has not asked to give up on items. `ClaimService.postpone` therefore also schedules a
+  retry, and `fdn.coordination.job_queue.item_retries` moves the item back after a backoff.
+
+`DEFAULT_TRIES` is a 5 of a subclass of `int`, so `is` distinguishes it from an explicit 5.
+"""
 
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -53,9 +63,7 @@ class Queue(Claimable):
         # This function returns why an item must be dead-lettered without a try or a retry; "" accepts the item.
         self._rejection: Callable[[bytes], str] = options.pop("objection", lambda value: "")
         super().__init__(claim_service, name, **options)
-        # 0 is no limit. `is DEFAULT_TRIES` tells the default from an explicit 5: only the default retries dead letters
-        # automatically.
-        self._tries = valid_tries(tries)
+        self._tries = valid_tries(tries)  # 0 is no limit
 
     async def __aiter__(self) -> AsyncIterator[Hold]:
         """Yield each item, and wait through idle times and outages. The iteration ends when the node drains.
@@ -178,7 +186,8 @@ class Queue(Claimable):
                     if not is_transient(error):
                         raise
                     exhausted.pop()._ticket.release_in_background()
-                # Nothing else would ever return an unmoved item with the default tries to a worker.
+                # The default promises further tries. An item that `NAME.failed` has refused has no scheduled retry, so
+                # it gets them here.
                 if unmoved := [
                     it for it in exhausted if self._tries is DEFAULT_TRIES and not self._rejection(it.value)
                 ]:

@@ -59,7 +59,10 @@ def offset_between(low_s: float, high_s: float, known_s: float) -> float:
 
 
 def agreed_offset(readings: Sequence[ClockReading], known_s: float | None) -> tuple[float, bool]:
-    """Return the offset of the cluster's time, and whether more than one clock confirms it.
+    """Return the offset of the cluster's time, and whether it is confirmed.
+
+    A time is *confirmed* if one wrong clock cannot have caused it: it is the median of three or more clocks, two clocks
+    agree on it, or it continues a confirmed time. One clock alone therefore yields to any confirmed time.
 
     With three clocks, the median wins. If two clocks disagree, the cluster's previous time decides. Without a previous
     time the earlier clock wins, because it expires nothing and starts nothing too early. But the later clock wins if
@@ -70,13 +73,16 @@ def agreed_offset(readings: Sequence[ClockReading], known_s: float | None) -> tu
         known_s: The offset that this node has confirmed before, or None.
     """
     clocks = sorted(it.machine_s for it in readings)
+    # The two middle clocks, which are the same one if their number is odd.
     low, high = clocks[(len(clocks) - 1) // 2], clocks[len(clocks) // 2]
     if len(clocks) > 1 and high - low <= _AGREEMENT_S:
         return low, True
+    # The confirmed times: this node's own first, and then those of the references.
     kept = [it for it in (known_s, *(it.cluster_s for it in readings)) if it is not None]
     if len(clocks) == 1:
+        # All nodes follow the only reference's confirmed time, so that they stay together.
         return (kept[-1], True) if kept else (low, False)
-    if kept:
+    if kept:  # the previous time holds while it lies between the two clocks
         return min(max(kept[0], low), high), True
     is_behind = all(it.former_s is not None and low + _AGREEMENT_S < it.former_s <= high for it in readings)
     return high if is_behind else low, False

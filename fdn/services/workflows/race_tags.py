@@ -2,6 +2,10 @@
 
 The key of a race holds only an occurrence number. A code change may reorder the races of parallel branches, so the key
 alone could give a branch the race of another.
+
+A key is `GROUP:OCCURRENCE`, and calls that look alike share the group. Suppose that the branches `pay("a")` and
+`pay("b")` each start a race, which the history holds as occurrences 1 and 2. If new code starts `pay("b")` first, its
+race finds the tag of `pay("a")` under occurrence 1. It skips that key, and takes occurrence 2.
 """
 
 import asyncio
@@ -14,7 +18,7 @@ from fdn.services.tasks.records import BEFORE, StepRow
 
 __all__ = ("RaceOwners",)
 
-_BODY: Final = "body"
+_BODY: Final = "body"  # the owner of the workflow's own task, and of tasks that run a single operation
 _SCALARS: Final = frozenset({str, int, float, bool})
 
 
@@ -31,6 +35,7 @@ class RaceOwners:
         self._owners: dict[asyncio.Task[Any] | None, str] = {}
         for step in steps:
             if step.races:
+                # The entry of a step's undo has the step's key behind the prefix `BEFORE`.
                 parts = step.key.removeprefix(BEFORE).split("/")
                 for depth, tag in enumerate(step.races.split("/")):
                     # An entry's key is `RACE/BRANCH/RACE/BRANCH/...`, so this prefix is the key of the race at that
@@ -72,10 +77,13 @@ class RaceOwners:
             taken: The keys that calls of this pass have already taken.
         """
         owner, _, content = self._stored.get(key, tag).partition(":")
+        # The race is the caller's own, or its owner is not in this pass: perhaps the code has renamed the caller.
         if tag.startswith(owner) or owner not in self._owners.values():
             return False
-        if not tag.endswith(content):
+        if not tag.endswith(content):  # another living owner, and other contenders
             return True
+        # The contenders are equal. The race is foreign only if the history has one of the caller's own to take instead.
+        # `_BODY` stands for many tasks, so it is no evidence of another branch.
         group, own = key.rpartition(":")[0], tag.partition(":")[0]
         free = (it for it, stored in self._stored.items() if stored.startswith(own) and it not in taken)
         return owner != _BODY and any(it.rpartition(":")[0] == group for it in free)
