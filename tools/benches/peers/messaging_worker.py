@@ -35,20 +35,18 @@ class _HandledCount:
     """Counts the handled casts and events, so that the sender can wait for them without polling."""
 
     def __init__(self) -> None:
-        self._handled = self._expected = 0
-        self._reached = asyncio.Event()
+        self._handled = 0
+        self._waiters: dict[int, asyncio.Future[None]] = {}  # by the total that each waits for
 
     async def count(self, message: Any) -> None:
         self._handled += 1
-        if self._handled == self._expected:
-            self._reached.set()
+        if self._handled in self._waiters:
+            self._waiters.pop(self._handled).set_result(None)
 
     async def wait(self, total: bytes) -> bytes:
         """Return when `total` messages, a decimal number, have been handled since the start."""
-        self._expected = int(total)
-        self._reached.clear()
-        if self._handled < self._expected:
-            await self._reached.wait()
+        if self._handled < int(total):
+            await self._waiters.setdefault(int(total), asyncio.Future())
         return b""
 
 
@@ -85,12 +83,16 @@ class _SenderLoads:
     async def one_way(self, send: Callable[[str, bytes], Awaitable[Any]], target: str, seconds: float) -> Answer:
         """Send each burst while the receiver handles the previous one. The figure is handled messages a second."""
         before, began = self._sent, time.perf_counter()
+        confirmations: list[asyncio.Future[Any]] = []
         while time.perf_counter() < began + seconds:
             for _ in range(BURST):
                 await send(target, PAYLOAD)
-            await self._sender.call("handled", b"%d" % self._sent)
             self._sent += BURST
-        await self._sender.call("handled", b"%d" % self._sent)
+            confirmations.append(asyncio.ensure_future(self._sender.call("handled", b"%d" % self._sent)))
+            await asyncio.sleep(0)  # lets that call leave before the next burst
+            if len(confirmations) > 1:
+                await confirmations.pop(0)
+        await asyncio.gather(*confirmations)
         return {"messages": self._sent - before, "figure": (self._sent - before) / (time.perf_counter() - began)}
 
 
