@@ -46,7 +46,7 @@ class Driver:
 
     def __init__(self, *members: MemberClaim, now: float = 100.0, **changes):
         base = SwimSettings.local()
-        merged = {name: getattr(base, name) for name in base.__dataclass_fields__} | changes
+        merged = {name: getattr(base, name) for name in base.__struct_fields__} | changes
         self.now = now
         self.swim = Swim(MemberClaim(ME, (1, 0), Status.ALIVE, "me"), SwimSettings(**merged), random.Random(1))
         for member in members:
