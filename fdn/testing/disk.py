@@ -1,8 +1,18 @@
 """The simulated disk of a node: real files, with latency, I/O errors, and the data loss of a power cut.
 
 The stores reach it in two ways: through `fdn.consensus.storage.device` for syncs and SQLite connections, and through
-the jobs of their executors. A job takes effect at the end of its latency, so a crash before then loses it. A power cut
-keeps all file names, and loses only content that was not synced.
+the jobs of their executors. A job takes effect at the end of its latency, so a crash before then loses it.
+
+A power cut keeps all file names, and loses only content that was not synced. Each file is one of these cases:
+
+- A SQLite database with `synchronous=FULL`, or its write-ahead log, keeps every finished commit. The commit of an
+  interrupted job may leave a torn tail in the log.
+- A file whose content was synced, under any name, survives whole.
+- Any other file reverts to its last synced content, or gets a random mix of old and new sectors. Both are equally
+  likely.
+
+A power cut takes two steps, because the crashed node still runs its teardown in this process. `crash` records the
+surviving content. `apply_crash` later writes it back, which undoes whatever the teardown wrote.
 """
 
 import asyncio

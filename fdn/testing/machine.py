@@ -91,7 +91,11 @@ class OwnedCallback(asyncio.Handle):
 
 
 class OwnedTimer(asyncio.TimerHandle):
-    """A timer of a machine's process. After a crash, only the timers that the teardown needs still fire."""
+    """A timer of a machine's process.
+
+    After a crash, an `asyncio.sleep` from before the crash never ends. All other timers still fire, because the
+    teardown needs them.
+    """
 
     __slots__ = ("_crashes", "_machine")
 

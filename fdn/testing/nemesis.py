@@ -3,8 +3,15 @@
 `under_faults` uses it. The repairs are those of an operator: restart a node, free a disk, wipe a damaged directory.
 
 The schedule is fixed before the run, and each fault has its own random seed. So a run can omit some faults without
-changing the choices of the others. A fault that destroys stored data starts only if a majority of every replica set
-survives it.
+changing the choices of the others. Each fault is a task, and faults overlap within these rules:
+
+- A fault that stops or pauses a process first reserves its node, so two faults never control one process.
+- A fault that destroys stored data (`wipe`, `older_copy`, `flipped_bits`) starts only if a majority of every replica
+  set survives it. It first ends all other faults, and waits for the cluster's repair.
+- Faults that become due while `_destructive_fault` is set are dropped. `wipe` and `flipped_bits` clear it as they do
+  their damage. `older_copy` keeps it while it waits for the repair.
+- Flipped bits may stay unnoticed. So `_corrupted_node` outlasts its fault, and bars further destructive faults until
+  that node is wiped.
 """
 
 import asyncio

@@ -1,8 +1,17 @@
 """One connection through the `FaultProxy`: two sockets, and a pipe for each direction that applies the faults.
 
-A pipe buffers delayed or blocked data in order. Above `BUFFERED_BYTES_MAX` it stops reading, so the sender feels
-back-pressure as on a real network. Only whole ZeroMQ messages are dropped, because a partial one would corrupt the
-stream.
+A pipe cuts the received bytes into segments: parts of one ZeroMQ message or command. It then works in four stages:
+
+1. `_should_drop` decides once for each message. Only whole messages are dropped, because a partial one would corrupt
+   the stream.
+2. `_duplicate_or_reorder` collects a whole message, but only while one of these faults applies or a message is held
+   back.
+3. `_enqueue` gives the bytes a due time, from bandwidth, delay and jitter. No bytes overtake others in the queue.
+4. `pump` writes the bytes that are due. A cut stops only this stage, so its data arrives late and in order.
+
+Above `BUFFERED_BYTES_MAX` in its queue, a pipe stops reading, so the sender feels back-pressure as on a real network.
+
+The dialler is unknown until its first message. Until then, the faults of the empty name apply, as for a client.
 
 A *stripe* is an extra connection of a link between two nodes. It begins with the link's token instead of a HELLO, and
 gets the link's faults.

@@ -3,6 +3,14 @@
 A *moment* is a time ago, a date, a time of day, seconds since 1970, or the id of a journal entry. The parser accepts
 every time format that fdn prints. `read_start` accepts the same dates, but resolves incomplete ones into the future. A
 date without a time zone is local time. The module does no I/O, and reads no clock.
+
+A bare number could be several of these. The first matching rule decides:
+
+1. Digits that form a valid compact date are that date: `20261227`, `202612271430`.
+2. Text that looks like a partial or mistyped date is refused as ambiguous: "2026", "202612". An `int` skips this rule.
+3. 0 sets no limit.
+4. A number below `_EPOCH_MIN` is seconds ago: `3600`.
+5. A number below `_EPOCH_MAX` is seconds since 1970: `1800000000`. A larger one is refused.
 """
 
 import calendar

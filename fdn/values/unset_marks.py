@@ -48,7 +48,12 @@ def is_unset(key: Any) -> bool:
 
 
 def copy_marks(packed: Any, value: Any) -> None:
-    """Copy the marks in the MessagePack `packed` to its decoded form `value`, in place."""
+    """Copy the marks in the MessagePack `packed` to its decoded form `value`, in place.
+
+    The decoder has lost the format of each key. So `mark_keys` walks `value` and `packed` in step: each call consumes
+    exactly the bytes of its `item`. It rebuilds each dict that it visits, because an assignment would keep the old key
+    object.
+    """
     import msgpack
 
     data = bytes(packed)

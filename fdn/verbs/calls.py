@@ -1,11 +1,19 @@
 """The methods of a node that call services: `call`, `cast`, `stream` and `proxy`.
 
-These are hot paths. When the node starts, `_enable_calls` binds each to the shortest code path that its configuration
-allows.
-
 The class is a mixin of `Node`. Its base `Assembly` holds the components that do the work, such as `_caller`.
 *Interceptors* are the user's middleware around each send, and *observers* only watch messages. A *lane* is one of
 several parallel connections to a peer.
+
+These are hot paths, so they test no configuration. They call the attributes `_call`, `_cast` and `_cast_with`, which
+are bound to the shortest code path:
+
+- While the node is not running, all three raise (`_disable_calls`).
+- With interceptors, `_enable_calls` binds them to `_call_intercepted` and `_cast_intercepted`.
+- Otherwise they go straight to `_caller`, with an observer's wrapper around casts. If the settings have policies,
+  `_call` goes to `_resilient_caller`.
+
+Streams, acknowledged casts, and calls with `headers`, `policy` or `items` bypass these attributes. Each of those paths
+must itself call `_check_running` and apply the interceptors.
 """
 
 import dataclasses

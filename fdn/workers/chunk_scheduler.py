@@ -1,8 +1,19 @@
 """The scheduler of `node.map` and of executors: it finds a function's nodes, and runs chunks of calls on them.
 
 A *chunk* is a batch of calls that one worker runs. It goes to the node with the lowest load per worker, through the
-service `fdn.map`. The chunk of a dead worker or node is split in halves and retried, which isolates a call that kills
-its worker. A call may therefore run more than once.
+service `fdn.map`. A *probe* is an empty chunk, whose reply gives the node's number of workers.
+
+A node is usable while it is in `_slots`. A probe puts it there, and `_exclude` removes it until a later probe succeeds.
+`_acquire` raises the node's count in `_busy`, and `run` lowers it after each attempt.
+
+`run` handles a failed chunk by its error:
+
+- Nothing has run (a `retryable` error, or `NotFound`): the whole chunk is sent again, and no attempt is counted.
+- The worker or the node was lost: the chunk is split in halves and retried, which isolates a call that kills its
+  worker. A single call fails after `_ATTEMPTS_MAX` attempts.
+- `BadRequest` or `WorkerTimeout`: the chunk is split too, but a single call fails at once.
+
+A call may therefore run more than once.
 """
 
 import asyncio

@@ -1,4 +1,14 @@
-"""`node.executor()`: a `concurrent.futures.Executor` over the cluster's workers, or over this machine's."""
+"""`node.executor()`: a `concurrent.futures.Executor` over the cluster's workers, or over this machine's.
+
+Each future is backed by one task on the node's loop, and passes through these states:
+
+1. Submitted, on any thread: `_tasks` maps the future to None.
+2. Waiting for a worker: `_begin` has started the task. Up to here, `future.cancel()` succeeds, and the function never
+   runs.
+3. Running: the work has called `begin`, because a worker is free. Only `abort` or the node's stop can cancel it.
+4. Settled: the task has ended, and the future has left `_tasks`. Its done callbacks may still be queued for the
+   callback thread, so `shutdown` waits for that thread too.
+"""
 
 import asyncio
 import collections
