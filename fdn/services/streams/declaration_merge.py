@@ -1,7 +1,12 @@
 """Merging of the declarations of several apps that share one stream. Pure.
 
 A stream's metadata record stores each app's last declaration. A new declaration changes only the values that its app
-states, or has stated before. This is a three-way merge of the former declaration, the new one and the stored policy.
+states, or has stated before. This is a three-way merge of the former declaration, the new one and the stored policy:
+
+- A subject or option that the app states is stored.
+- A subject that the app no longer states is removed, unless another app states it.
+- An option that the app no longer states falls back to another app's value, or else to the default. It stays if the
+  stored value is not the app's former one.
 
 An older node or a restore drops the stored declarations. The stored values then belong to no app, so a lost declaration
 never removes a subject or lowers a limit.

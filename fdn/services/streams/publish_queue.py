@@ -3,8 +3,15 @@
 Only one submission is in flight at a time, which keeps the order through failovers. The next submission takes the
 events that have queued up meanwhile, so one reply acknowledges many events.
 
-If publishing a batch takes longer than a round trip, the queue submits half batches. One half of the publishing tasks
-then runs while the other half waits for its reply.
+Queued events are submitted in the next loop iteration, or at once when they reach `_submit_threshold`. Each reply sets
+that threshold from the number of outstanding events, which are those just answered and those queued:
+
+- One event: the threshold is 1, so a lone publisher does not wait for the loop.
+- At least `_HALVED_MIN` events, whose publishing takes longer than the last round trip: the threshold is half of them.
+  One half of the publishing tasks then runs while the other half waits for its reply.
+- Otherwise there is no threshold, and the events of a whole loop iteration are submitted together.
+
+An expired or cancelled entry stays in `_queue`, and counts in `_bytes` and `_queued_events`, until `_submit` drops it.
 """
 
 import asyncio
@@ -183,7 +190,6 @@ class StreamPublishQueue:
         # `count` is the number of outstanding events: those just answered, and those queued meanwhile.
         count, self._in_flight = position + self._queued_events, []
         halves = count >= _HALVED_MIN and count * _PUBLISH_S > self._loop.time() - self._sent_at
-        # A lone publisher's next event is sent at once. Infinity waits for the end of the loop iteration.
         self._submit_threshold = 1 if count == 1 else count // 2 if halves else math.inf
         if self._queued_events >= self._submit_threshold and not isinstance(reply, Error):
             self._submit()

@@ -5,6 +5,16 @@ restarts have exponential backoff, and the loss of a node does not count towards
 
 Children stop in reverse order and start in order, and no child starts while another must still stop. The copies of one
 `count` start and stop together.
+
+A child goes through these states, and has a run exactly while its record has a `node`:
+
+- `waiting` becomes `starting` when `step` places the child on a node.
+- `starting` becomes `running` when that node reports the run.
+- `_take_down` only marks a run with `then`. When the child's turn comes, `step` makes it `stopping`.
+- `on_death` ends a run in any state. The child takes the state in `then`, or else `waiting` or `ended` by its restart
+  type.
+
+A supervisor's own record is only ever `waiting` or `failed`.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -152,7 +162,6 @@ class SupervisionTree:
         self.changed = dict.fromkeys(self.entries.values())
         return True
 
-    # A child with `record.then` set must stop. No child starts until all of those have stopped.
     def step(self, now: float, place: Callable[[TreeEntry], bool]) -> None:
         """Begin the next stops, or else the next starts. `place` assigns a child to a node, or returns False."""
         if leaving := [each for each in self.leaves if each.record.then]:

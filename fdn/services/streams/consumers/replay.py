@@ -1,4 +1,9 @@
-"""Replay: reads stored events page by page. The events of several streams are merged by time."""
+"""Replay: reads stored events page by page. The events of several streams are merged by time.
+
+`replay` works in rounds. A round fixes the end of each stream at its first fetch, and yields the events up to those
+ends. It stops early at the first event after `until`. Without `follow` there is one round. With `follow`, the rounds go
+on, and the last is the first one that starts after `until`.
+"""
 
 import collections
 import functools
@@ -69,12 +74,15 @@ class ReplayCursor:
             events = unpack_events(page["events"])
             if self._uid not in (None, page["uid"]):
                 raise NotFound(f"stream {self.stream} was deleted during the replay")
+            # A `_next` of 0 accepts any start. Otherwise, events are lost if both the stream and the page begin after
+            # it.
             if 0 < self._next < min(page["first"], events[0].sequence if events else page["first"]):
                 raise NotFound(
                     f"retention has removed the events {self._next} to {page['first'] - 1} of stream {self.stream}",
                     hint=f"replay from sequence {page['first']}",
                 )
             self.end = end = page["last"] if self.end is None else self.end
+            # A page may reach beyond `end`. Its surplus events are dropped, and a later round fetches them again.
             self._uid, self._next = page["uid"], max(self._next, min(page["next"], end + 1))
             self.events.extend(events if page["next"] <= end + 1 else (it for it in events if it.sequence <= end))
         return bool(self.events)

@@ -6,6 +6,24 @@ them. If an event does not succeed, the rest of its run is given back, which kee
 
 A consumer prefetches as many events as its handler finishes in a quarter of a second. It gives back the events that it
 has not started within a second. A slow consumer therefore delays only the events that it is running.
+
+Each fetched event is reported to its feed once. `_on_runs` counts it in `_unstarted`. Then either `_give_back` reports
+it, or `_begin` moves it to `_running` and `_end` reports it. A run is out of `_runs` while one of its events runs.
+
+A subscription is in one of four states:
+
+- Waiting: it has no feed, and `_join_forever` retries. A task that iterates or is in `wait_closed` turns a `_refusal`
+  into the subscription's `error`.
+- Running: it has a feed. `_pause` suspends it without leaving the group.
+- Closing: `close` or an error has set `_closing`. No event begins, and running handlers finish.
+- Ended: `_ended` is set, after the feeds have left their groups or `_leave_s` has passed.
+
+When a feed fails, `_read` decides:
+
+- The stream was deleted: drop the feed, and join again.
+- Only the group was removed: stop.
+- The group has a new pattern, or the error is another one: stop, unless an app has declared the subscription. A
+  declared subscription drops the feed, and joins again.
 """
 
 import asyncio

@@ -54,7 +54,8 @@ class FutureTimeCorrector:
 
         The task would otherwise be deleted too early. Return whether its stamp was restored.
         """
-        # A stamp is a time in microseconds.
+        # A stamp is a time in microseconds. A clamped one lies well before `finished_at`. It is restored only if
+        # `finished_at` has passed, and `keep` has not run out since.
         if not max(record.stamp / 1e6 + CLOCK_AHEAD_S, now - self._store.row.policy.keep_s) < record.finished_at <= now:
             return False
         self._restamp(record, record.finished_at)
@@ -63,6 +64,8 @@ class FutureTimeCorrector:
     def _clamp_timers(self, now: float) -> bool:
         """Clamp one page of schedules and key cooldowns, the latest first. Return whether the scan continues."""
         page = self._store.timers.last(now + CLOCK_AHEAD_S, self._cursor, _PAGE) if self._cursor else []
+        # Timers far ahead are normal, so the scan goes on only with evidence of a wrong clock. The evidence is a clamp
+        # on this page, or a future `row.stamp`, which is the last stamp given out and never falls.
         is_suspect = self._store.row.stamp > stamp_of(now + CLOCK_AHEAD_S)
         for _, subject in page:
             if subject[0] == SCHEDULE_TIMER:

@@ -7,8 +7,14 @@ Under `key_rate`, `ordered` or `fair`, each key has its own sub-queue, called a 
 Only a lane's first task is in the ready queue, and its successor joins at the tail. That yields round robin over the
 keys.
 
+Without lanes, a task joins the ready queue at once. It is blocked only when it meets a full key: at its submission
+(`block_early`), or at its turn (`block_if_limited`).
+
 A task can *own* its key between runs: a suspended workflow does, and so does an `ordered` task that waits for a retry.
 An owner counts towards the key's `concurrency`. Under `key_rate`, each start puts the key into a *cooldown*.
+
+Blocked tasks wait for `unblock`, so whatever frees a key must call it. `on_stop` only lowers the count; `TaskQueue`
+calls `unblock` after a run has ended.
 """
 
 import collections

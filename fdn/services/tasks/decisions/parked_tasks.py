@@ -6,6 +6,15 @@ due time. The leader then offers it to each running node that has not tried it.
 
 A *boot* identifies one incarnation of a node, by its name and start time. A restarted node may have new code, so it
 counts as untried.
+
+For the router, a mismatched task is in one of three states:
+
+- On offer, in `_offered` and `_tried`: a running node has yet to try it.
+- Taken, only in `_tried`: `take` has handed it out. A further mismatch calls `park`, and progress calls `forget`.
+- Only on disk: no running node was left to try it. A sweep offers it again when a new node starts.
+
+The tasks on disk share one set of boots, `_tried_on_disk`, which is the intersection of their own sets. So a node may
+get a task twice, but never misses one.
 """
 
 import dataclasses

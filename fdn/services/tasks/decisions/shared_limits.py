@@ -4,7 +4,14 @@ This is credit-based flow control. The limit's name hashes to a partition, whose
 `SharedLimits`. A task starts only by spending a credit. Each task name's leader requests and returns credits with
 `settle_share`. Both sides send cumulative totals through the outbox, so a duplicate or late message changes nothing.
 
-The names may declare different values. An *author* is the node or client worker that has declared a name's options.
+The limit raises `granted` for each credit, and charges the rate at that moment. The name raises `used`: in `Granter`
+for each start, and in `settle_share` for each credit that it returns. Unused credits and running tasks both count
+towards the concurrency.
+
+The names may declare different values. An *author* is the node or client worker that has declared a name's options. The
+youngest author, which is the one that started last, sets the common limit. If its names differ, the strictest rate and
+the lowest concurrency apply.
+
 Invariant: an author cannot change the limit of a name that the access rules forbid it to serve. So if the values
 differ, only authors that may serve all names set the common limit. The values of any other, *restricted* author form an
 additional limit over some of the names.
@@ -237,7 +244,7 @@ class SharedLimits:
         """Apply one task name's report of its state and demand. An outdated report changes nothing."""
         limit = self._limits.setdefault(message.name, _LimitRow())
         gap_s = limit.policy.gap_s
-        # `policy_at` is the start time of the declaring node. The "youngest" node is the one that started last.
+        # `policy_at` is the start time of the declaring node.
         is_youngest = all(it.asked.policy_at < message.policy_at for it in limit.sharers.values() if not it.foreign)
         sharer = limit.sharers.setdefault(message.sharer, _LimitAccount(message))
         former, share = sharer.asked, message.share
