@@ -6,9 +6,22 @@ Raft lets logs differ in an uncommitted tail, and repairs that by itself. A *for
 produce, and each side of a fork is a *history*. A *tenure* is the run of entries that one leader wrote; see
 `fdn.consensus.raft.lineage`.
 
+For example, three voters have committed 100 entries. Two are restored from disk snapshots with 80 entries, elect a
+leader, and commit another entry 81. The third voter then holds the *earlier* history, which forks at index 81.
+
 Members on different sides of a fork exchange no Raft message, and that alone protects acknowledged writes: a majority
 holds them, so the other side elects no leader. `must_discard_log` then names the side that discards its log. A clock
 alone never makes a running member discard a log, unless both sides have a leader.
+
+The first case that applies decides whether this member discards its log:
+
+1. One history began with a sole voter, and the other has several voters. The sole voter's history loses.
+2. This member has a leader. It yields only to a rival leader whose tenure at the fork began later. That rival must also
+   have kept its lead, or be the only one of the two that was restored.
+3. The other member leads. This member yields if that leader has kept its lead, or if nothing suggests that this
+   member's history is the later one.
+4. Otherwise this member yields only if its history is the earlier one, and the other member has committed the entry at
+   the fork.
 """
 
 import bisect
@@ -171,12 +184,13 @@ def must_discard_log(mine: LogSummary, other: LogSummary, *, has_kept_lead: bool
         return False
     if _has_missed_voters(mine, other, index):
         return True
-    if mine.leader:  # two leaders need different voters; the history that began at the restore wins
+    if mine.leader:
         ours, theirs = mine.tenure_at(index), other.tenure_at(index)
         is_sure = has_kept_lead or (
             _was_rolled_back_from(other, mine, index) and not _was_rolled_back_from(mine, other, index)
         )
         return is_sure and other.leader == other.node and (theirs.began_ms, theirs.nonce) > (ours.began_ms, ours.nonce)
+    # A summary that names its own node as the leader comes from the leader itself.
     if other.leader == other.node and (has_kept_lead or not _may_be_later(mine, other, index)):
         return True
     # This member's history is the earlier one if its log ends in the last tenure that both logs share, or if the other

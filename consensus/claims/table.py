@@ -2,6 +2,15 @@
 
 The table applies claim operations, removes the claims of ended sessions, and enforces the size limits. Every member
 applies the same log, so all of this must be deterministic. A refused operation changes nothing.
+
+An operation therefore validates first, on a queue that may not be in the table yet, and only then calls `_register`. It
+ends with `_admit` if a waiter may have become admissible.
+
+Two fields are derived from the queues, and each operation keeps them equal to what `load` computes after a snapshot:
+
+- `_bytes` is the sum of `_size_of` over all queues, claims and waiting items. A delivered item counts as part of its
+  claim, so admission leaves the sum unchanged.
+- `_owned` lists each claim under its session.
 """
 
 import bisect

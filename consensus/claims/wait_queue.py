@@ -2,6 +2,13 @@
 
 A claim is one holder or waiter, and its number is the log index of its request. Its fencing token is 0 while it waits,
 and negative during a lock delay, when the holder's session has ended and the claim still blocks the waiters.
+
+Waiters are admitted strictly in queue order, so a first waiter that must wait blocks all others:
+
+- A lock or an election admits a claim if it has no holder. A shared claim also joins shared holders.
+- A semaphore admits a claim if its permits fit beside those of the holders.
+- A job queue admits a claim if an item waits, and gives it the oldest item.
+- A barrier admits `size` claims at once, after all holders of the previous round have left.
 """
 
 import bisect
@@ -101,6 +108,8 @@ class ClaimQueue(msgspec.Struct, array_like=True):
         claim = self.waiting[0]
         if claim.shared and self.holders:
             return abs(self.holders[0].token)  # no conflicting holder came in between
+        # The claim's number is too low if a higher token was issued while it waited, as when a `first` claim overtook
+        # it. The current log index then serves, for every further claim that this command admits too.
         return claim.number if claim.number > self.token else index
 
     def _admit_first(self, token: int) -> Claim:

@@ -3,6 +3,18 @@
 A leader commits only entries of its own term by counting replicas; earlier entries are committed along with them
 (dissertation section 3.6.2, figure 3.7). It steps down when it has not heard a majority for an election timeout, so
 that its clients do not wait in vain (section 6.2).
+
+Most input handlers only record what has happened. `Raft` calls `settle` after every input, which commits, confirms
+reads and sends the appends.
+
+A membership change takes each step only after the previous configuration is committed:
+
+1. `change` adds the newcomers as learners, and `_on_match` follows their catch-up.
+2. `_promote` appends the joint configuration. If the voters stay the same, it appends the final one at once.
+3. `_advance_commit` appends the final configuration, and `_configure` notes its index in `_final_config_index`.
+4. `_advance_commit` drops the removed members and completes the request. A leader without a vote then resigns.
+
+Steps 3 and 4 also work without `_change`, because a new leader may inherit a joint configuration.
 """
 
 import math
@@ -80,7 +92,8 @@ class Leadership:
         self._is_lease_revoked = False  # TimeoutNow was sent in this term, so its receiver may be elected at any time
         self._lease_wanted_until = -math.inf  # heartbeats request a lease only until this time
         self._heartbeat_at = state.now
-        # The index of a final configuration. Once that entry is committed, removed members are dropped.
+        # The index of a final configuration that awaits its commit. A leader that was elected during its own removal
+        # starts with one, so that it resigns once that removal is committed.
         self._final_config_index = None if state.configuration.is_voter(state.me) else state.log.configuration_index
         # The index of this leader's first entry. Once that is committed, the leader knows the true commit index.
         self._first_index = LogIndex(state.log.last_index + 1)

@@ -9,6 +9,13 @@ checkpoint when the node is idle, and `keep_up` when the write-ahead log exceeds
 Everything that is read is verified. Each entry carries a chained checksum, its *link*. The metadata, in the table
 `facts`, has its own checksum, and the mark says how much must be there. If less is there, the *floor* records the lost
 index and term, and keeps the node from voting until it has those entries again.
+
+Every write that does more than append to the log raises `sequence`. So the pair of `sequence` and last index never
+falls, and a start compares the database's pair with the mark's:
+
+- The database has the higher `sequence`: the mark is merely late.
+- `sequence` is equal, and the log reaches the mark's index: the link at that index must be the mark's.
+- Otherwise the database has lost transactions, and the floor is raised.
 """
 
 import contextlib
@@ -181,7 +188,11 @@ class SqliteStorage:
             self._fail(error)
 
     def _append_one(self, database: sqlite3.Connection, write: Write) -> bool:
-        """Write a single new entry in one statement, which is its own transaction. Returns False for other writes."""
+        """Write a single new entry in one statement, which is its own transaction. Returns False for other writes.
+
+        This is a fast path of `write`, and must leave the same rows and the same `_last`. It cannot store metadata, so
+        it declines a new term or vote, a floor, and an unstored change of `_metadata`.
+        """
         metadata, last = self._stored_metadata, self._last
         if not (
             isinstance(write, Persist)
