@@ -1,14 +1,22 @@
 """The state machine of one task name on its leader: admission, run outcomes, retries, crashes and expiry. Pure.
 
 A task is `scheduled` until it is due, `waiting` until it is granted to a node, `running`, and finally `succeeded`,
-`failed` or `cancelled`. A suspended workflow is `scheduled`. So is a *parked* task, which waits for other code or for
-an operator.
+`failed` or `cancelled`. Three kinds of tasks are `scheduled` although they may have no due time, which is stored as
+`NEVER`:
+
+- A suspended workflow waits for its next timer, or for `wake`.
+- A *parked* task waits for other code, or for an operator.
+- A task that is not the first of its unique key waits for the end of its predecessor.
 
 A *grant* writes the node (the *holder*) and a fencing token into the task's record. There is no lease: the task stays
 with its holder until the holder reports, dies, or shows by its next pull that it never received the grant.
 
 A cancelled or retried task keeps its holder until the run has stopped. So the task is not granted again meanwhile, and
 the run still counts towards the limits.
+
+State and holder therefore change separately. `_transition` changes the state of a record that its caller has unindexed.
+Only `_release` removes the holder, and it unindexes the record itself. If a task ends while it is held, its parent, its
+schedule and its unique key's next task wait for `_release`.
 
 A *promised* task is one that its submitter has already committed to, such as a workflow's child or a schedule's run.
 Nobody could handle its refusal, so no limit refuses it.

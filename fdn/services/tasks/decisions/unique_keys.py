@@ -6,6 +6,15 @@ that task takes the new arguments and a later start.
 Some tasks cannot merge: a schedule's run, a workflow's child, a retried task, or a debounced submission whose
 predecessor is running. So each key has a stored FIFO queue of its unfinished tasks. Invariant: only the first task of
 that queue may run, so two tasks with one key never run at once.
+
+`resolve_key` finds a submission's key from its `unique`:
+
+- Unset: the declared parameters give the key, if the name has `unique` or the submission is debounced.
+- True: all arguments give the key.
+- A string: the submitter may have derived it. If the leader can derive the same string, it counts as derived. Any other
+  string is a literal key, and stays unchanged.
+
+A derived key gives way to the key under which equal arguments are already queued in another encoding.
 """
 
 from typing import Final
@@ -53,7 +62,6 @@ class UniqueKeys:
         Returns:
             The key's canonical form if that differs from the key, and otherwise an empty string.
         """
-        # `given` is a key, True to derive one from all arguments, or false if the submission sets none.
         policy, given = self._store.row.policy, task.unique
         apply_declared_times(task, policy)
         if not given and policy.unique is None and task.debounce_s is None:
@@ -61,7 +69,6 @@ class UniqueKeys:
         declared = policy.unique or ()
         # Each pair is a policy and the parameters from which the key may be derived. `()` selects all parameters.
         derivations = [(policy, () if given is True else declared)]
-        # either a literal key, or one that the submitter's function or stub has derived from the arguments
         if isinstance(given, str) and given:
             # A submitter without the function derives its key without the defaults and the headers.
             stub = msgspec.structs.replace(policy, defaults=(), unique_headers=())

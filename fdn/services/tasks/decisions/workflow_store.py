@@ -324,6 +324,7 @@ class WorkflowStore:
             return False
         is_parked, undone = self.is_parked(task_id), set[str]()
         if name or not is_parked:
+            # The entry of an undo has the key `undo/KEY`, where `KEY` is the entry that it compensates.
             undone = {it.key.removeprefix("undo/") for it in steps if it.kind == "undo" and it.state == "succeeded"}
             undone |= {it.key for it in steps if it.is_undone and it.key in head.causes}
             head.is_cancelling, head.undoing_from = False, 0
@@ -333,14 +334,18 @@ class WorkflowStore:
         owed = {it.key for it in owed_undos(steps)}
         removed, kept = list[StepRow](), list[StepRow]()
         for step in steps:
+            # `head.causes` has the keys of the entries whose errors failed the workflow.
             is_cause = step.key in head.causes and (not is_parked or (step.place == "inserted" and not has_undos))
             is_stuck = step.kind == "undo" and step.state == "failed"
             is_repeated = step.sequence >= start and (step.key not in owed or step in named)
             (removed if is_cause or is_stuck or is_repeated else kept).append(step)
         for step in removed:
             self._remove(task_id, head, step)
+            # A received signal becomes unread again, unless it has failed the workflow.
             if step.kind == "signal" and step.state == "succeeded" and step.key not in head.causes:
                 self.inbox.post(task_id, head, step.name, StoredSignal(step.attempts, now, step.packed))
+            # The step's effect remains. Its copy under a `FORMER` key keeps the undo owed, and frees the key for the
+            # new run.
             elif step.key in owed:
                 former = msgspec.structs.replace(step, key=f"{FORMER}{step.sequence}/{step.key}")
                 former.origin = head.origin_of(step)
@@ -349,6 +354,7 @@ class WorkflowStore:
         if gaps := [it.sequence for it in removed if kept and it.kind != "undo" and it.sequence < kept[-1].sequence]:
             head.intact = min(min(gaps) - 1, head.intact if head.rewound > head.restarted else head.sequence)
             head.rewound = head.sequence
+        # An undo that was registered before its step ran belongs to the entry `before/KEY`. Renew the step `KEY` too.
         renewed = undone | {it.key.removeprefix(BEFORE) for it in steps if it.key in undone}
         renewed |= {it.key for it in named if it.state == "succeeded"}
         renewed |= {it.key for it in removed if it.is_undone}
