@@ -1,8 +1,18 @@
 """Imports modules for workers, and detects the side effects that make an import unsafe to share by forking.
 
-Forked workers must not share a thread, connection, random generator or temporary file that an import has created. Such
-an object is a *leftover*. Other objects, such as the locks and queues of `multiprocessing`, are meant for all workers
-and must stay shared.
+The forkserver (`fdn.workers.server`) watches the import of each module that it preloads. An import can make two kinds
+of object that matter:
+
+- A *leftover* must not be shared: a thread, child process, connection, random generator, unique id or temporary file.
+  With `workers.imports = "auto"`, the forkserver then restarts without the module, and each worker imports it itself.
+- A *shared* object is meant for all workers, such as a lock or queue of `multiprocessing`. It stays shared only if the
+  forkserver imports its module.
+
+Each descriptor that an import leaves open is a leftover, with these exceptions:
+
+- A device.
+- A write-only file, or the file of a log handler.
+- A pipe, socket pair or shared memory, if the import has also made objects of `multiprocessing`.
 """
 
 import _thread

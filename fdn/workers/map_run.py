@@ -2,6 +2,13 @@
 
 A *slot* is one worker of the function in the cluster. The running and the buffered chunks are limited per slot, so a
 slow consumer also slows the reading of the input. `fdn.workers.chunk_scheduler` runs each chunk on a node.
+
+The input is read in one of two ways:
+
+- The consumer reads a synchronous input itself, so in `blocking_results` a slow iterator never blocks the node's loop.
+  Each `_step` returns finished outcomes, and the number of items to read. The consumer passes those items to the next
+  `_step`.
+- The task `_pump` reads an asynchronous input, and starts the chunks itself. `_step` then only returns outcomes.
 """
 
 import asyncio

@@ -1,8 +1,16 @@
 """Pickles for a node's own worker processes. They never cross the network.
 
 A worker never imports `__main__`, so a script needs no `if __name__` guard. cloudpickle sends the script's functions
-and classes by value, like lambdas and closures. A class that was sent by value returns as a token, so results are
-instances of the node's original class.
+and classes by value, like lambdas and closures.
+
+A class that is sent by value makes a round trip, so that results are instances of the node's original class:
+
+1. The node gives the class a random token (`_sent`), and pickles the token with the class's definition.
+2. The worker builds the class once for each token, and remembers that it is a copy (`_received`).
+3. The worker pickles that copy as the token alone, and the node looks up its original (`_classes`).
+
+Pickle rebuilds an exception by calling its class with `args`, which fails for many constructors. `_make_error`
+therefore bypasses the constructor, and `PortableError` adds fallbacks for an exception that cannot be pickled.
 """
 
 import contextlib

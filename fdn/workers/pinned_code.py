@@ -46,7 +46,18 @@ class PinnedCode:
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: types.ModuleType | None = None
     ) -> importlib.machinery.ModuleSpec | None:
-        """Return the spec of a pinned module, or None to let Python import from the disk."""
+        """Return the spec of a pinned module, or None to let Python import from the disk.
+
+        The cases, in order:
+
+        - A library, or a reload, comes from the disk.
+        - A module without a known source comes from the disk. If it is the application's and older than the node,
+          `report` gets it, so that later workers run the same version.
+        - A module whose file still has the node's checksum comes from the disk.
+        - A module that now resolves to another file comes from there, if the pinned file still exists and its source is
+          not exact. Such a source may differ from what the node has imported.
+        - Any other module is compiled from the node's source.
+        """
         source = self.sources.get(name)
         is_library = source is None and is_library_name(name)
         if is_library or target is not None:  # `importlib.reload` must read the file

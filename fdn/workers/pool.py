@@ -3,6 +3,16 @@
 Workers start on demand. A worker that dies, exceeds a limit or is cancelled fails only its own call, and the next call
 starts a replacement. While no worker can start, calls wait, and the pool tries again with back-off. The pool does not
 bound its waiting calls: the mailbox or queue in front of it does.
+
+A call first takes one of `size` slots, and then a worker. `apply` acquires the slot, and `_run_in_process` releases it.
+A worker is in one of four states:
+
+- Starting: a task of `_starts`, or `warm`, forks it and sends it the function. It belongs to no call, and becomes idle.
+- Idle: it is in `_idle`. It may die there, so `_take_worker` checks `is_usable`.
+- Busy: one call has it, and then passes it to `_put_back`.
+- Exiting: it was stopped or killed. It stays in `_workers` until its process ends, but does not count against `size`.
+
+`hold_virtual_clock` matters only in tests: it keeps virtual time from jumping ahead while a real process works.
 """
 
 import asyncio

@@ -4,6 +4,16 @@ Invariant: the forkserver has no thread, event loop or connection of the applica
 share those. An import that leaves one is *unsafe*. The server then restarts itself with `execve`, which keeps its
 workers, and each further worker imports that module itself.
 
+A `ForkRequest` has one of these outcomes:
+
+- The server preloads the modules, and forks the worker.
+- An import is unsafe, or the node has another version of a preloaded module. The server sends `ServerRestart`, and
+  restarts. The node remembers the unsafe modules, and sends its sources and the request again.
+- An earlier import has made an object that all workers share, such as a lock, which a restart would lose. A forked copy
+  therefore tries new imports first. If one is unsafe, the copy sends `ServerRestart`, and the server only drops the
+  request.
+- The fork fails, and the server reports pid 0.
+
 `gc.freeze` keeps a worker's collector from writing to the shared pages. The server reports each worker's exit, and
 kills all workers when the node's process ends. `fdn.workers.forkserver` is the node's side.
 """
