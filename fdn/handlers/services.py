@@ -1,6 +1,16 @@
 """Services and their methods: a user's class or function, wrapped so that it can be called by name.
 
-The constructors inspect each handler once, and precompute the flags by which the dispatcher chooses its fast paths.
+The constructors inspect each handler once, and precompute the flags by which the dispatcher chooses its fast paths. A
+method runs in one of these ways:
+
+- A plain `def` without threads or retries is `inline`. The dispatcher calls it at once, without the mailbox.
+- Any other local method waits in the mailbox for a worker task of `fdn.handlers.worker_tasks`. With an `executor`, that
+  task awaits a thread.
+- A method with a `relay` is served by a client or another cluster. If its mailbox is a
+  `fdn.calls.client_jobs.ClientJobs`, it `is_switched`: that mailbox forwards jobs without a task.
+
+`fdn.handlers.dispatch` completes each method when it adds the service: it sets `workers` and `is_switched`. On a node
+with interceptors, it also clears `inline`, `fast_decode` and `decode_run`.
 """
 
 import contextvars

@@ -231,6 +231,9 @@ class StreamReceiver:
         """Buffer a received item. Return False, and drop the item, if it exceeds the granted credit."""
         if self.ended:
             return True  # the item was in transit when the stream ended
+        # The sender compares its totals with the credit before each item, without that item's size. So the last item
+        # may overshoot the byte credit, and an item larger than the window still passes. This check mirrors the
+        # sender's.
         if self.items_received >= self._items_granted:
             return False
         if (

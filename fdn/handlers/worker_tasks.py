@@ -124,6 +124,16 @@ def yield_to_loop() -> _YieldToLoop:
 class WorkerTasks:
     """The job queue (mailbox) and the worker tasks of one service.
 
+    Each worker is in one of three states:
+
+    - Awake: it runs jobs, or will check the queue without being woken. `_awake` counts it.
+    - Suspended: its job's handler waits, and the job is in `_running`. The worker is awake again when that job ends.
+    - Idle: it found the queue empty, and waits for its future in `_idle`. `_wake_one` counts it as awake at once.
+
+    While jobs are queued, at least one worker is awake, unless all workers are suspended and no further one may start.
+    One is enough, because it takes job after job. So code that adds a job or lowers `_awake` wakes a worker only if
+    jobs are queued and none is awake.
+
     Args:
         begin: Takes a dequeued job, and returns its coroutine, or None if the job was cancelled or has expired. It is
             called in the job's context, where `scope_var` is None and may be set. Must not raise.
@@ -162,7 +172,7 @@ class WorkerTasks:
         self._task_count = 0  # all tasks ever started, to number their names
         # One future for each sleeping worker; completing it wakes that worker.
         self._idle: list[asyncio.Future[None]] = []
-        self._awake = 0  # workers that will check the queue without being woken
+        self._awake = 0
         self._running: dict[WorkItem, _Cancellable] = {}  # jobs whose handler is suspended
         self._deadlines: TimingWheel[_SuspendedJob] = TimingWheel(_SuspendedJob.expire, loop)
         self._closing = False
@@ -462,7 +472,19 @@ class WorkerTasks:
         return None
 
     async def _run_casts(self, run: CastRun, series: "_JobSeries") -> bool:
-        """Like `_run_series`, for the messages of a run. Return whether the series may go on after the run."""
+        """Like `_run_series`, for the messages of a run. Return whether the series may go on after the run.
+
+        Keep the two loops alike in these points:
+
+        - The observer sees each message begin and end, and its own faults never fail the message.
+        - `_finish_suspended` sets `has_suspended` while the handler waits. It then reports the outcome, so the loop
+          must not.
+        - A handler's error ends the worker only if a signal has caused it.
+        - A changed context ends the series.
+
+        The run stays at the head of the queue until it is exhausted, so other workers continue it while one cast is
+        suspended.
+        """
         context, coroutines, left = series.context, run.coroutines, series.left
         before, observer = context.copy(), self._observer
         while left:

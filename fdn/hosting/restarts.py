@@ -2,6 +2,14 @@
 
 `fdn run` and `App.run` register their node in `RESTARTERS`, where the part `restart` looks it up. A node that another
 program embeds has no entry, because fdn must not end a process that it does not own.
+
+A restart starts with `begin`, which sets `is_wanted`. The node then stops, and the process ends in one of these ways:
+
+- With a supervisor, `fdn.hosting.node_main.run_node` returns `RESTART_STATUS` as the exit status.
+- With `exec`, an exit hook runs the command line again. The new process gets the original environment and working
+  directory, and the members to rejoin in `FDN_REJOIN`.
+- If the stop hangs, the timer of `begin` forces the exit or the `exec`.
+- A stop signal clears `is_wanted`, and the process exits without a restart.
 """
 
 import atexit
@@ -80,6 +88,8 @@ class ProcessRestarter:
         self.arguments: list[str] = []
         self.former_members = os.environ.pop(_REJOIN, "").split()
         self.after_stop: Callable[[], None] = lambda: None
+        # Descendants inherit the variable, but not the pipe. So only a direct child of the named parent uses the
+        # descriptor.
         parent, _, descriptor = os.environ.get(WATCHDOG, "").partition(":")
         self._pipe = int(descriptor) if parent == str(os.getppid()) and descriptor.isdecimal() else None
         if self._pipe is not None:

@@ -3,6 +3,20 @@
 The set is immutable and is replaced by reference, so both planes may read it at any time without a lock. It changes in
 two ways: `KeyWatch` polls its file, and `fdn.keys.authorized_replication` delivers a set that the cluster has agreed
 on. A set with an older revision never replaces a newer one, so a stale file cannot undo an agreed revocation.
+
+The set is on disk in the key folder, and also in the data directory once it has a revision. A write is due when two
+references differ in identity: `_agreed` and `_persisted` for the key folder, `_authorized` and `_stored` for the data
+directory. The cases:
+
+- At the start, the key folder's set comes into force, unless the data directory has a later revision with a key in
+  common. The key folder is then rewritten.
+- An agreed set with a higher revision comes into force, and is written to both places.
+- An edited file with the same or a higher revision comes into force. Only the data directory is written.
+- A file with a lower revision is ignored, and is overwritten with the set in force.
+- An unreadable file is ignored, and stays as it is.
+
+A failed write counts as done for those references. `_unwritten` remembers it, so that `KeyWatch` retries it less often
+than it polls.
 """
 
 import asyncio

@@ -45,7 +45,16 @@ def rule_error(rule: Rule) -> str:
 
 
 def corrections(rule: Rule) -> list[Rule]:
-    """Return the valid rules that an invalid rule evidently means. Empty for a valid rule, or if nothing is evident."""
+    """Return the valid rules that an invalid rule evidently means. Empty for a valid rule, or if nothing is evident.
+
+    The result is more than a hint: `fdn.keys.authorized.Authorized` enforces the corrections of a deny rule. Examples
+    for the act `call`:
+
+    - A list becomes one rule for each item: `a.get, b.get` gives `a.get` and `b.get`.
+    - Another notation is translated: `billing/pay()` gives `billing.pay`.
+    - A `*` at the end of a name covers the name too: `billing*` gives `billing` and `billing.>`.
+    - Any other trailing wildcard or separator covers only what is below: `billing.#` gives `billing.>`.
+    """
     if not _pattern_error(rule):
         return []
     separator, patterns = ACTS[rule.act], []

@@ -145,7 +145,12 @@ def with_own_buffers(value: Any) -> Any:
 
 
 class _PartExtractor:
-    """The extraction of one value's large parts. `attachments` collects them."""
+    """The extraction of one value's large parts. `attachments` collects them.
+
+    It takes two passes. msgspec encodes `bytes`, `bytearray` and `memoryview` itself, without calling a hook. So
+    `replace_parts` first replaces the large buffers, within the search limit. msgspec then passes each numpy array to
+    `encode_hook`, wherever it is. A part that neither pass attaches stays in the MessagePack, which costs a copy.
+    """
 
     def __init__(self, attachments_max: int = _ATTACHMENTS_MAX) -> None:
         self._attachments_max = attachments_max

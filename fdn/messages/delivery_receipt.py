@@ -1,4 +1,14 @@
-"""The receipt of an at-least-once message: it accompanies the message to its handler, and reports ack or nack."""
+"""The receipt of an at-least-once message: it accompanies the message to its handler, and reports ack or nack.
+
+`open` starts at 1, and `fdn.events.pubsub` sets it to the number of subscriptions that get an event. The receipt ends
+when `open` reaches 0:
+
+- Each receiver calls `handled`, also after its handler has raised. The last call reports the ack.
+- `give_back` reports a nack at once if another node can take the message. Without a `group`, it counts as `handled`.
+
+`fdn.events.delivery.acked_delivery` sets `revoked` when it leaves a message to another node. `begin` then returns
+False.
+"""
 
 from collections.abc import Callable, Mapping
 from typing import Any, Final

@@ -50,7 +50,12 @@ class FailureLog:
         self._timer: asyncio.TimerHandle | None = None
 
     def report(self, about: str, error: BaseException) -> None:
-        """Log or count one failure."""
+        """Log or count one failure.
+
+        - A failure is logged at once if its kind has no held failures, and no line within the last interval.
+        - Otherwise it is counted for `flush`, whose line starts the kind's next interval.
+        - While `_KINDS_MAX` kinds are active, all further kinds are counted under the key None.
+        """
         now, kind = self._loop.time(), _kind_of(error)
         suppressed = self._kinds.get(kind)
         if suppressed is None or (not suppressed.count and suppressed.until <= now):

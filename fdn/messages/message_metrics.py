@@ -1,8 +1,22 @@
 """A node's built-in message metrics: counts, errors and durations by activity and target.
 
 An activity is a kind of message and its direction, such as `call.in`. The `Recorder` is an observer. The busiest paths
-skip `begin` and `end`, and call a `Meter` once with a clock reading that they already have. In a *flood* of fast
-messages, only one in 64 is timed. Writers run on the user's loop; any thread may read.
+skip `begin` and `end`, and call a `Meter` once with a clock reading that they already have. Writers run on the user's
+loop; any thread may read.
+
+A message without a duration is counted by adding to `Meter.untimed`, which other modules do directly. That counter only
+grows, and each fold books its increase into the histogram.
+
+In a *flood* of fast messages, only one in 64 is timed. A flood begins when `Meter.sample` sees `_FLOOD_MESSAGES` runs
+within one window. Each sample then moves `untimed_max` ahead, and the dispatching code skips the clock until `untimed`
+reaches it. One slow sample, or a window with too few messages, ends the flood.
+
+A target counts under the first of these meters that applies:
+
+1. The existing meter of its own name.
+2. For an event, the meter of its *shape*: the subject with `*` for its ids. See `fdn.messages.subject_shapes`.
+3. A new meter, while the table has fewer than `targets_max`.
+4. In a full table, the meter of a declared pattern that covers it, or else `OTHER`.
 """
 
 import asyncio

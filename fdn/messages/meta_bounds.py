@@ -1,8 +1,15 @@
 """Checks of `msgspec.Meta` bounds within an annotation that pydantic decodes, such as a union of models.
 
-Pydantic ignores `msgspec.Meta`, so `fdn.messages.post_decode` checks these bounds after pydantic's validation. The
-*outline* of such an annotation is a `msgspec.inspect` tree that describes only the path to each `Meta`. Every other
-part is a leaf, which pydantic validates and describes. `fdn.messages.pydantic_models` defines stand-ins.
+msgspec refuses such an annotation, so `fdn.messages.pydantic_models` replaces it with a *stand-in* class, whose
+`original` is the annotation. Pydantic ignores `msgspec.Meta`, so `fdn.messages.post_decode` checks these bounds after
+pydantic's validation.
+
+The *outline* of such an annotation is a `msgspec.inspect` tree that describes only the path to each `Meta`. Every other
+part is a leaf: a `CustomType` with a stand-in, which pydantic validates and describes. For two models `Cat` and `Dog`,
+the outline of `tuple[Cat | Dog, Annotated[int, Meta(gt=0)]]` is a `TupleType` of a leaf and `IntType(gt=0)`.
+
+`_outline` builds the tree one level at a time, because msgspec cannot describe the whole annotation. `violations` then
+walks the tree and the value together.
 """
 
 import dataclasses

@@ -99,7 +99,19 @@ def with_validators(decoder: _D, warn: Warn, place: str) -> _D:
 
 
 class _CompletionBuilder:
-    """Compiles a type's description into its completion. With `is_new`, the completion also checks constraints."""
+    """Compiles a type's description into its completion. With `is_new`, the completion also checks constraints.
+
+    For new input, a `Constrained` type takes these steps in order:
+
+    1. Its parts are completed.
+    2. Its constraints are checked, and a violation raises `_Refusal`.
+    3. If it is `lenient`, pydantic validates a refused value with the whole annotation, and may waive the refusal. An
+       example is a `BeforeValidator` that shortens a text to its `max_length`.
+    4. Its validators run, unless it lies within a pydantic dataclass. They run only under `with_validators`.
+
+    A record gets its defaults first, and then each field's completion. For new input, a pydantic dataclass also takes
+    step 3, and is then revalidated for warnings only.
+    """
 
     def __init__(self, is_new: bool) -> None:
         self._is_new = is_new

@@ -217,7 +217,9 @@ def _sees_model(schema: Mapping[str, Any]) -> bool:
 def _name_signs(model: Any) -> list[tuple[str, set[str]]]:
     """Return the keys that show that a model was sent by field names, each with the set of all its field names.
 
-    Only a model in which one field's alias is another field's name has such keys.
+    Only a model in which one field's alias is another field's name has such keys. Suppose that the field `a` has the
+    alias `b`, and the field `b` has the alias `c`. The key `b` is then ambiguous, but the key `a` occurs only in a map
+    by names.
     """
     fields = model.model_fields if is_model(model) else {}
     aliases = [it.validation_alias for it in fields.values()]

@@ -227,9 +227,17 @@ def _headers_bytes(scope: Scope) -> int:
 
 
 def _counts_here(error: Error, activity: str, scope: Scope | None, now: float) -> bool:
-    """Whether this span counts an error. Of the spans through which an error passes, the first one counts it."""
+    """Return whether this span counts an `fdn.Error` in its group. One error passes through many spans.
+
+    - An error that arises on this node counts in its first span. An outgoing span marks it, so that the handler from
+      which it escapes does not count it again.
+    - An error with a `node` has come from that node, which has counted it.
+    - The exception is an error with the fact `expired`. That node has cancelled its handler at the deadline, so the
+      caller's outgoing span counts it.
+    - A `DeadlineExceeded` at a deadline that an incoming call has brought does not count. The caller that has set the
+      deadline counts it.
+    """
     is_handler, state = activity.endswith(".in"), vars(error)
-    # An outgoing span on this node has marked the error, so the handler that it escapes from does not count it again.
     if is_handler and state.pop("_is_counted", False):
         getattr(error, "facts", {}).pop("expired", None)
         return False
@@ -238,8 +246,7 @@ def _counts_here(error: Error, activity: str, scope: Scope | None, now: float) -
     call = getattr(scope, "call", scope)  # outside the handler's own `deadline` blocks
     inherited_at = call.deadline_at if call is not None and getattr(call, "call_id", None) else 0.0
     if isinstance(error, DeadlineExceeded) and 0 < inherited_at <= now + _DEADLINE_SLACK_S:
-        return False  # the caller that has set the deadline counts its expiry
-    # A node that cancels a handler at the deadline leaves the count to the caller.
+        return False
     return not vars(error).get("node") or (not is_handler and bool(vars(error).get("facts", {}).get("expired")))
 
 

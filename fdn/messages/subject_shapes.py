@@ -50,7 +50,19 @@ class SubjectShapes:
         return without_ids(subject)
 
     def learn_numbers(self, subject: str, names: Collection[str]) -> list[str]:
-        """Learn a shape if many `names` differ from `subject` only in tokens with digits. Return the candidates."""
+        """Learn a shape if `names` show that the tokens of `subject` with digits are ids.
+
+        Return the candidates to merge.
+
+        Either of two findings is enough:
+
+        - `_SIBLINGS_MAX` names differ from `subject` only in tokens with digits, such as `room.1.open` and
+          `room.2.open`.
+        - One name already has `*` wherever it differs. `user.4711.seen` has folded to `user.*.seen`, so `user.7.seen`
+          joins it.
+
+        The `*` of such a shape matches only a token with a digit, `*` or `@`. So `room.lobby.open` keeps its name.
+        """
         tokens = subject.split(".")
         digits = re.compile(_expression(["*" if it == "*" or has_digit(it) else it for it in tokens], numbers=True))
         family = [name for name in names if digits.fullmatch(name)] if has_digit(subject) else []
@@ -64,7 +76,12 @@ class SubjectShapes:
         return [name for name in names if digits.fullmatch(name)] if is_learned else []
 
     def learn_words(self, counts: Mapping[str, int]) -> list[str]:
-        """Learn the shape of the largest family in a full table of messages by subject. Return the family's names."""
+        """Learn the shape of the largest family in a full table of messages by subject. Return the names to merge.
+
+        A token stays in the shape if `_SIBLINGS_MAX` subjects of the same length have it at that position. Any other
+        token becomes `*`, so many subjects such as `user.ann.seen` give `user.*.seen`. A much busier member of the
+        family is not returned, and so keeps its own meter.
+        """
         split = {name: name.split(".") for name in counts}
         uses = collections.Counter((len(tokens), *each) for tokens in split.values() for each in enumerate(tokens))
         families = collections.defaultdict(list)

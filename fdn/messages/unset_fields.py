@@ -1,8 +1,13 @@
 """Restores the sender's `model_fields_set` in a received pydantic model.
 
-The sender marks the keys of its unset fields (`fdn.values.unset_marks`). No value changes. Validation omits an unset
-field only if the receiver's default equals the sent value. So the result of a default factory, and the default of
-another version, still arrive.
+The sender marks the keys of its unset fields (`fdn.values.unset_marks`). No value changes.
+`fdn.messages.pydantic_models.load_marked` uses this module in three steps:
+
+1. `without_defaults` omits an unset field before validation, but only if the receiver's default equals the sent value.
+   So the result of a default factory, and the default of another version, still arrive.
+2. Pydantic counts each remaining key as set. `with_sent_fields_set` corrects that during validation, for a model whose
+   own validators could read the set.
+3. `forget_unset` corrects it afterwards for all models, by walking the sent value and the result together.
 """
 
 import collections

@@ -144,7 +144,21 @@ class Forecaster:
         return Forecast(median, high, checked, self._close / checked, self._covered / checked)
 
     def _guesses(self) -> list[float]:
-        """Return each rule's guess for the horizon. A rule that lacks history falls back to the latest value."""
+        """Return each rule's guess for the horizon. A rule that lacks history falls back to a latest value.
+
+        An *outcome* is the quantity to forecast: the value, or with `peak` the largest of the last `ahead` values. A
+        *level* is the smoothed value. The rules, in order:
+
+        1. The latest value.
+        2. The latest outcome, which differs from that value only with `peak`.
+        3. The level plus the median of its past rises over one horizon.
+        4. The latest outcome plus the trend of the last horizon.
+        5. The median of the recent outcomes.
+        6. The outcome at the target time on the latest day for which it is known.
+        7. The median of that outcome over up to seven days, scaled by the current level against those days' level.
+        8. The outcome at the target time in the latest week for which it is known.
+        9. That outcome, scaled by the current level against that week's level.
+        """
         levels, outcomes, ahead = self._levels, self._outcomes, self._ahead
         known, level, same = len(levels), levels[-1], outcomes[-1]
         yesterday = usual_day = last_week = last_week_scaled = same

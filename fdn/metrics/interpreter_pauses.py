@@ -177,16 +177,22 @@ class WatchingSelector(selectors.DefaultSelector):
     def _check(self, now: float, elapsed_s: float, allowed_s: float) -> None:
         """Report a hold of the GIL if a step of the loop took `elapsed_s`, clearly longer than `allowed_s`.
 
-        `others_s` is the processor time of all other threads. Each call also refreshes the baselines.
+        Lateness alone proves nothing, because a process that was stopped or starved is late too. One of two signs must
+        confirm the hold:
+
+        - During a freeze, this thread has woken often, as a thread does that waits for the GIL. This also finds a
+          holder that blocks without computing, as in a C library's network request.
+        - The other threads have used more processor time (`others_s`) than the step was allowed.
+
+        Each call also refreshes the baselines.
         """
         frames = current_frames() if elapsed_s > allowed_s + _LATE_S else None
         process_s = time.process_time()
         others_s = process_s - time.thread_time()
-        # A process that was stopped or starved is late too, but has used no processor time.
         wakes = resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw if sys.platform == "linux" else 0
         late_s = elapsed_s - allowed_s
         if frames is not None and late_s >= _FREEZE_S and wakes - self._wakes > _WAKES_PER_S_MIN * late_s:
-            GIL.report(frames, elapsed_s, process_s)  # the holder may have blocked, as in a C library's network request
+            GIL.report(frames, elapsed_s, process_s)
         elif frames is not None and others_s - self._others_s > allowed_s + _LATE_S:
             GIL.report(frames, min(elapsed_s, others_s - self._others_s), process_s)
         del frames  # it holds this frame, and the cycle would keep every thread's variables alive
