@@ -309,7 +309,11 @@ class OverviewCollector:
     def _incomplete(self, absent: Mapping[str, Member], starts: range, cursors: Mapping[str, int]) -> dict[str, Any]:
         """Describe the `absent` members whose known values cover only a part of the steps `starts`.
 
-        For a time axis, `cursors` gives the time before which each member's values are already in the axis.
+        A row's `since` and `until` bound the known values. `since` is None if nothing is missing at the start, and
+        `until` is None if no value is known. A member that died at time 400 of an axis from 0 to 900 gives (None, 400).
+
+        Values are known from two sources: the retained steps, and a time axis itself. `cursors` gives the time before
+        which each member's values are already in the axis.
         """
         rows = []
         for member in sorted(absent.values(), key=lambda it: (it.status == "left", len(it.name), it.name)):

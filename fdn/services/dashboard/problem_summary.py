@@ -3,8 +3,17 @@
 It computes the level and reason of each row, the list "Needs you" of problems that need attention, and the headline.
 The headline names the worst problem, and a recent change that may have caused it.
 
-A *change* is a journal entry, as a dict. In a `Problem`, `under` is the id of the root cause that explains it, and
-`look` is a command that shows more.
+A *change* is a journal entry, as a dict. `fdn.runtime.diagnostics.journal` lists the values of its `event`. In a
+`Problem`, `under` is the id of the root cause that explains it, and `look` is a command that shows more.
+
+Only a problem of a service gets a possible cause. These changes are candidates:
+
+- A configuration change (`set`) of a key that names this service, or names no service.
+- For `service_gone`: the end of an instance, graceful (`gone`) or with its node (`lost`).
+- For other problems: the start of an instance (`up`, `replaced`) with a new version, or on a node that has restarted
+  with other code or settings. A plain restart is no candidate.
+
+If the problem names a node, only that node's instances count.
 """
 
 import collections
@@ -209,6 +218,9 @@ def _possible_cause(
     A repair is a change that undoes or overwrites a suspect change. A problem stays listed for a while after its
     repair. Another change is therefore blamed only if the latest evidence, from `seen_at`, is newer than the repair.
     That change may come after the repair, because two faults in quick succession count as one problem.
+
+    For example, key A is set at 0 s and key B at 5 s, and errors begin at 6 s. B is blamed, and is undone at 30 s. If
+    the errors then stop, nothing is blamed. If they still occur at 40 s, A is blamed.
     """
     suspects: list[_Change] = []
     repaired_at = -math.inf

@@ -2,6 +2,12 @@
 
 A step is one member's usage in one interval of a time axis. When a member does not reply, for example because it is
 dead, the collector draws that member's traffic from this cache.
+
+Each time axis has its own step length, so the retained steps of one member may overlap, and may not fit the wanted
+axis. `starts` describes the wanted axis: a `range` of Unix seconds whose `step` is the step length.
+
+For example, the cache holds the 60 s step [0, 60) and the 10 s step [50, 60). The wanted step [30, 60) takes 20 s from
+the first and 10 s from the second. Its rates are the mean, weighted 2 to 1.
 """
 
 import bisect
@@ -63,7 +69,9 @@ class RetainedSteps:
         Retained steps of different lengths may overlap. Each moment counts once, from the shortest step that covers it.
         """
         steps = [step for step in self._usable(node, starts) if step.usage]
+        # Cut the time at every boundary, so that each segment lies within one wanted step.
         edges = sorted({*starts, starts.stop, *(at for step in steps for at in (step.start, step.end))})
+        # The retained step of each segment, by the index of its first edge. Shorter steps come later, and overwrite.
         sources = {
             index: step
             for step in sorted(steps, key=lambda step: -step.step_s)
@@ -73,6 +81,7 @@ class RetainedSteps:
         for index, step in sources.items():
             if starts.start <= (at := edges[index]) < starts.stop:
                 segments[starts[int(at - starts.start) // starts.step]].append((step, edges[index + 1] - at))
+        # The member counts as absent from the end of its last step.
         end = max((step.end for step in steps), default=now)
         return {at: _mean(each, max(0, min(at + starts.step, now) - end)) for at, each in segments.items()}
 

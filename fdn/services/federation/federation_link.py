@@ -4,11 +4,21 @@ The poll runs every `check_interval_s`, and is also the link's heartbeat. When i
 connection, which fails everything in flight. It then dials the next remote gateway, with exponential backoff and full
 jitter.
 
+A link without configured gateways is *passive*: it uses the reverse tunnel that the remote side opens. The dialling
+side opens that tunnel by serving a *gate* on its connection, when the remote summary has `takes` set.
+
+Only the outcome of a poll changes the state. A failed call does not:
+
+- `new` or `passive` is the first state. A failed poll turns `new` into `cut`, but leaves `passive` as it is.
+- `up` follows every successful poll. Only in this state does the link forward calls and subscribe to events.
+- `cut` follows a failed poll. With several remote gateways, a link that is up tries the next one first, and is cut only
+  by a second consecutive failure.
+
 While the link is cut, its services stay on offer, marked as cut off. Callers then prefer another gateway whose link is
 up. If there is none, they get an error that names the link instead of `NotFound`.
 
-A link without configured gateways is *passive*: it uses the reverse tunnel that the remote side opens. The dialling
-side opens that tunnel by serving a *gate* on its connection, when the remote summary has `takes` set.
+In an `Unreachable`, `not_begun` means that the call certainly did not run, and `maybe_carried_out` that its outcome is
+unknown.
 """
 
 import asyncio

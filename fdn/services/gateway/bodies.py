@@ -2,7 +2,21 @@
 
 JSON has no bytes, numpy arrays, decimals or non-string keys. A handler's signature, a JSON Schema, marks where a value
 needs one of these, and the conversion walks the value and the schema together. The gateway only converts: the receiving
-node validates.
+node validates. A value that fits no schema therefore passes unchanged.
+
+`fdn.services.schema.json_schema` writes the marks. In a request they cause these conversions:
+
+- `contentEncoding`: base64 text becomes bytes.
+- `x-array`: nested lists become a numpy array.
+- `x-decimal`: a number becomes its text. `WrittenNumber` is a float that remembers its digits.
+- `x-key`, `x-keys`: a map's keys get their type, so `{"1": "a"}` becomes `{1: "a"}`.
+- The type `integer`: a whole float, such as `2.0`, becomes an int.
+
+MessagePack has no integer beyond 64 bits. Such an integer becomes a float if the type is `number`, and is dropped from
+a field that the receiver ignores.
+
+The walk skips a container whose union has nothing to convert. A new conversion must therefore also appear in
+`_RequestConverter._converts` or `_has_plain_numbers`.
 """
 
 import base64

@@ -2,7 +2,17 @@
 
 A *run* is one attempt at a task, or one delivery of a durable event. All polls with the same token, name and options
 form one worker of the part `client_workers`. That part applies the limits, retries and cancellation, as it does for a
-connected client.
+connected client. It reads `capacity` after each `on_change`, and calls `run` for each run.
+
+A run passes through these states:
+
+- *Offered*: it waits in `_offered` for a poll. After `_OFFER_TIMEOUT_S` it ends as never begun.
+- *Leased*: a poll has taken it. It ends with the worker's report, or as a crash when its lease expires.
+- *Abandoned*: it was cancelled while leased. It keeps its slot until the report or the end of the lease.
+
+In every state the run counts in `running`, and is listed in `PollingWorkers.leased`. `_finish` undoes both, exactly
+once: `_hold_slot` calls it for an abandoned run, and `run` for any other. An outcome `WorkerGone` means that the run
+has no result.
 """
 
 import asyncio

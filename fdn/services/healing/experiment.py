@@ -5,7 +5,20 @@ switch, which an unrelated fault would not do. Where several nodes fail, only so
 others are the control group, and must keep failing meanwhile.
 
 A *suspect* is a number: a release for `rollback`, or 0 for the one instance of `eject`. A *span* is the calls between
-two readings. Evidence is counted in *rounds*: one round is one clean recovery without a control group.
+two readings. Evidence is counted in *rounds*: one round is one clean recovery without a control group. A control group
+that keeps failing multiplies a recovery's weight by `_CONTROL_WEIGHT`, and a partial recovery counts half.
+
+`RemedyExperiment.prove` has four phases:
+
+1. Get a first recovery, with the first suspect alone or else with all suspects. It earns no evidence by itself.
+2. If that recovery came only after `effect_s`, test whether the program applies changes late. If so, each later switch
+   waits longer, and each suspect needs one more round.
+3. Switch the remedy off and on again for the suspect with the least evidence, until each has enough. A cycle earns the
+   lower weight of the recoveries before and after it. A suspect whose bad calls do not return is dropped.
+4. Apply the remedy on all nodes, and check that the calls stay good.
+
+For example, one failing node and a suspect that needs 2 rounds give: on, off, on, off, on, and the final check. With a
+control group, one cycle is enough.
 """
 
 import asyncio

@@ -4,12 +4,24 @@ A *step* is a proposed use of a remedy, and an *action* is a step that has begun
 actions. Every decision is written to the ledger before it takes effect, so that a successor can continue where this
 node stopped. At most one action of an enabled remedy runs at a time.
 
-An action of an enabled remedy begins as `running`, and ends as `helped`, `failed` or `stopped`, or passes through
-`undoing` to `undone`. An action of a disabled remedy is a dry run. It begins as `watching`, and ends as `right` (the
-problem lasted, or the remedy was applied anyway), `needless` or `stopped`. Later evidence can revise `helped` and
-`right`.
+An action is *open* while its `ended_at` is 0. An action of an enabled remedy has these transitions:
 
-`policy.watching` means that healing is on, at least as a dry run.
+- `running` to `helped`: the remedy's `has_helped` is true in time.
+- `running` to `undoing`, or to `failed` without an undo: there is no effect within `check_s`.
+- `running` to `stopped`: the action is obsolete, or a healer saw the recovery too late to credit the action.
+- `undoing` to `undone`: this node has dispatched the undo.
+- `running` or `undoing` to `failed`: the executor refuses, as `_dispatch` describes.
+- `helped` to `undoing` or `failed`: the fault returns within `relapse_s`.
+
+For an `ExperimentRemedy`, the experiment chooses the outcome instead of `has_helped` and `check_s`.
+
+An action of a disabled remedy is a dry run. It begins as `watching`, and ends as `right` (the problem lasted, or the
+remedy was applied anyway) or `needless`. `right` turns into `needless` if the problem later ends by itself.
+
+`policy.watching` means that healing is on, at least as a dry run. An open action is `stopped` when its remedy, or all
+healing, is turned off.
+
+`_dispatched` is only in memory, so a new healer dispatches the open action again.
 """
 
 import asyncio

@@ -250,7 +250,15 @@ def _futility_obstacle(step: HealingStep, situation: Situation) -> str:
 
 
 def _tries_max(step: HealingStep, last: HealingAction, worse_instances: int) -> int:
-    """Return how many attempts an experiment gets in one incident, based on the figures of its last attempt."""
+    """Return how many attempts an experiment gets in one incident, based on the figures of its last attempt.
+
+    A retry is worthwhile only if something may have spoilt the last attempt. For example, 40 of 100 calls were bad with
+    the remedy, and 42 of 100 without it. That is a clear lack of effect, so `rollback` gets no retry.
+
+    Args:
+        worse_instances: For `eject`, the number of the service's instances that have been worse than their siblings in
+            this incident. It is 0 for `rollback`.
+    """
     with_remedy, other = last.with_remedy, last.without_remedy
     if not (with_remedy and other and with_remedy.calls and other.calls):  # it was interrupted
         return _TRIES_MAX

@@ -2,7 +2,22 @@
 
 A *release* is a numbered change of the live configuration. A *trial* is a release that has not become stable, and can
 be ended at any time. A *regression* is the problem `error_budget` or `service_slow`. An instance's *siblings* are the
-other instances of its service. `eject` and `rollback` are judged by an experiment that switches them on and off.
+other instances of its service.
+
+`eject` and `rollback` are judged by a `RemedyExperiment`, which switches them on and off. The healer calls
+`run_experiment` for them, instead of sending the action to its executors. Each `_compare` gives the experiment:
+
+- `gauges`: the calls to measure.
+- `switch(suspects, nodes)`: applies the remedy for these suspects on these nodes. No suspects means off, and no nodes
+  means all nodes. For `eject`, it makes the instance's node run `act` or `undo`. For `rollback`, it changes the
+  healer's trial.
+- `rounds`: the evidence that each suspect needs, the likeliest suspect first.
+
+A successful experiment leaves the remedy on, and `rollback` then makes its trial stable (`config.keep`). A failed one
+returns the outcome `undoing`, and the healer then has `undo` called.
+
+Every switch first sends `ExecuteHealingAction`, which fails unless the action is current and its sender has the lease.
+A replaced healer therefore stops switching.
 """
 
 import abc
