@@ -3,6 +3,13 @@
 Every client ranks the servers by a hash of both node ids (rendezvous hashing; Thaler and Ravishankar, 1998). Clients
 are thus spread evenly without coordination, and each knows its fallback server in advance. A new server takes an equal
 share of clients from every other server, and no other client moves.
+
+An attachment is *requested* by `to_attach`, and *confirmed* by `on_attached`. `failed` ends it in either state, and the
+server is then skipped for a backoff. A missing home is requested at once, from the best remaining server.
+
+A client with all its homes moves only in a *rebalancing*, which follows a server's arrival or the end of a backoff
+after a random delay. It requests the best servers in addition to its homes. When one confirms, `on_attached` returns
+the worst home to leave.
 """
 
 import math

@@ -128,6 +128,18 @@ class _Draining(msgspec.Struct):
 class HyParView:
     """One node's HyParView core. It implements `Overlay`.
 
+    A peer is in at most one of three states, each of which holds its link open:
+
+    - Requested (`_requests`). `Accept`, or the peer's own request, makes it a neighbour. `Reject`, a timeout or a lost
+      link ends the request.
+    - Neighbour (`_active`). A demotion by either side makes it draining and passive. A lost link or a restart removes
+      it at once.
+    - Draining (`_draining`). `Drained`, a timeout or a lost link ends the drain. A new request or relation takes the
+      link over.
+
+    A death that membership reports ends any of these states. Handlers need not refill the active view, because `_fill`
+    runs after every input.
+
     Args:
         me: This node, with its advertised endpoints.
         settings: View sizes and timers.

@@ -146,6 +146,9 @@ class _Offer(msgspec.Struct):
 class _Target:
     """The routing state for one member.
 
+    A target is tracked while this node uses it, or until `requested_until`. Its direct route is *cut* if a wanted link
+    is not open. It is *down* if it is cut, a connection has failed, or `missed_max` probes in a row are lost.
+
     Attributes:
         direct: The measurements of the direct route.
         used: Whether this node itself sends to the member.
@@ -478,7 +481,13 @@ class RelayRoutes:
     def _decide(self, node: NodeId, target: _Target, now: float) -> None:
         """Choose a target's route from its offers.
 
-        Replace a broken route at once, and a working one with hysteresis.
+        A broken route is replaced at once, and a working one with hysteresis. The first matching case applies:
+
+        - The relay in use has no offer any more. The route becomes direct, unless the direct route is down and another
+          offer exists.
+        - The relay in use reports another path. The route follows it.
+        - The route is direct, and has been down for long enough (`_is_failover_due`). It takes the best offer.
+        - Otherwise the route changes only after another route has been better for `hold_s`.
         """
         target.offers = {via: offer for via, offer in target.offers.items() if self._may_relay(via, now)}
         best = min(target.offers.values(), key=_rank, default=None)
