@@ -2,6 +2,17 @@
 
 The blocking client's service and subscription derive from `BaseService` and `BaseSubscription`. Its stream wraps
 `ClientStream`.
+
+`_client` is the client's `Driver`. Its `_run_now` calls a function that never waits. Its `_await_steps` runs `Steps`: a
+generator that yields where it must wait.
+
+A subscription must report each at-least-once event to the node as handled. `Inbox.unreported` is the number of the
+event that was taken last and is not reported yet, or 0. The report has two forms:
+
+- With one event at a time (`_runs` is None), the next read reports the previous event. So do `mark_handled`, and a
+  `close` without an error.
+- With concurrent handler runs, the next read must not report an event that still runs. `_defer_report` exchanges
+  `unreported` for a token, with which the run reports later.
 """
 
 import functools
@@ -262,6 +273,7 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
         return self._inbox.superseded + self._superseded
 
     def _defer_report(self) -> Callable[[], None]:
+        """Return a function that reports the last event as handled. With concurrent runs, it is bound to that event."""
         client, inbox = self._client, self._inbox
         if self._runs is None:
             return lambda: client._run_now(client._core.report_handled, inbox)

@@ -72,6 +72,11 @@ class WriteSessions:
             self._limiter.release()
 
     def _write(self, request: str, payload: dict[str, Any], timeout_s: float) -> Steps[Any]:
+        """Send a write in the current session, or in a new one if that session is missing, full or about to expire.
+
+        If another write is opening a session, wait for it, until half of the timeout has passed. Then open one anyway.
+        The write itself gets the whole `timeout_s`, however long the opening has taken.
+        """
         ends_at = self._port.steady() + timeout_s
         ttl_s = self._ttl_for(timeout_s)
         while (session := self._session) is None or session.full or self._port.steady() + ttl_s / 2 > self._expires_at:

@@ -6,6 +6,14 @@ fencing tokens and sequences. That floor exceeds every token that the backed-up 
 
 `BackupRecord.kind` holds the expiry time in a record of keys (empty for permanent keys), and the size in a semaphore's
 record.
+
+A restore calls these hooks of `PartBackup`:
+
+- `conflicts` names existing keys and filled queues that the restore selects.
+- `prepare` skips the revisions ahead, and deletes the existing keys that the restore selects.
+- `restore` writes one record. It leaves out expired keys, and only remembers the authorised keys.
+- `verify` reads the restored keys back.
+- `commit` applies the authorised keys.
 """
 
 import asyncio

@@ -1,4 +1,11 @@
-"""The tasks and the backends of a Django project, and the names that its tasks have in the cluster."""
+"""The tasks and the backends of a Django project, and the names that its tasks have in the cluster.
+
+Django lets each call choose a queue with `using`. In the cluster, each pair of task and queue is a task of its own. The
+task `shop.tasks.bill` keeps that name in the queue `default`, and is `shop.tasks.bill.on-slow` in the queue `slow`.
+
+A task's *path* is its `module_path`. Its *home* is the backend and the queue that it declares, or a substitute if fdn
+cannot use those.
+"""
 
 import functools
 import importlib

@@ -1,4 +1,13 @@
-"""Adapts a Django task to an fdn task: it builds the definition, and runs the task between Django's signals."""
+"""Adapts a Django task to an fdn task: it builds the definition, and runs the task between Django's signals.
+
+Each queue of a Django task is a separate fdn task, with a name from `fdn.django.project.name_of`. `define` makes them
+act as one task:
+
+- Only the task's own queue has the schedule, so that it fires once.
+- `rate` and `concurrency` would apply per queue. If the task can be in several queues, the option `shared` gives them
+  one limit.
+- Django's arguments are plain JSON values already, so `_PlainSignature` replaces fdn's conversion by annotations.
+"""
 
 import contextvars
 import dataclasses

@@ -132,10 +132,12 @@ class BootstrapRule:
                 f"no running node may found it alone, and this node {self.obstacle}; start the first node, "
                 "or set expect=N on N nodes, which address lists, names with several addresses and discovery need"
             )
+        # Of several eligible members, only the one with the lowest id bootstraps.
         first = min(eligible, key=lambda it: it.node)
         if first.node != self._me:
             reason = f"it has not begun: {first.name} founds it once no survivor of an earlier group can answer"
             return BootstrapDecision(reason, bootstrapper=first.node)
+        # A joiner that has never reported its Raft status may be a frozen member of an earlier group.
         silent = sorted(pid for node, pid in joiners.items() if node not in self._met)
         if silent:
             return _not_begun(

@@ -4,6 +4,15 @@ Such an item lies in the dead-letter queue `NAME.failed` like any other, and a m
 key holds the schedule: the time of the queue's next retry. When a worker requests an item, its node runs a retry that
 is due.
 
+Every change of the schedule is a compare-and-set. Its states are:
+
+- Absent. A failed item makes it waiting, with the first backoff.
+- Waiting (`waits`). The node that finds it due first moves `at` one longer backoff ahead, and then moves the items. If
+  that node dies, the retry is thus due again later. A finished retry makes the schedule idle, unless an item has failed
+  meanwhile.
+- Idle. It only remembers the backoff, with which a failed item makes it waiting again. A check deletes it after
+  `_BACKOFF_RESET_S`.
+
 All steps are ordinary operations, so members of every version apply the same log. A node that dies between two steps
 leaves a duplicate, and never loses an item.
 """

@@ -2,6 +2,15 @@
 
 A watch is idle once its own poll has returned no change. The shared poll names the keys of all idle watches, and wakes
 a watch when its key changes. It delivers no changes: the woken watch fetches them with a poll of its own.
+
+A watch is in one of three states:
+
+- Uncovered: it was added while a poll without its key was in flight. It must go on polling by itself.
+- Covered: a poll has named its key. That poll began at the watch's `since` or earlier, so the watch may just wait.
+- Woken, or cancelled: it is removed. The removal of the last watch ends the shared poll.
+
+A covered watch is woken with the revision at which the current poll began, because earlier polls found nothing for it.
+An uncovered watch gets its own `since` back.
 """
 
 import asyncio

@@ -2,6 +2,9 @@
 
 `fdn.coordination.key_value.verbs` holds the methods that it shares with clients. Requests go straight to
 `ConsensusBridge` as structs, because a system request would convert each of them twice.
+
+After a watch's first poll, `since` and `next` are cursors (`fdn.coordination.key_value.watch_cursor`). A cursor is a
+revision that also remembers its history, so that a restore is noticed. Only the revision is sent.
 """
 
 import asyncio
@@ -114,6 +117,8 @@ class Kv(KvMethods[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
                     if self._idle_watches.is_full:
                         self._idle_watches = IdleWatchPoller(self._request_changes, self._WAIT_S)
                     idle = self._idle_watches.add(key, prefix, since)
+                # The shared poll names this key only from its next request on. Until then, the loop keeps polling by
+                # itself.
                 elif idle.is_covered or idle.woken.done():
                     # `woken` gives a revision before which this watch has missed nothing, or 0 if its history was
                     # discarded.

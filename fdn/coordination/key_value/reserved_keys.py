@@ -43,6 +43,9 @@ def covers_reserved_keys(txn: Txn) -> bool:
 async def spare_reserved_keys(txn: Txn, read: _Read, commit: _Commit, commit_ahead: _Commit) -> TxnResult:
     """Execute a transaction with narrow deletions in place of its wide ones.
 
+    A transaction with conditions or further operations stays atomic, so all of its narrow deletions must fit into it. A
+    lone deletion is not atomic: it is committed in as many shares as it needs.
+
     Args:
         read: Reads linearizably.
         commit: Commits the transaction. It is called once, and last, so a client may retry its numbered request.
@@ -54,6 +57,7 @@ async def spare_reserved_keys(txn: Txn, read: _Read, commit: _Commit, commit_ahe
     operations = txn.then + txn.otherwise
     keys = await _sample_keys(min(it.key for it in operations if _is_wide(it)), read)
     if txn.when or txn.otherwise or len(txn.then) > 1:
+        # The keys that the transaction names must be covered too: it may create one of them before its deletion.
         keys += [it.key for it in txn.when] + [it.key for it in operations]
         result = await commit(Txn(txn.when, _narrowed(txn.then, keys), _narrowed(txn.otherwise, keys), txn.guards))
         entries = _folded(txn.then if result.succeeded else txn.otherwise, result.rows)

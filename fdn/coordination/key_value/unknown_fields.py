@@ -4,6 +4,10 @@ This is a three-way merge of JSON. The *stored* value loses its unknown fields w
 gives the *known* value. Each lost field goes back into the *new* value, unless the update has removed the object that
 held it.
 
+List items have no names, so each is traced in two steps: from *new* to *known*, and from *known* to *stored*. Suppose
+that `[{"id": "a", "n": 1, "x": 9}]` is stored, and that the type lacks `x`. The update sets `n` to 2, and inserts an
+item in front. The text field `"id": "a"` still identifies the item, so it gets `x` back.
+
 The merged value must decode to the same object as the new value, or it is not used. For example, a validator may read a
 field's former name, and prefer it to the updated field.
 """
@@ -52,10 +56,12 @@ def _merged(stored: Any, known: Any, new: Any, unplaced: list[Any]) -> Any:
         return new
     # A struct that is stored as an array has its unknown fields at the end. A set changes the order of its items.
     tail = stored[len(known) :] if len(new) == len(known) else []
+    # `sources` maps an index in `known` to its stored item. `origins` maps an index in `new` to one in `known`.
     sources = {at: stored[origin] for at, origin in _origins(known, stored[: len(known)]).items()}
     origins = _origins(new, known)
     if len(origins) < len(new):  # a missing item may be removed, or changed beyond recognition
         missing = sources.keys() - origins.values()
+        # Merging an item with its unchanged known form alters that form only if the item has unknown fields.
         unplaced += [sources[at] for at in missing if _merged(sources[at], known[at], known[at], []) != known[at]]
     merged = {at: _merged(sources.get(origin), known[origin], new[at], unplaced) for at, origin in origins.items()}
     return [merged.get(at, item) for at, item in enumerate(new)] + tail
@@ -69,6 +75,7 @@ def _origins(items: list[Any], former: list[Any]) -> dict[int, int]:
     """
     origins = {at: at for at, (item, old) in enumerate(zip(items, former, strict=False)) if item == old}
     free = set(range(len(former))) - origins.keys()
+    # The former indexes that have a mark. A mark is a whole encoded item, or one text field with its value.
     owners = collections.defaultdict(list)
     for at, item in enumerate(former):
         for mark in (_encode(item), *_texts(item)):

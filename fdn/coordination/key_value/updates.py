@@ -2,6 +2,16 @@
 
 The callers of one handle take turns on a key, and each starts from the entry that its predecessor wrote. So only
 processes compete, and a process that loses backs off for a few round trips.
+
+A process near the leader would win every race. For fairness, a winner leaves a *gap* before its next write of the key
+(`_after_gap`):
+
+- There is no gap if the key's last write is unknown, or more than `_GAP_TRIPS_MAX` round trips old.
+- There is a gap after `_TURNS_MAX` writes in a row, so that an unnoticed rival gets a chance.
+- Before that, there is a gap only if `gap_trips` is above 0 and no further caller of this handle waits.
+
+A gap is random up to `gap_trips`, and at least `_GAP_TRIPS_MIN`. A contended write more than doubles `gap_trips`, up to
+`_GAP_TRIPS_MAX`. Any other write halves it.
 """
 
 import asyncio
@@ -29,8 +39,7 @@ if TYPE_CHECKING:
 
 __all__ = ("KvUpdater",)
 
-# Delays are counted in round trips of a write. A process near the leader wins every race that it enters. For fairness,
-# a winner leaves a gap before its next write. The gap doubles while other processes write the key too.
+# Delays are counted in round trips of a write.
 _GAP_TRIPS_MIN: Final = 6
 _GAP_TRIPS_MAX: Final = 48
 _TURNS_MAX: Final = 16  # writes of one process between two gaps, while its callers wait or it has no rival

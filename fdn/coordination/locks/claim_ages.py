@@ -2,6 +2,9 @@
 
 The log holds no times of application. Each log replica therefore notes on its own clock when it applies a change. A
 node that has started later than a change knows only a lower bound of the age.
+
+The number of a claim or an item is the log index at which it was added. So one sorted list of marks, from index to
+time, dates all of them. An index gets the time of the last mark at or before it.
 """
 
 import bisect

@@ -3,6 +3,10 @@
 `docs/spec/0001-wire.md` lists them. On the wire, a wait queue is called a "line". A *claim* is a place in a wait queue.
 Its token is 0 while it waits, positive while it holds, and negative during a lock delay. A client's claims belong to a
 session of its own (`fdn.session.open`), which it renews through any node.
+
+A client may give up on `fdn.line.enter` for a job queue before the reply has named its claim. That claim could hold an
+item that no worker sees. So the node finishes the request anyway, and keeps the number in `_newest_claims`. The
+client's `fdn.line.withdraw` with claim 0 then removes that claim.
 """
 
 import asyncio

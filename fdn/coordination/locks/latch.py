@@ -1,4 +1,16 @@
-"""Gates and countdown latches, which block callers until something is ready."""
+"""Gates and countdown latches, which block callers until something is ready.
+
+A countdown must count once, even if its caller repeats it after an error. So it writes a *receipt*, a key with a random
+name, together with the decrement. A failed countdown leaves that name in `Latch._failed`, and the next countdown reuses
+it.
+
+`Latch._count_once` tries that transaction first. If its conditions fail, the cases are:
+
+- The receipt exists: the failed countdown has taken effect, so nothing is subtracted.
+- The latch is open, and this is a retry: the receipt may have been deleted at zero, so nothing is subtracted.
+- The latch is open, and this is a new countdown: it subtracts without a receipt.
+- The latch's key is missing: the first countdown creates it. A countdown that loses this race starts again.
+"""
 
 import contextlib
 from typing import Final

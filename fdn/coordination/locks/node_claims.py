@@ -6,6 +6,16 @@ claim's token is 0 while it waits, positive while it holds, and negative during 
 Claims with the same `ttl` and lock delay share a lease, which outlives each of them. An abandoned claim would therefore
 never expire. So an operation that adds or removes a claim must complete even without a waiting caller. A claim that is
 granted too late is released when its reply arrives.
+
+A ticket adds 1 to `lease.users`, which keeps the lease renewed. Either `withdraw` or the first `_release` subtracts it;
+`ClaimService.acquire_claim` withdraws every ticket that it does not return in a hold.
+
+A claim that nobody awaits, but that may still exist, is a *leftover*. The node's new claims on that wait queue wait for
+it, so that they never queue behind it. Each leftover ends in `_on_removed`:
+
+- The caller gave up during `AddClaim`: `_undo` awaits the result, and calls `_abandon` if a claim was made.
+- The caller gave up later: `_abandon` sends `RemoveClaim`.
+- A release was not awaited to its end: its `RemoveClaim` continues.
 """
 
 import asyncio

@@ -4,6 +4,14 @@ A peer that stays silent after a message is probed: directly at first, then over
 returns the echo carries Raft's messages and consensus requests in both directions, until a direct probe succeeds again.
 Both protocols tolerate loss, duplicates and reordering, so a change of route needs no handover.
 
+`_silent_ticks` counts from the first unanswered message to a peer, and `on_received` resets it. At each tick:
+
+- From `_PROBE_DIRECTLY` ticks on, or if the peer has a relay, a `PROBE` goes over the direct link. Its `ECHO` ends the
+  detour.
+- From `_PROBE_RELAYS` ticks on, probes also go over relays. The first `ECHO` selects its relay, and `CHOSEN` reports
+  that to the peer.
+- At `_GIVE_UP` ticks, the count and the relay are dropped. The next message starts again, on the direct link.
+
 A relay forwards only what comes directly from its origin, and only directly to its target, so nothing can loop.
 """
 

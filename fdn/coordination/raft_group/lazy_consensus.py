@@ -9,6 +9,12 @@ An upgrade is *confirmed* once no older version needs to read the stores.
 Every node adopts the cluster id and the confirmed version from the others' gossip. A status that differs only by those
 values is an *echo*. In a huge cluster, a node holds its echo back while a log replica gossips the same values: n echoes
 would cost each of n members n updates. If the replicas die, the echoes go out, and prevent a second bootstrap.
+
+A *visitor* is a short-lived member, such as a script, that avoids a vote. Two flags decide that, in three steps:
+
+- `_may_be_visitor` alone: the node has no lasting purpose (`note_purpose`), but has joined no cluster.
+- Both flags: it joins a cluster, and gossips provisionally that it visits.
+- `_is_visitor` alone, or neither: the decision is final. `is_visitor` makes it once enough is known of the members.
 """
 
 import asyncio

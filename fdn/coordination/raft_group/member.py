@@ -5,6 +5,18 @@ learner, also has a `RaftDriver` and serves requests.
 
 `fdn.coordination.founding.rule` decides which node bootstraps the group; a node that has a stored log resumes with it.
 The leader's autopilot chooses the other replicas. Such a member opens its log when the leader first writes to it.
+
+The log is in one of four states:
+
+- Absent: `group` and `_opening` are None. Requests go to other nodes.
+- Opening: `_opening` is the one task that opens or replaces the log. No second one may start.
+- Open: `group` runs. That does not imply data: the node may be a witness, which only votes, or the leader may have
+  removed it. See `_holds_data`.
+- Stopped: `group.is_stopped`, as after a failed write. A full disk leads back to opening once it has space; other
+  causes need the operator.
+
+A forked log also goes from open back to opening (`_discard_forked_log`). `group` becomes None at once, while
+`_responder`, `_rollback` and the other components stay set until `_open` replaces them.
 """
 
 import asyncio

@@ -3,6 +3,14 @@
 The pure core `Raft` turns inputs into effects, and this module executes the effects. `Persist` goes to the storage
 thread, and the core gets `Persisted` when the write is durable. The proposals of one pass of the loop go to the core
 together, and so share a write and a message. The leader also expires the sessions that were not renewed.
+
+Each request has a number, and a callback in `_waiting`. A committed proposal completes in `_apply`, with the state
+machine's result. The core's other outcomes arrive in `_on_result`.
+
+One timer serves the core and the sessions. `_rearm` only moves it earlier, so `_on_time` may find nothing due.
+
+`fdn.coordination.raft_group.rollback_guard` sets `electable`, `may_lead_alone`, `accepts` and `before_send`. They
+protect the group from a log that was restored from a backup, by filtering messages outside the core.
 """
 
 import asyncio

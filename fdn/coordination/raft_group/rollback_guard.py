@@ -9,8 +9,19 @@ Raft assumes that a disk never forgets. A restore breaks that assumption in two 
   the receiver's log ends in another leadership, it accepts the message only after comparing the logs. The sender's
   summary travels ahead of the message, so this costs no round trip. Neither messages nor facts cross a fork.
 
-A log is *in doubt* from the member's start until these checks have passed. Meanwhile `RaftDriver.electable` restricts
-the member's votes.
+`RaftDriver.electable` holds the only candidates that this member helps to elect. None means no restriction. The states
+are:
+
+- *In doubt*, from the start of a member with a data directory. `electable` is empty while a replica is silent, and then
+  holds the members from `_ahead`. The doubt ends when all have replied and none is ahead, or at `_waits_until`.
+- *Rolled back*, whenever the facts give `evidence`. `electable` holds the members with the winning history, or else the
+  `last_resort_candidates`. `_catch_up` ends this state.
+- *Trusted*, after `_allow_voting`. `electable` is None, and the start is counted.
+- *Stopped* (`_has_forked`), for good. An only voter with an old log has led alone, and has then met an older release
+  whose log names other voters.
+
+A log that loses a fork is discarded. A new guard then starts on the empty log. Unless the member is a witness, that
+guard has `_gave_way`, and begins as rolled back.
 """
 
 import asyncio

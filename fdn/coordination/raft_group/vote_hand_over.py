@@ -1,4 +1,15 @@
-"""Removes a retiring node from the Raft group, by one membership change at a time, each confirmed by the leader."""
+"""Removes a retiring node from the Raft group, by one membership change at a time, each confirmed by the leader.
+
+`next_step` keeps no state. It takes the first case that applies to the present roles:
+
+- A learner removes itself.
+- Without an eligible successor, there is no step.
+- If the other voters are fewer than `voters_target`, or none of them is eligible, an eligible non-voter is added.
+- If the other voters have no live majority among themselves, one that is down is removed. The group would otherwise
+  stall without this node.
+- A leader transfers its leadership.
+- Any other voter removes itself.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final

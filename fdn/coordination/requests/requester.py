@@ -8,6 +8,17 @@ The session is opened with the first such operation, and renewed for as long as 
 is blocked). Local reads, watches and catch-up requests need no leader, and go to any log replica: a node that stores
 the Raft log.
 
+An unfinished request is in exactly one of three places:
+
+- `_backlog`: an operation without a sequence number, because the session is missing or its window is full. It was never
+  sent.
+- `sent_directly`: a command whose first attempt the user's loop has sent itself. `_take_over` moves it to `_in_flight`.
+- `_in_flight`: every other request. If its `sent_to` is empty, the next `_check` sends it. Otherwise it is sent again
+  after `retry_after_s` without a reply.
+
+Every reserved sequence number must reach `session.end`, or the window stops moving. `_on_done` does that for the
+operations in `_in_flight`, whatever their outcome.
+
 A request's `about` is its kind: `COPY` is a catch-up request, and `LINE` is a request about a wait queue.
 """
 
