@@ -65,7 +65,8 @@ __all__ = (
 
 SEPARATOR: Final = "\x01"
 STAMP_DIGITS: Final = 14
-NEVER: Final = 2e10  # the due time of a workflow that is parked, or waits without a timeout
+# The due time of a task that is parked or waits for its unique key, and of a workflow that waits without a timeout.
+NEVER: Final = 2e10
 HEADER: Final = "header:"  # the prefix of a header's name in `per` and `unique`
 _RATE_SLACK_S: Final = 0.02  # a late timer may catch up by this much
 # `BEFORE`, `FORMER` and `MARKER` are prefixes of keys in a history. Version 0.2.0 treats such entries as removed steps.

@@ -4,11 +4,15 @@ The partitions create one `TaskLeader` for each partition that this node leads, 
 themselves are pure, in `fdn.services.tasks.decisions`, with one `TaskQueue` for each task name.
 
 A request is applied at once, to a write buffer. Then one *tick* per iteration of the event loop steps the affected
-queues, and commits all their changes in one write.
+queues, and commits all their changes in one write. Only the names in `_touched` are stepped and saved, so whatever
+changes a queue must add its name there.
 
 Invariant: no reply is sent before the state that it shows is committed. Even a read waits for a commit, which proves
-that this node still leads. A *stable* reply, which would be true under every later leader, needs only the latest write
-to be committed.
+that this node still leads. Three *stable* replies need only the latest write to be committed:
+
+- The empty reply to a pull that has waited in vain.
+- Successes that are so recent that no later leader can have reused their ids; see `_FINAL_S`.
+- The outcomes that `_gather` has held back. Their commits began during the poll, and have proved the leadership.
 """
 
 import asyncio

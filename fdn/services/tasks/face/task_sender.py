@@ -5,6 +5,9 @@ On an asyncio port, the submissions of concurrent callers share one request, and
 *Early waits* save a round trip. If all submitters of a name's previous batch awaited their results at once, the next
 batch is sent together with a wait for its results. Such a wait may overtake its submission. So it covers only generated
 ids, which no older task can have. It is trusted only if it reports a success; any other outcome is read again.
+
+`_early_waits` also measures the submitters' behaviour. Every batch enters its generated ids there, even without an
+early wait, and `wait` removes its own id. An id that is left just after the batch's reply was not awaited at once.
 """
 
 import asyncio

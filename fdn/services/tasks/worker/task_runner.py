@@ -9,6 +9,16 @@ takes back each grant that a pull does not list, and would run that task again.
 A run needs a slot of its name. Under `tasks.concurrency` it also needs a slot of the node, which all names share. A run
 that waits for another task may *lend* its slot, so that further tasks can start.
 
+A grant never waits for a slot here: without one, it goes back to the leader. For the node's slots, the runner has three
+states:
+
+- Without `_slot_waiter`, it requests at least one task. A grant that finds the node full starts the waiter.
+- While the waiter queues with the other names, the runner requests no task.
+- With `_is_reserved`, the waiter holds a slot. The next grant takes it over, or it is freed after `_RESERVED_S`.
+
+A thread may outlive its run, as after a timeout. It then still occupies its slot. Under `concurrency=`, the grant also
+stays until the thread ends. A success or a final failure is still reported at once, and any other outcome only then.
+
 Workflows and client workers subclass the runner.
 """
 
