@@ -127,7 +127,18 @@ class JoinBatcher:
 
     @property
     def due_at(self) -> float:
-        """When to call `take_batch`; infinite while no joiner waits."""
+        """When to call `take_batch`; infinite while no joiner waits.
+
+        During a preview, it is the next check of the load. Otherwise the batch's size decides:
+
+        - A small batch closes `_hold_s` after it began. If all its joiners are ready, it closes earlier, after
+          `_quiet_s` without a new joiner.
+        - A large batch closes after a quiet time that grows with its size.
+
+        Starvation postpones both, until the machine has recovered or no joiner has come for `_STARVED_QUIET_S`. If the
+        machine was starved during this batch, the batch also waits briefly for a straggler. The result is at most
+        `_STARVED_HOLD_S` after the batch began.
+        """
         # `_check_at` is infinite unless a preview is in progress
         if self.previewed or not self.claims:
             return self._check_at

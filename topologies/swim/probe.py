@@ -91,7 +91,18 @@ class ForwardAck(msgspec.Struct, frozen=True):
 
 
 class _Probe(msgspec.Struct):
-    """A probe in flight. At `ask_at` helpers are asked (`asked`), and at `fail_at` it fails."""
+    """A probe in flight.
+
+    An Ack ends it in any state. `Prober.tick` moves it through these states:
+
+    1. Extended (`is_extended`), only after `Prober.extend` or under congestion. At `ask_at` the Ping is repeated, and
+       the probe becomes direct, with new deadlines.
+    2. Direct. At `ask_at` the helpers are asked. After a lost link, the Ping is repeated before that, at `again_at`.
+    3. Indirect (`asked`). `ask_at` then times the repetition of the Ping and the PingReqs. At `fail_at` the probe
+       fails.
+
+    A failed probe moves to `Prober._failed`, where a late Ack only measures the peer's slowness.
+    """
 
     peer: NodeId
     started: float

@@ -755,7 +755,16 @@ class Swim:
         self._spread(self.me, now)
 
     def _on_changed(self, change: MemberChanged, now: float, sender: NodeId) -> None:
-        """Emit a change of the member table, gossip it, and update the probes, timers and history that depend on it."""
+        """Emit a change of the member table, gossip it, and update the probes, timers and history that depend on it.
+
+        Invariant: a member has a suspicion timer exactly while it is SUSPECT, which `_apply` and `_apply_claims` rely
+        on. So each change drops the timer, and a SUSPECT claim starts a new one. The cases of the new claim:
+
+        - None: the member is forgotten, with its queued claims and its history.
+        - DEAD or LEFT: the member is no longer probed.
+        - ALIVE or SUSPECT: the member is probed if it is a neighbour, or under a full mesh. A live member that has just
+          introduced itself also gets a push-pull, unless this node awaits its seed's list.
+        """
         before, after, peer = change.before, change.after, change.subject
         self._out.append(change)
         self._prober.is_large = self._membership.live_count > PUSH_PULL_SCALE_MEMBERS

@@ -191,6 +191,18 @@ class _LeaderState(msgspec.Struct):
 class OverlaySwitcher:
     """One node's current overlay, and the protocol that replaces it. An `Overlay` with more inputs and effects.
 
+    A *layer* is one instance of an overlay. On this node it passes through these stages:
+
+    1. Planned (`_plan`): it runs beside the current layer. A rollback, a greater plan or a timeout removes it.
+    2. Decided (`_settled.layer`): it waits until it is ready here, or until `_adopt_by`. A node without a plan starts
+       it here.
+    3. Current (`_current`): it supplies `neighbours()`.
+    4. Closing (`_closing`): it is frozen, and its links stay for `drain_s`.
+
+    The leader is a participant too, and also has `_leader_state`. It collects `SwitchReady`, awaits the commit
+    (`is_asked`), and then collects `DecisionAck` (`decided`). A refusal or a timeout before the decision rolls the
+    switch back.
+
     Args:
         me: This node's id.
         shape: The initial overlay.
