@@ -5,8 +5,16 @@ threads started with `asyncio.to_thread`. The `meta` map of a message's envelope
 next node. `Context` is the public form that a handler receives.
 
 A scope has two time limits. Its *deadline* limits waiting, and any timeout sets it. Its *expiry* limits the handling of
-casts and events, for which no sender waits. Only a `deadline` block sets an expiry, here or at a caller. A call's reply
-lifts the limits that its handler has inherited, so that work which the handler leaves running does not time out.
+casts and events, for which no sender waits. Only a `deadline` block sets an expiry, here or at a caller. Each limit is
+the earlier of two values, where 0.0 means none:
+
+- The *inherited* value came with the handled message: `deadline_at` of the call's scope, and `inherited_expiry_at`.
+- The *local* value comes from a `deadline` block in this process: `until`, and `expires_at`.
+
+A call's reply lifts the inherited values, so that work which the handler leaves running does not time out. The local
+values stay. For that, `end_deadline` zeroes a single field: `deadline_at` of the call's scope. `expiry_of` then ignores
+the inherited expiry too. So derive a scope with `nested`, which keeps a reference to the call's scope: a plain copy
+would miss the reply.
 """
 
 import asyncio

@@ -3,6 +3,14 @@
 This module is imported only in a program that has imported the OpenTelemetry SDK. OpenTelemetry has no hook for a
 change of the current span, so the module wraps its runtime context. Sending a message then needs no extra work, and no
 context token is held across a handler's `yield`.
+
+Three wrappers cover both directions:
+
+- `get_current` shows fdn's span to OpenTelemetry, so that a span which a handler starts becomes its child. It does so
+  only once a sampler has decided on the trace.
+- `attach` copies OpenTelemetry's new span into the scope, so that the messages sent inside it become its children. Its
+  token also holds the former scope.
+- `detach` restores the trace fields of that former scope. It leaves the deadline and the headers alone.
 """
 
 import functools
@@ -60,6 +68,8 @@ def wrap_otel_context() -> None:
 
     def attach(new: Any) -> Any:
         outer = scope_var.get() or _NO_SCOPE
+        # If the scope's span was itself adopted from OpenTelemetry, the handler's id is already in `parent_id`.
+        # Otherwise the scope's span is the handler's own.
         is_nested = _span_id(inner_get()) == outer.span_id
         _adopt_span(new, outer.parent_id if is_nested else outer.span_id)
         return inner_attach(new), outer
@@ -99,5 +109,6 @@ def _set_trace(source: Scope) -> None:
     """Copy the trace fields of `source` into the current scope."""
     fields = {name: getattr(source, name) for name in _TRACE_FIELDS}
     outer = scope_var.get() or _NO_SCOPE
+    # With a deadline, use `nested`, so that the call's reply still lifts the deadline in the copy.
     scope = nested(outer, **fields) if outer.deadline_at else msgspec.structs.replace(outer, **fields)
     scope_var.set(None if scope == _NO_SCOPE else scope)  # prefer None, because only casts without a scope are batched

@@ -7,7 +7,15 @@ never re-entered. `feed_now` bypasses the queue. Use it when one core's effect i
 effect before the following effects.
 
 A loop that runs late has unread replies in its sockets. The ticks of a core with `on_late` are therefore delayed until
-the loop has had time to read them. Otherwise a failure detector would suspect peers that replied in time.
+the loop has had time to read them. Otherwise a failure detector would suspect peers that replied in time. A lag is
+handled in three steps:
+
+1. `run` finds the loop at least `_LATE_S` past `_due_at`. Any input can reveal that, even before the overdue timer
+   fires. Running an empty step does only this check and `settled`.
+2. `_notice_lag` queues the `on_late` callbacks ahead of the input. It sets `_due_at` to infinity, so that one lag is
+   reported once.
+3. `_report_lag` sets the core's `waits_until`. That defers only its ticks: other inputs, such as the replies, still
+   reach the core.
 """
 
 import asyncio

@@ -6,6 +6,17 @@ thread, so that a large one does not delay the log.
 A completion callback through the loop costs more than a fast disk's sync. The loop may therefore block for a lone
 write, with a time limit; see `write_within`. The loop never touches the disk itself, so a disk that hangs cannot stop
 it.
+
+`_enqueue` raises `_unreported` for each item, and the item's completion lowers it exactly once, always on the loop.
+Usually `_report` does that. The loop blocks only if `_unreported` was 0, so the next completed write is its own. The
+loop and the thread then race to pop the lock from `_blocked`:
+
+- The thread pops first: it releases the lock, and schedules no `_report`. `write_within` lowers the count, and returns
+  True.
+- The loop pops first, after its timeout: `write_within` returns False. The thread finds no lock, and schedules
+  `_report` as usual.
+
+The *worker* is one run of `_drain_queue` on the storage thread. At most one exists, and `_working` is its future.
 """
 
 import asyncio

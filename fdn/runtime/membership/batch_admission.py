@@ -2,6 +2,13 @@
 
 In a join storm, a seed's SWIM core collects joiners, and admits them together. One snapshot and one announcement per
 batch replace a broadcast per joiner. See `docs/explanation/crowds.md`.
+
+The control plane takes each batch through these steps:
+
+1. `hold` keeps each waiting joiner's record out of anti-entropy.
+2. `preview` may send the held records to waiting joiners, when SWIM calls for that.
+3. `release` hands the held records to anti-entropy, once SWIM has admitted the batch.
+4. `on_admitted` sends the joiners all records but those of the first preview, and announces the batch.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -54,6 +61,7 @@ class BatchAdmission:
 
         The joiner gets all other records when its batch is admitted.
         """
+        # Drop the records of joiners that have stopped waiting, once they are the majority.
         if len(self._waiting) > 2 * len(waiting):
             self._waiting = {node: held for node, held in self._waiting.items() if node in waiting}
         for entry in message.entries if isinstance(message, Entries) else ():

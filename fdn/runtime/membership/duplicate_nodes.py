@@ -1,8 +1,17 @@
 """Keeps two processes from running with one node id, as after a copied `data_dir` or a cloned machine.
 
-A member refuses a HELLO that names a live member at another address. The refusal proves nothing yet: the node may have
-moved before its death was detected. So the refused process dials the other address, and stops only if a process with
-its own id replies there. With keys, that process must also hold the node's key.
+Suppose that the original A runs, and its copy B starts at another address:
+
+1. A member refuses B's HELLO with `ID_TAKEN` and A's address. That proves nothing yet: the node may have moved before
+   its death was detected.
+2. B *checks* that address: it dials once, and sends its HELLO in the role of a client. At its start, B also checks the
+   address that its data directory has stored.
+3. A finds its own id in that HELLO, and refuses it with `ID_TAKEN`. A also abandons any check of its own, so that not
+   both processes stop.
+4. B stops on that refusal. With keys, the refusing process must also hold the node's key. If no process with B's id
+   replies, B keeps running.
+
+Every node plays all three roles: `refusal_for` serves steps 1 and 3, `check` step 2, and `on_link_refused` step 4.
 """
 
 import asyncio

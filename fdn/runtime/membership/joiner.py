@@ -1,7 +1,20 @@
 """Joining a cluster: dials seeds and lost members, and tracks the join attempts in progress.
 
 The pure `PartitionHealer` core decides when to dial an address: a seed until a live member is known there, and a dead
-member in case a network partition has healed. A join is complete once a seed's member list has arrived.
+member in case a network partition has healed.
+
+A join needs a member list, because a handshake alone does not reveal the other members. Each of these cases completes
+it:
+
+- A seed's own list arrives. This is the usual case.
+- Another member's list names a seed that has completed its handshake (`JoinAttempt.reached`). The seed's own list may
+  be lost.
+- A seed completes its handshake, is already a live member, and some live member has sent its list; see `on_seed`.
+- A seed without a handshake becomes known as alive, and some live member has sent its list; see `_complete_if_seed`.
+  The healer would never dial that seed.
+
+`JoinAttempt.on_member_list` serves all four cases, and ignores a member that is no seed. A node that is one of its own
+seeds may also start alone; see `join`.
 """
 
 import asyncio

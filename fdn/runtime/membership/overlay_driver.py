@@ -3,6 +3,17 @@
 The overlay is a full mesh, HyParView, client-server or static. The core `fdn.topologies.switching` runs the current
 overlay, and coordinates a switch to another one. This driver applies the core's effects to `ControlLinks`, and sends
 its messages on the `gossip` channel.
+
+A neighbour normally has two *kept* links, `coordination` and `gossip`, which redial by themselves.
+`fdn.runtime.control.control_links` offers three ways to save connections, and this driver decides where each applies:
+
+- A *resting* `coordination` link is closed while it is unused. No link rests with the pace `wan`, or to a pinned
+  member.
+- *Paced* links are dialled one member at a time. That applies to a full mesh during a join storm.
+- *Gossip only*: in a large HyParView cluster, only the `gossip` link is kept, unless the member is pinned.
+
+The topology changes in two ways. `switch` and `begin` start a switch on the coordinator, and consensus stores its
+choice. `grow` replaces an outgrown default full mesh by HyParView, on any node that notices the growth.
 """
 
 import asyncio

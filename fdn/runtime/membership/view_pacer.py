@@ -1,7 +1,14 @@
 """Rate-limits the control plane's views: at most one per loop iteration, and fewer in a large cluster.
 
 Building a view costs time in proportion to the number of members. So a cooldown follows each view, and the changes
-during the cooldown share the next view.
+during the cooldown share the next view. The pacer is in one of these states:
+
+- Ready: a requested view (`is_stale`) is published as soon as the pump's queue is empty. A cooldown follows.
+- Short cooldown (`_is_cooling_down` alone), below `_MANY` members: it ends in the next loop iteration.
+- Timed cooldown (also `_is_gathering`), from `_MANY` members on: it holds all facts back, even without a requested
+  view.
+- Long cooldown (also `_long_cooldown`): a timed one on a starved machine. A requested view ends it early if the
+  starvation is over.
 
 Invariant: a fact reaches the user's loop after the view that shows its change, so that a reader of the fact finds a
 matching view. The exceptions are an overflow of `_HELD_MAX` facts, and the node's stop.
@@ -48,15 +55,13 @@ class ViewPacer:
     ) -> None:
         self._deliver_fact = deliver_fact
         self._held: list[Fact] = []
-        # `_is_gathering` is true during a timed cooldown, in which facts are held back even if no view is requested.
         self._is_gathering = self._is_closed = False
         self._is_starved = is_starved
         self._pump = pump
         self._loop = pump.loop
         self._publish = publish
         self.is_stale = False
-        self._is_cooling_down = False  # whether the cooldown after the last view still lasts
-        # the cooldown of a starved machine; it ends early once the starvation ends
+        self._is_cooling_down = False
         self._long_cooldown: asyncio.TimerHandle | None = None
         self._lag_s = 0.0  # extends the cooldown, because a late loop has more urgent work
         self._waiters: set[asyncio.Future[None]] = set()

@@ -1,5 +1,17 @@
 """Runs the parts of one node: loads each at its first use, and passes it requests, messages and views.
 
+A *part* is a feature that plugs into the node's kernel; see `fdn.runtime.parts.part`. It runs on one plane: "data" (the
+user's loop) or "control". It passes through these states:
+
+- Declared: the host knows only its `PartOf`, and has not imported its module.
+- Loading: its task is in `_loading`, and members' messages wait in `_early`. Once constructed, the part is also in
+  `_to_close`.
+- Started: it is in `_started`, and gets views and messages. It gets `on_ready` once, when both it and the node are
+  ready.
+- Failed: its task has ended with an error. The start is never retried, and each later use raises that error.
+- Closed: its name is in `_closed`, which may follow any state. A started part stays in `_started`, but `_notify` skips
+  it.
+
 Loading happens on the control plane's loop. The user's loop reads only `_started`, which is replaced whole.
 """
 

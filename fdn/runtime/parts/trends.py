@@ -35,8 +35,11 @@ class Samples:
         self.values.append(value)
         self._added += 1
         if self._added % _THIN_EVERY == 0:
+            # `kept` lists the indexes that survive. It starts with the newest sample that is at least `_span_s` old, or
+            # else with the oldest, so that the whole span stays covered.
             times, kept = self.times, [max(0, bisect.bisect_right(self.times, now - self._span_s) - 1)]
             for index in range(kept[0] + 1, len(times) - 1):
+                # Keep a sample only if dropping it would leave too wide a gap for its age, after the last kept sample.
                 if times[index + 1] - times[kept[-1]] > (now - times[index]) / _RESOLUTION:
                     kept.append(index)
             pick = operator.itemgetter(*kept, -1)
@@ -87,7 +90,16 @@ class Backlog(Samples):
         self.is_unrelieved = False
 
     def growth(self) -> Growth | None:
-        """Return the steady growth that lasts until the newest sample, or None. A single burst is not growth."""
+        """Return the steady growth that lasts until the newest sample, or None. A single burst is not growth.
+
+        The longest span that meets all these conditions wins:
+
+        - The samples cover the span, and the backlog has risen by at least `_GROWTH_MIN` in it.
+        - Each third of the span has risen at `_STEADY` times the mean rate or more, which rules out a burst.
+        - The backlog is still near its peak in the span, so it is not already shrinking.
+
+        The call also updates `is_unrelieved`.
+        """
         size = self.values[-1]
         self._peak = max(self._peak, size)
         self.is_unrelieved &= size >= _NEAR_PEAK * self._peak

@@ -5,6 +5,15 @@ process.
 
 *Type notes* are stored beside the state; see `fdn.services.actors.type_notes`. A *fence* (`StateFence`) gives the tasks
 and threads that a failed call has left running their own copy of the state.
+
+The object keeps its decoded `state` between calls, and `_loaded` names the stored form that it equals. With saved
+state, a call begins in one of three ways:
+
+- `_loaded` equals the call's stored state: the last call's effects were accepted, and nothing is decoded.
+- They differ, and the object is new: the state is loaded for the first time.
+- They differ otherwise: the last call has raised, or the activation has rejected its effects, as for their size.
+  Reloading rolls that call back. Its tasks still hold its list in `fences_var`, so appending the fence to that list
+  cuts them off.
 """
 
 import contextlib
@@ -101,7 +110,7 @@ class ActorInstance:
             fences_var.set(self._fences)
             if self._loaded != stored:
                 load = self._loader(*stored, turn.version)
-                if former is not None:  # the last call has raised, or its effects were rejected
+                if former is not None:
                     self._fence = self._fence or StateFence(self._object, load)
                     former.append(self._fence)
                 self._state = load()

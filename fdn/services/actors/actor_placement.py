@@ -57,6 +57,9 @@ def home_near_leader(name: str, nodes: Collection[ActorNode], leaders: Sequence[
     total = sum(it.weight for it in nodes)
     leader = leaders[partition]
     weight = sum(it.weight for it in nodes if it.node == leader)
+    # The leader's share is `len(leaders) * weight / total` partitions, and it keeps the actors of that many. The hash
+    # splits the partition in which the share ends. If one of two equal nodes leads 6 of 8 partitions, it keeps its
+    # first 4.
     if (leaders[:partition].count(leader) + _unit_hash(name, "")) * total <= weight * len(leaders):
         return leader
     spare = (

@@ -8,6 +8,12 @@ ACTOR is `CLASS/KEY`, and U+0001 precedes ID.
 
 Invariant: only an actor's current holder can commit. Each grant has a new fencing token, and each commit must carry it.
 A request is checked and written without an `await` in between, so no grant can slip between the check and the write.
+
+Invariant: an actor's *due rows* (`d/`) are exactly `_due_rows` of its record: one for its earliest alarm, and one for
+`sweep_at`. Before changing either, take `due_before`, and pass it to `_save`, which writes the difference.
+
+`AlarmScheduler` passes each due row to `_on_due`. For an alarm, the store only wakes the actor, and the holder's commit
+then replaces the row. A row that is left is retried. For `sweep_at`, the store itself deletes the expired replies.
 """
 
 import asyncio
@@ -203,7 +209,8 @@ class ActorStore:
         # no outbox entry.
         if self._table.refusal is not None and (commit.outbox or len(commit.state or b"") > record.state_bytes):
             raise self._table.refusal
-        keeps_due_rows = record.sweep_at and commit.alarms is None  # the common case
+        # The common case: `sweep_at` is set already, and the alarms stay. So no due row changes.
+        keeps_due_rows = record.sweep_at and commit.alarms is None
         due_before = None if keeps_due_rows else _due_rows(actor, record)
         record.number = commit.number
         if commit.state is not None:
@@ -302,7 +309,11 @@ class ActorStore:
             self._due.retry(row, _STILL_DUE_S)
 
     def _sweep(self, row: str, record: ActorRecord, now: float) -> None:
-        """Delete the replies that have expired, and review those that are kept for a task."""
+        """Delete the replies that have expired, review those that are kept for a task, and plan the next sweep.
+
+        Ordinary replies need one sweep, when the last of them has expired. A task's reply needs one at its own expiry,
+        but at least `_REVIEW_S` from now. The earliest of these times becomes `sweep_at`.
+        """
         actor = actor_of(row)
         due_before, replies = _due_rows(actor, record), self._replies(actor)
         expired = {f"r/{actor}\1{key}": it for key, it in replies.items() if it.expires_at <= now}

@@ -2,10 +2,24 @@
 
 A *due row* is an index row `d/TIME/CLASS/KEY`, so a scan of the table yields the rows in time order. One main cursor
 passes each row once. A class with no free slot, or with no node, keeps its own cursor behind the main one, so that it
-blocks no other class.
+blocks no other class. Each class (`_ClassState`) is in one of these states:
+
+- Current (no `cursor`): the main cursor handles its rows. The first row that finds no capacity becomes its `cursor`. So
+  does a new row behind the main cursor.
+- Behind (`cursor` is set): the main cursor skips its rows, and `_catch_up` handles them in order, up to the main
+  cursor.
+- Waiting to retry (`retry_from` is set): once the class is current and `retry_at` has come, its `cursor` returns to
+  that row.
+
+Independently, a class is *unserved* while `probe_at` is set, because no node takes its alarms. It then tries one row at
+a time, `RETRY_S` apart.
 
 An AIMD congestion window bounds the *fresh* alarms, which have just started. Ordinary calls wait behind all their work
-on the event loop, so the window shrinks when the loop lags.
+on the event loop, so the window shrinks when the loop lags. A served class needs capacity under three limits:
+
+- `_left` bounds the rows of one cursor in one poll, even rows for which `handle` starts no work.
+- Its share of `_window` bounds its fresh alarms.
+- Its share of `_SLOTS` bounds all its running alarms, from `begin` to `end`.
 """
 
 import asyncio

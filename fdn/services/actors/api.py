@@ -142,7 +142,17 @@ class _ActorCaller:
     async def _send(
         self, name: str, method: str, call: ActorCall, timeout_s: float | None, *, has_waited: bool = False
     ) -> CallOutcome:
-        """Send a call to the cached holder or to any node with the class, and retry while the call is lost."""
+        """Send a call to the cached holder or to any node with the class, and retry while the call is lost.
+
+        A failed attempt falls under one of these cases:
+
+        - The error is not a loss (see `is_lost`), as with the actor's own error or a timeout. It is final.
+        - The call was lost in transit, and may have run. The retry has `is_repeated`, so that the actor keeps its reply
+          for long.
+        - Routing has raised `NotFound`, but a holder was cached or the class may exist. This becomes `Unreachable`, and
+          is retried until the deadline.
+        - Any other `NotFound` is a *miss*. The second consecutive miss is final.
+        """
         port, actor = self._port, (name, call.key)
         limit_s = port.timeout_s if timeout_s is None else timeout_s
         gives_up_at = port.steady() + limit_s
@@ -184,7 +194,6 @@ class _ActorCaller:
 
         def may_succeed(error: Error) -> bool:
             # Retry once after a miss: the class may have come back between the call and `_may_exist`.
-            # The second consecutive miss is final.
             return is_lost(error) and misses != 2
 
         self.ids.assign(call)

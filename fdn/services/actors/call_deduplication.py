@@ -1,7 +1,17 @@
 """Deduplication of actor calls: the outcomes that an actor keeps, so that all attempts of a call get one. Pure.
 
 A handle gives each call an id of its own, with a rising number. Results and errors are both kept under that id. A
-user's `id` is a second key, under which only a success is kept, so the user can retry a failed call.
+user's `id` is a second key, under which only a success is kept, so the user can retry a failed call. A call thus has
+one of two forms:
+
+- Without a user's id, `id` and `number` are the handle's.
+- With one, `id` is the user's, `number` is 0, and `handle` holds the handle's id and number.
+
+A handle reuses an id only after its call has ended. So the number of the kept reply decides; see `_find`:
+
+- A lower number belongs to an earlier call, and the new call runs.
+- An equal number marks a duplicate, which gets the kept outcome. Another digest is a `Conflict`.
+- A higher number marks a late duplicate of an ended call. It gets a `Conflict`, and does not run.
 
 A reply is *short-term* by default. It is *long-term* if its call was retried, because a frozen node may deliver a
 duplicate much later. It is also long-term if it belongs to a task that may run again.

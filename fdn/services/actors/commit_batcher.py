@@ -1,12 +1,16 @@
 """Group commit for actors: sends the commits of several actors to their partition's leader in one request.
 
-Most of a commit's cost is the partition's write, whatever its size. So a busy node collects commits while its earlier
-ones are in flight. It then waits for the next calls of the callers that it has just replied to, but at most for the
-time that their commits took. Without that wait, the callers split into ever smaller groups, each with writes of its
-own. A node with few commits in flight sends each at once.
+Most of a commit's cost is the partition's write, whatever its size. The batcher is in one of three states:
 
-A batched commit has a future and no task. An actor has one commit at a time, so no batch can reorder an actor's
-commits.
+- Quiet, with fewer than `busy_from` commits in flight: each commit is sent at once, alone.
+- Busy: new commits collect in `_waiting`. Once few are in flight, they are flushed. If the last flush was large, the
+  next state comes first.
+- Waiting for callers (`_expected` is not 0): the callers that have just got replies will probably call again. The flush
+  comes at `_expected` commits, or after the time that the last flush took. Without that wait, the callers split into
+  ever smaller groups, each with writes of its own.
+
+No commit waits for its flush longer than `_WAIT_S_MAX`. A batched commit has a future and no task. An actor has one
+commit at a time, so no batch can reorder an actor's commits.
 """
 
 import asyncio
@@ -91,8 +95,6 @@ class CommitBatcher:
         self._in_flight.difference_update(ended)
         if self._expected or len(self._in_flight) >= self.busy_from:
             return
-        # The callers of a large flush are likely to call again. Wait for that many commits, but no longer than the
-        # flush took.
         if self._flushed >= self.busy_from:
             self._expected = len(self._waiting) + self._flushed
             self._flush_within(min(self._loop.time() - self._flushed_at, _WAIT_S_MAX))

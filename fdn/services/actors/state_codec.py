@@ -4,6 +4,13 @@
 carry the checksum of their state, so notes that such a node has left stale are ignored too.
 
 Invariant: each saved state has first been decoded once, so a call cannot store a state that the next load would reject.
+
+A stored field that the class's type lacks is never dropped silently:
+
+- A top-level field goes into `LoadedState.unknown`, and each save writes it back.
+- A nested field of an older version leaves the state. `StateNotes.undeclared` keeps its path and value, until a later
+  migration runs.
+- A nested field of the same version makes the load fail with `VersionMismatch`, because a save would erase it.
 """
 
 import collections
@@ -144,6 +151,8 @@ class StateCodec:
         known_fields = _pack(value, actor)
         encoded = _with_unknown(known_fields, state.unknown) if state.unknown else known_fields
         is_changed = encoded != state.encoded
+        # Equal MessagePack proves no equal state if a hidden field has changed, or only a type, such as a list to a
+        # tuple under `Any`. Those cases go on, and compare the notes below.
         if not (is_changed or self._hides_fields or (self._is_loose and len(known_fields) <= _SMALL_BYTES)):
             return None
         try:

@@ -351,7 +351,12 @@ def _restore_held(model: Any, note: TypeNote, path: str, losses: list[str]) -> N
 def drop_outdated(note: TypeNote, before: Any, after: Any) -> bool:
     """Drop the held values that a migration has replaced or moved, and return whether it has moved any.
 
-    A held value must never reach another model, such as the next user in a reordered list.
+    A held value must never reach another model, such as the next user in a reordered list. For each held field:
+
+    - Its plain value is equal before and after, or absent in both: the held value stays.
+    - The migration has written another value: that value wins, which is no loss.
+    - The migration has removed the field, changed a type above it, or moved rows in a list above it: the held value is
+      lost.
 
     Args:
         note: The note to change in place.
