@@ -5,7 +5,17 @@ services. `fdn.assembly.builder` builds the kernel, `fdn.parts` lists the featur
 that users call.
 
 The states are "new", "starting", "running", "stopping" and "stopped"; a start that is being aborted is "giving up". A
-node starts only once. It is "running" before `start` returns, so that lifespans can already use it.
+node starts only once. It is "running" before `start` returns, so that lifespans can already use it. So `_starting`, not
+the state, tells whether a start is in progress.
+
+Every end of a node passes through `_tear_down`, which runs the `_closers` that the start has added:
+
+- A start that fails tears down in the caller's task.
+- A stop during the start sets "giving up", and cancels that task. `start` tears down, and raises an `fdn.Error` in
+  place of the cancellation.
+- A later stop runs in the one task `_stopping`. It drains, exits the lifespans and leaves the cluster while the state
+  is still "running". Only the teardown is "stopping".
+- A node whose identity another process uses (`_conflict`) neither drains nor leaves. It only tears down.
 """
 
 import asyncio

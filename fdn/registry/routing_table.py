@@ -2,10 +2,17 @@
 
 A *target* is a callable name: a function service, or one method of a service. A *route* holds the nodes among which the
 calls of a target are balanced. Updates are incremental: a change of one member touches only that member's instances,
-and the routes to them.
+and the routes to them. Each kind of cached route has its own rule:
+
+- A plain route, in `routes`, is rebuilt at once when a change `_affects_routes`.
+- A route for `TARGET@NODE`, also in `routes`, is dropped when that member's status or services change.
+- A route with a match, in `_matching`, is dropped at any change of one of the target's instances.
+
+`fdn.registry.announcer` may delay this node's own changes, to publish them together. Until then they are *unpublished*:
+they override this node's record in each view, so that local callers see them at once.
 
 A draining node gets no calls from other nodes. It still calls its own services where no other instance is ready,
-because its running work could not finish otherwise.
+because its running work could not finish otherwise. Those services are its *last resorts*.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -3,6 +3,14 @@
 Without it, each call of a full queue would start just before its deadline, and no reply would be in time. A method
 counts as overloaded for `OVERLOAD_S` after a call has missed its deadline. Otherwise nothing is refused. A call's
 *budget* is its timeout.
+
+Under overload, a call needs time for its run and for the transit of its reply:
+
+- A call that has waited for `WAITED_SHARE` of its budget must have time for a slow recent run.
+- A call that has hardly waited needs time only for the fastest recent run.
+
+A refusal prolongs the overload only if the call has waited for `_MISSED_SHARE` of its budget. Otherwise refusals alone
+could keep the method overloaded.
 """
 
 import collections
@@ -53,7 +61,7 @@ class CallAdmission:
         has_waited = left_s < (1 - WAITED_SHARE) * budget_s
         if left_s >= (usual_s if has_waited else fastest_s) + _reply_s(budget_s):
             return False
-        if left_s < (1 - _MISSED_SHARE) * budget_s:  # a refusal alone must not prolong the refusals
+        if left_s < (1 - _MISSED_SHARE) * budget_s:
             self.on_missed(now)
         return True
 

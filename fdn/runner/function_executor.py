@@ -254,9 +254,13 @@ class FunctionExecutor:
     ) -> Any:
         """Wait for a thread's result. At a timeout or cancellation, abandon the thread, and interrupt it if needed.
 
+        - If the caller supplies no slots (`limits.holding`), the thread is left to finish, and the error is raised at
+          once.
+        - Otherwise the thread is interrupted: an exception is raised in it at its next Python instruction. A
+          cancellation then waits until the thread has ended. A timeout waits at most `GRACE_S`.
+
         `fdn.runner.wait_location` reads the parameter `call` by its name.
         """
-        # Only a run whose caller supplies the slots is interrupted; any other thread is left to finish.
         must_stop = limits.holding is not None
         try:
             await asyncio.wait([call.ended], timeout=limits.timeout_s)

@@ -81,6 +81,16 @@ class Slots:
 class HeldSlots:
     """The slots that one run holds or has lent, and the run's clock.
 
+    Each of the run's slots is in one of three states, and `release` undoes the count of each:
+
+    - Held: it is in `_held`, and counts in `Slots.taken`.
+    - Lent: it is in `_lent`, and counts in `Slots.lent`. A `lend` block lends each held slot whose `lent_max` allows
+      it.
+    - Being reclaimed from a strict limit: it is in neither list, and the clock pauses. `_reclaim` releases it if the
+      run has ended meanwhile.
+
+    Several `lend` blocks may be open at once. Only the end of the last one reclaims the slots.
+
     Args:
         on_wait: Called on the loop when the run begins to wait for another task.
 

@@ -26,6 +26,13 @@ class _Interrupted(BaseException):
 class ThreadRun:
     """One call of a function on a thread. Create it on the loop, and call it once on the thread.
 
+    The thread goes on to run other calls, so an interrupt must hit only this one. `_lock` orders it against the call:
+
+    - Before the call has begun, the interrupt makes the thread skip it.
+    - While `thread` is set, the first interrupt raises `_Interrupted` in that thread. If the function returns before
+      that exception is delivered, `_absorb_interrupt` consumes it.
+    - After the call, an interrupt has no effect.
+
     Attributes:
         ended: Resolves when the call has really ended.
         context: The context of the call.

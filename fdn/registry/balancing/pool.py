@@ -1,6 +1,16 @@
 """The load balancing pool of one service: the state of its instances, and the choice among them.
 
 The module does no I/O. Its driver, `fdn.registry.balancing.load_balancer`, supplies the time and the outcomes of calls.
+Two fields of a `Backend` give its state:
+
+- In: `ejections` is 0. After each failure, `fdn.registry.balancing.outliers.ejected_s` decides whether it goes out, and
+  for how long.
+- Out (ejected): `ejected_until` is set. When that time has passed, the instance goes on trial.
+- On trial: `ejections` is not 0, but `ejected_until` is. The instance gets one call at a time. A success brings it in,
+  and a failure may eject it again.
+
+No timer runs. Each choice first advances the pool if `next_change_at` has passed. Pickers cache their eligible
+instances, so every change of state must call `_changed`.
 """
 
 import dataclasses

@@ -1,8 +1,16 @@
 """A caller's concurrency limit for one service, by additive increase and multiplicative decrease (AIMD). Pure.
 
-The limit starts at its upper bound, so a healthy service never meets it. As in TCP, one round of attempts lowers it at
-most once. The congestion signal is absolute: an attempt was refused, timed out, or used more than half of its time
-limit. A slow reply counts only if it also took more than twice as long as the fastest one.
+The limit starts at its upper bound, so a healthy service never meets it. The congestion signal is absolute. A reply is
+*late* if it used more than half of its time limit, and took more than twice as long as the fastest reply. Each attempt
+has one of these effects:
+
+- A refusal or a timeout halves the limit.
+- A late reply lowers the limit by a fifth. At the lower bound, its duration becomes the fastest reply instead.
+- A reply within a quarter of its time limit raises the limit by 1.
+- Any other reply raises it by `1 / limit`, but only while at least half of the limit is in use.
+
+A decrease starts from the calls in flight, if they are fewer than the limit. As in TCP, one round of attempts lowers
+the limit at most once: an attempt that began before the last decrease cannot lower it again.
 """
 
 import math

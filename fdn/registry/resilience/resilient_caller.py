@@ -225,7 +225,17 @@ class ResilientCaller:
         return self._members
 
     async def _with_retries(self, call: _Call, retry: Retry | None) -> Any:
-        """Retry until there is a reply, or no further attempt is allowed."""
+        """Retry until there is a reply, or no further attempt is allowed.
+
+        If a request never reached its instance, an untried instance gets it at once, and no retry is counted. Any other
+        error is retried only if all of these hold:
+
+        1. A retry is left.
+        2. `may_retry` accepts the error. An attempt that may have run needs `may_run_twice`.
+        3. The backoff, and the time that the error says a retry needs, end before the deadline.
+        4. The retry budget grants it. An attempt that this node abandoned because its target became suspect needs no
+           budget.
+        """
         safeguard, policy = call.guarded.safeguard, call.guarded.safeguard.policy
         # The arguments are the number of retries, the initial backoff, and the longest backoff in seconds.
         tries = retry or Retry(policy.retries, policy.retry_pause_s, max(1.0, policy.retry_pause_s))
@@ -242,7 +252,7 @@ class ResilientCaller:
             except Error as error:
                 now = self._now()
                 if not error.node and len(call.tried) > before and was_not_begun(error, "") and self._has_untried(call):
-                    continue  # the request never reached the instance, so another is tried without counting a retry
+                    continue
                 failed_attempts += 1
                 # `tries.attempts` is the number of retries after the first attempt.
                 if failed_attempts > tries.attempts or not may_retry(
@@ -252,8 +262,6 @@ class ResilientCaller:
                 backoff_s = tries.pause(failed_attempts, self._caller.rng)
                 if now + backoff_s + retry_needs_s(error) >= call.deadline_at:
                     raise
-                # Each retry needs the retry budget, unless this node abandoned the attempt because its target became
-                # suspect.
                 if not (error.facts.get("abandoned") and not error.node) and not safeguard.take_retry(now):
                     raise
             safeguard.n_retried += 1

@@ -8,7 +8,16 @@ The node synchronises when the references change, when a clock steps, and once a
 Between two synchronisations it ignores a step of its own wall clock, and extrapolates from the monotonic clock. A
 *step* is a sudden change of a machine's wall clock; a *jump* is a sudden change of the cluster's time.
 
-All clocks are kept as offsets from the monotonic clock, because an offset stays valid while time passes.
+A node that sees no other reference is *alone*, and follows its own wall clock with its steps, in these cases:
+
+- It is the only voter.
+- It knows no bootstrapped cluster, and no other current member can hold state.
+- It has no confirmed time to keep.
+
+Otherwise it keeps its confirmed time, because the absent references may return.
+
+All clocks are kept as offsets from the monotonic clock, because an offset stays valid while time passes. The cluster's
+time is the monotonic clock plus both `_offsets`. They form one tuple, so that any thread reads a consistent pair.
 """
 
 import asyncio
