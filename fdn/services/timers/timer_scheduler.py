@@ -3,10 +3,17 @@
 A timer never overlaps with itself: runs that fall due during a run are skipped and counted. A run that raises is logged
 and counted, and the next run starts as scheduled.
 
-Interval timers follow the event loop's monotonic clock. Cron timers follow the wall clock, and cope with its being set.
+Interval timers follow the event loop's monotonic clock. Cron timers follow the wall clock. If that is set back by less
+than an hour, a job at a fixed time keeps its due time, and so repeats no run. After any other step back of at least
+`_STEP_S`, the timer plans from the new time.
 
 A *singleton* timer runs only on its *holder*: the node that has won its election, and holds its lease. It may store its
-progress, so that a successor catches up on a missed run.
+progress, so that a successor catches up on a missed run. Every node schedules such a timer, and decides when a run is
+due:
+
+- If `may_run` is true, the run starts.
+- If only `may_wait` is true, the node holds the lease, but cannot rely on it now. The run waits.
+- Otherwise this node drops the run, and plans the next one.
 """
 
 import asyncio

@@ -4,6 +4,16 @@ A *symptom* is a reason to keep a trace, such as a slow or failed call. The trac
 *rings*: in-memory buffers of recent spans, which soon overwrite them. A background task therefore fetches them
 promptly, following each span's peer from node to node. It fetches again later, because spans that are still running are
 not in a ring yet.
+
+The call that begins a trace has no trace id in its caller's record. Only the call id links that record to the
+handler's, so a search key is a trace id or a call id. `_keep` names a symptom's trace by the first of these that
+exists:
+
+- The symptom's own trace id.
+- The trace id in the handler's record of the symptom's call.
+- An id that is derived from the call id, or a random id without a call.
+
+A trace that is stored under a derived id keeps that id, even if a later fetch finds the real one.
 """
 
 import asyncio
@@ -159,8 +169,6 @@ class TracesPart(Part):
         traces, _ = await self._fetch(keys, nodes, ClusterQuery(timeout_s=1.0), kept=False)
         begun = {record.call_id: trace_id for trace_id, records in traces.items() for record in _roots(records)}
         for (fetches, symptom), mine in zip(batch, own, strict=True):
-            # A call that begins a trace gets the trace id from its handler's record. Without that record, the id is
-            # derived from the call id.
             call_id = mine[0].call_id if mine else 0
             unnamed = f"{call_id:016x}"[::-1] * 2 if call_id else new_trace().hex()
             trace_id = symptom.trace_id.hex() or begun.get(call_id) or unnamed

@@ -96,8 +96,13 @@ def compare_measurements(
 ) -> TuningVerdict:
     """Compare throughput, latency and failures before and after a change.
 
-    The gain is that of the most frequent kind of work that has clearly gained. It is 0 if any kind of work has got
-    worse.
+    Each kind of work with enough operations is compared, the most frequent first. The first of these verdicts applies:
+
+    - Worse, with a gain of 0: some kind fails more often, or has lost `gain_min` in throughput or latency.
+    - A gain: that of the first kind that has gained `gain_min`. This needs more operations and more agreeing samples
+      than a loss.
+    - Inconclusive: some kind's medians show a large gain, but too many single samples contradict it.
+    - No clear gain.
     """
     best = TuningVerdict(0.0, "no clear gain")
     for name, total in _counts(before).most_common():

@@ -31,13 +31,18 @@ class RefusedCalls:
         self._counts = collections.Counter[object]()
 
     def add(self, task: "asyncio.Task[Any]", now: float) -> "list[asyncio.Task[Any]]":
-        """Count one refused operation of the running task, and return the tasks that must be abandoned."""
+        """Count one refused operation of the running task, and return the tasks that must be abandoned.
+
+        - A task that loops is abandoned alone: after `_REFUSALS_MAX` operations, or at a repeated one when it is
+          overdue.
+        - A loop may also start a new task for each call. That shows as an overdue first operation, or as too many
+          calling tasks. The loop's own task is unknown, so each task with a pending cancellation is abandoned too.
+        """
         self._counts[task] += 1
         # Code that still handles an exception may be a slow clean-up, and so is never overdue.
         is_overdue = now - self._began_at > _REFUSALS_S_MAX and sys.exception() is None
         if self._counts[task] > (1 if is_overdue else _REFUSALS_MAX):
             return [task]
-        # The second condition detects a loop that starts a new task for each call.
         if is_overdue or len(self._counts) > _REFUSALS_MAX * (1 + len(self._tasks)):
             return [task, *(it for it in self._tasks if it.cancelling())]
         return []

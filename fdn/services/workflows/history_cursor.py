@@ -188,7 +188,13 @@ class FlowCursor:
     def mismatch(self, call: Call, *, is_inserted: bool, is_admitted: bool) -> str:
         """Return why a new call may repeat the effect of a stored one, or an empty string.
 
-        Call it at the end of a rehearsal, when all entries that the code can match are matched.
+        Call it at the end of a rehearsal, when all entries that the code can match are matched. It finds four changes,
+        in this order:
+
+        - An unmatched entry has the call's name, but another kind, race branch, function or arguments.
+        - An unmatched entry has the call's arguments, and seems to be the call under an earlier name.
+        - The call is inserted, and an equal call has taken an entry that may belong to either of them.
+        - The code skips a marker, and also an entry that is neither a signal nor a marker.
 
         Args:
             call: The call that has no entry.
@@ -227,7 +233,13 @@ class FlowCursor:
     def early_end_reason(self, *, restarts: bool, continues: bool = False) -> str:
         """Return why the code must not end here, or an empty string.
 
-        An early end could drop a signal, leave an effect without its follow-up or its undo, or repeat a step.
+        An early end could drop a signal, leave an effect without its follow-up or its undo, or repeat a step. Only a
+        skipped entry that has succeeded counts, or an open child with an undo. It forbids the end in these cases:
+
+        - It is a signal, and the code restarts or has called a signal of that name.
+        - It is any other entry whose operation the code has called too, and the code restarts.
+        - It is a step or a child outside a lost branch, and the code also skips an open entry.
+        - It is such a step or child with an undo, and the code receives no later outcome.
 
         Args:
             restarts: Whether the code ends with `flow.restart`.
