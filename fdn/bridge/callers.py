@@ -6,6 +6,15 @@ DEALER that puts an id into the envelope gets each reply at once.
 
 A request takes one of `concurrency` *slots* from its start until its reply is sent. The bridge reads further requests
 into a bounded read-ahead queue. So a busy socket delays neither a lock's release nor a heartbeat.
+
+A request passes four steps, and each counter that one step raises is lowered by a later one:
+
+1. `_admit` adds it to `_ahead_bytes`. A request that finds a free slot and no waiting request usually skips this step.
+2. `_start` takes its slot, and adds a large request to `_running_bytes`.
+3. `_on_replied` frees the running bytes, and the body.
+4. `_send_replies` frees the slot and the read-ahead bytes, once the earlier replies of its envelope are sent.
+
+With `concurrency=1`, each program's requests run one at a time, even the lock and barrier requests that take no slot.
 """
 
 import asyncio

@@ -4,6 +4,15 @@ The bridge acknowledges an event only when it is *safe*: a stop of the bridge ca
 `fdn.bridge.handover` tracks an event until then, which is costly. So over TCP, a small event counts as safe as soon as
 it is in ZeroMQ's queue. That holds because the queue is short and the kernel buffers are small. At a stop, the bridge
 enlarges the buffers, which then take the rest of the queue.
+
+An event is *watched*, which means tracked, in three cases:
+
+- It exceeds `_SMALL_BYTES`.
+- Another watched event is pending, so ZeroMQ's queue may hold more than the enlarged buffers take.
+- The socket has an ipc address, where libzmq discards the unread bytes of a closed connection.
+
+A subscription limits only the number of unacknowledged events. To limit their bytes, the member closes its subscription
+when `_held_bytes` reaches `queue_bytes_max`, and subscribes again below half of that.
 """
 
 import asyncio
@@ -92,7 +101,6 @@ class DurableMember:
             for descriptor, _ in new:
                 socket.connections.set_send_buffer(descriptor, BUFFER_BYTES)
         size = sum(map(len, frames)) + _FRAME_BYTES * len(frames)
-        # A watched event is tracked by the handover until it is safe.
         is_watched = size > _SMALL_BYTES or self._watched > 0 or self._handover.has_ipc
         # The fast path: send an unwatched event directly, unless earlier events wait. `send` returns 0 on success.
         if not (is_watched or self._handlers or socket.send(frames)):
@@ -119,5 +127,6 @@ class DurableMember:
 
     def _hold(self, size: int) -> None:
         self._held_bytes += size
+        # Wake `feed` only where one of its two thresholds, the limit or half of it, may have been crossed.
         if 2 * (self._held_bytes + abs(size)) >= self._socket.queue_bytes_max:
             self._socket.changed.set()

@@ -12,7 +12,16 @@ ZeroMQ does not report which connection got an event. So an event waits until ea
 (`SendState.is_clear`). Only a connection that was blocked since before the event's send is exempt, so that a stalled
 PULL does not stop the others.
 
-The work proceeds in *rounds*: send some events, then check the connections.
+The work proceeds in *rounds*: send some events, then check the connections. A watched event moves from `_unsent` into
+ZeroMQ's queue, then to `_released` if it needs proof, and is then safe. A disconnection that may have discarded it
+returns it to `_unsent`, so a program may get it twice.
+
+Where the socket has several connections, one that is not clear goes through these states:
+
+1. *Stalled*: it is full, and its send state was equal before and after a barrier. It gets an entry in `_stalls`.
+2. *Blocked*: its state has stayed the same while the socket sent as many events as it has connections.
+
+Any change of its send state ends the stall.
 """
 
 import asyncio

@@ -2,6 +2,17 @@
 
 These sockets have no replies, so the bridge counts and logs each message that it cannot pass on. While the cluster is
 slow, the bridge stops reading, and a PUSH then blocks. A PUSH also waits for an absent receiver, and for a full PULL.
+
+Tasks and durable events are stored one by one, with retries. Other messages are only handed to the client, and stay
+*unconfirmed* until a flush, about once a second, decides how they are counted.
+
+A PUSH sends such messages in *windows*, each bounded in bytes and time. Before each window, it polls the receivers
+(`fdn.bridge.receivers`):
+
+- If the receivers have capacity, or are unknown, the window opens.
+- If there are receivers without capacity, the PUSH waits without a time limit.
+- If there is no receiver, the PUSH waits for the client's timeout, and then sets `_has_no_receiver`. While that is set,
+  windows open without a wait, and their messages count as dropped or unknown.
 """
 
 import asyncio

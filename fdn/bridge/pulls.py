@@ -3,6 +3,16 @@
 A PULL that falls behind also subscribes in its *full group*, which makes the PUSHes wait (`fdn.bridge.receivers`). It
 leaves its own group while another member has capacity, as ZeroMQ skips a full peer. It leaves by draining its
 subscription, so no event in flight is lost.
+
+`_send_all` sets `_is_full` when ZeroMQ refuses an event or the backlog reaches `_BACKLOG_MAX`, and clears it when the
+backlog is empty. `_control_membership` runs beside it, and moves the member through three states:
+
+1. In its group only. It moves on when it is full, its PULL has left, or the bridge stops.
+2. In both groups. It returns to state 1 when the PULL has caught up. It moves on when another member has capacity, or
+   `_LINGER_S` after the PULL's departure or the stop.
+3. Out of its group, and sending the backlog. While the group has no member, it stays in the full group.
+
+`feed` returns when that backlog is sent, and `feed_pulls` then begins a new membership.
 """
 
 import asyncio

@@ -4,6 +4,14 @@ The name is offered exactly while a program can accept a request. A request keep
 failure, even after its caller has left. So stale requests cannot pile up, and a late reply is never matched with
 another request.
 
+A reply finds its request in one of three ways:
+
+- By id, with `envelope=id`, which is the default for a REP. Only this way allows several open requests.
+- By order: without ids, a reply on the socket's own connection belongs to the last request sent there. A disconnection
+  with an open request ends all connections, so that a late reply cannot reach the next request.
+- By connection: once a reply shows that the dialled program is a ROUTER, each request without an id gets its own
+  connection. See `fdn.bridge.request_connections`.
+
 ZeroMQ does not report which connection got a request. The end of a connection therefore fails each request that the
 connection may have got, unless another program replies within `_GRACE_S`.
 """
@@ -75,8 +83,6 @@ class _Repliers:
         # The loop time of the last reply from any program.
         self._replied_at = 0.0
         self._shedder = LoadShedder()
-        # Without ids, only a ROUTER's first request uses the socket's own connection. Each later one gets a new
-        # connection.
         self._connections = RequestConnections(socket, self._on_reply)
         # Whether the bridge dials, and a reply has shown the program to be a ROUTER. See `_send`.
         self._is_router = False

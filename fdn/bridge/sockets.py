@@ -8,6 +8,12 @@ The bridge reads only while it has capacity, and ZeroMQ's high-water marks bound
 
 ZeroMQ discards a connection's queue when the connection ends. So a queued message counts as sent only once no
 connection is *congested*, which means that its kernel buffer is full.
+
+The caller of `send` raises `queued`, and this module moves each such message to a final counter of `BridgeEnd`:
+
+- To `sent`, if the message has been queued for `_SETTLE_S`, and `_settle` finds no congested connection.
+- To `unknown`, with all queued messages, if a congested connection ends, `send_lossily` has skipped a SUB, or the
+  socket closes.
 """
 
 import asyncio

@@ -1,11 +1,22 @@
 """The calling side of calls and casts: it chooses a node, sends the request, and awaits the reply.
 
-A node that cannot be dialled has certainly not received the request, so the next node is tried at once. A call that may
-have run is retried only if its caller passed a `Retry`.
+A node that cannot be dialled has certainly not received the request, so the next node is tried at once.
+`fdn.calls.pending_calls` matches replies to calls, and `fdn.calls.stream_calls` has the streaming calls.
 
-`cast` and `call` are hot paths, and inline their common cases. Consecutive casts to one node are appended to an *open
-run*: one RUN frame that the connection has not sent yet. `fdn.calls.pending_calls` matches replies to calls, and
-`fdn.calls.stream_calls` has the streaming calls.
+A failed attempt of a call is retried in three cases:
+
+- A stopping node has not begun the call, and an untried node remains. This retry is immediate.
+- `OpenAttempts` has abandoned the attempt, which needs a `Retry` with a retry left. This retry is immediate too.
+- `RetryDecider` allows it, and the deadline leaves time. A call that may have run needs its caller's `Retry` for that.
+
+`cast` and `call` are hot paths, and inline their common cases. Each must keep the effect of the code that it copies:
+
+- Consecutive casts to one node are appended to an *open run*: one RUN frame that the connection has not sent yet. This
+  copies `OpenRun.add`. Any other message on that connection closes the run, which keeps the order. Appended casts are
+  not counted yet, so call `_count_run` before reading the counters, and `_leave_run` before replacing the run.
+- A small call on an open link copies `PendingCalls._send_call`: it checks `calls.in_flight_max`, and makes the same
+  entry in `_pending` and in its deadline's bucket. The first call of a tick finds no bucket, and takes the general
+  path.
 
 A *cast* is a one-way message. A `Route` lists the nodes that offer a target: `route.to` is the target on the wire, and
 `route.only` is its node if it has just one. The *scope* holds the current task's deadline, trace and headers. An

@@ -67,11 +67,19 @@ _WINDOW: Final = int(MetaKey.WINDOW)
 
 
 class _ForwardedJob(SwitchedCall, eq=False):
-    """A job that has left the mailbox. It waits for a client, has been sent to its `provider`, or has a `task`.
+    """A job that has left the mailbox. It stays in `ClientJobs._running` until it ends, and is in one of three states.
+
+    - Unsent: it is in `ClientJobs._unsent`, and waits for a client.
+    - Switched: a call has been sent to its `provider`, and is in the switch's table. A cast ends when it is sent.
+    - Promoted, from either state: its `task` continues it with `ServingClients.relay`.
+
+    While `provider` is set, the job holds the slot that `ServingClients.acquire` has taken. `_send` returns the slot of
+    a cast, and `on_reply` that of a switched call. A task passes it to `relay`, or releases it if it never ran.
 
     Attributes:
         jobs: The mailbox that it belongs to.
-        job: The dispatcher's job. None for a call of this node's gateway, until `ensure_job` creates it.
+        job: The dispatcher's job, and the key in `_running`. None for a call of this node's gateway, which is its own
+            key until `ensure_job` creates the job.
         local: The gateway's call, while `job` is None.
     """
 

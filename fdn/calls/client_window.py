@@ -5,7 +5,13 @@ its handler has taken the messages before it, so a returned mark is a cumulative
 sizes, and a small message costs next to nothing. A client always reads its connection, so a closed window delays no
 other subscription or service.
 
-The node also queries the client for a *holdup*: a running handler that blocks queued messages.
+The window closes only when a mark is due. So a closed window always has a mark on its way, whose return can reopen it.
+
+The node also queries the client for a *holdup*: a running handler that blocks queued messages. `holdup` never waits, so
+each call judges the reply to the previous query:
+
+- The client has replied: its report counts if the holdup has lasted `LASTING_S`.
+- The client has not replied: it counts as blocked, and the node estimates the waiting messages from those it has sent.
 """
 
 import asyncio

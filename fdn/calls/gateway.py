@@ -4,15 +4,19 @@ The node sends a client's CALL or CAST as its own, with the same load balancing,
 and headers. Payloads and stream items are not decoded. Each stream stays within the windows of both sides.
 
 A simple message is *switched*: it is sent at once, without a task. See `fdn.calls.switch`. Streams, retries, send
-options, observers and full links need the *general path*, which uses tasks.
+options, observers and full links need the *general path*, which uses tasks. `promote` moves a switched call to the
+general path, and only there can it be cancelled or awaited.
 
-A cast that cannot be sent at once waits in its flow's queue, without a timeout: see `fdn.calls.flow_queues`. The node
-logs a cast that it must drop. It sends no ERROR, because that would make `flush` raise in released clients. A call on
-the general path has its own task, for its deadline and its cancellation. That task waits behind the queued casts of the
-same flow.
+A *flow* is one client's traffic to one receiver. A cast that cannot be sent at once waits in its flow's queue, without
+a timeout: see `fdn.calls.flow_queues`. The node logs a cast that it must drop. It sends no ERROR, because that would
+make `flush` raise in released clients. A call on the general path has its own task, for its deadline and its
+cancellation. That task waits behind the queued casts of the same flow.
 
 A call belongs to the session on which it arrived, and not to the client's id. A client chooses its own id, so two
-clients may have the same id.
+clients may have the same id. Quotas also apply to the session's *owner*: the client's key, or without keys its id.
+
+`forward` counts each accepted call in `_in_flight`, `_by_owner` and `_by_client`. `_forget` must undo that exactly
+once: in `forward_reply` or `forward_refusal` for a switched call, and otherwise when the call's task ends.
 """
 
 import asyncio
