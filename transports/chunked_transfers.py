@@ -119,6 +119,16 @@ class TransferChunk(NamedTuple):
 class TransferScheduler:
     """The outgoing transfers of one connection, and the scheduling of their chunks.
 
+    A transfer passes through these states:
+
+    1. Waiting. It begins when no earlier message with one of its order keys waits, and the bulk window and
+       `transfers_active_max` allow it. Its whole size then counts against the window, which it may overshoot.
+    2. Active. Its chunks leave, and then its end, once `Transfer.may_end` allows that.
+    3. Ended. Only its envelope is remembered, for a late refusal.
+
+    `drop` aborts a waiting or active transfer. `_next_group` takes a transfer to its end in one step, so it must repeat
+    the order and window checks of both states.
+
     Args:
         limits: The chunk size, the pacing, and the limits on transfers.
 

@@ -63,6 +63,23 @@ class SendQueue(SendQueueDrain):
 
     The transport calls `_resume` whenever the network starts to accept frames, including the first time. It calls
     `_end` when the connection is over. This class also handles closing, because queued messages may linger.
+
+    While no transfer is open, `send` appends a message that fits straight to the open batch. Other messages that need
+    credit go through `_queue`, where the first matching case applies:
+
+    1. The message needs chunking, and becomes a transfer.
+    2. It shares an order key with a transfer or a follower, and becomes a follower.
+    3. It has a rank, and enters the priority queue.
+    4. It is larger than a batch. It is joined if it qualifies, and otherwise gets a batch of its own.
+    5. It enters the open batch.
+
+    Invariants:
+
+    - `_messages_queued` and `_bytes_queued` cover the sealed and exempt batches, the priority queue and the followers.
+      They omit the open batch and the transfers. `_count` raises them, and the base class lowers them when a batch
+      leaves. Code that removes a follower lowers them itself.
+    - The open run is the last envelope of the open batch. Call `_end_run` before appending to that batch, or later
+      casts would overtake the new envelope.
     """
 
     def send(self, envelope: Envelope, deadline_at: float = 0.0, on_expired: OnExpired | None = None) -> None:

@@ -173,6 +173,14 @@ class _Incoming:
 class Reassembly:
     """Reassembles the chunked transfers of one peer on one connection.
 
+    Each transfer's announced total is counted in two places, and must be returned to both exactly once:
+
+    - The pool: `_begin` reserves the total. `consumed`, `_drop` or `close` releases it.
+    - The bulk window: `_begin` adds the total to `_begun`. `consumed`, `_drop` or a refusal adds it to `_consumed`,
+      from which the next grant follows. A missed path would shrink the peer's window for good.
+
+    So the caller must pass the size of every `Assembled` to `consumed`. `close` does not release those messages.
+
     Args:
         pool: The memory that all peers share.
         limits: The limits on transfers, and the size of the bulk window.

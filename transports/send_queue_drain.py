@@ -103,6 +103,13 @@ class SendQueueDrain(abc.ABC):
 
     `_writable` is true while the network accepts frames. `_flushing` guards `_flush` against re-entry. `_ended` is
     final. `full` tells senders to wait for capacity.
+
+    `_deferred` and `_pass_ends` say who flushes an ordinary message:
+
+    - Neither is set: the connection is idle, and the sender calls `_begin_pass`. After a lone message it is still idle.
+    - Both are set: the sender only appends, and the scheduled `_end_pass` flushes.
+    - Only `_deferred` is set: credit or the network is lacking, and `grant` or `_resume` flushes. A new connection
+      starts in this state.
     """
 
     # The hot attributes. A transport adds its own, and an instance dict with more than 30 attributes is slow.
