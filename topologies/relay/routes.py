@@ -147,7 +147,8 @@ class _Target:
     """The routing state for one member.
 
     A target is tracked while this node uses it, or until `requested_until`. Its direct route is *cut* if a wanted link
-    is not open. It is *down* if it is cut, a connection has failed, or `missed_max` probes in a row are lost.
+    is not open. It is *down* if it is cut, a connection has failed, or `missed_max` probes in a row are lost. While all
+    members are slow, only a cut makes a direct route in use count as down.
 
     Attributes:
         direct: The measurements of the direct route.

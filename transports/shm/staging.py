@@ -50,6 +50,15 @@ _position = msgspec.msgpack.Decoder(tuple[int, list[int]])
 class StagingWriter:
     """The sender's side of one area.
 
+    The area is a sparse file of `_BLOCKS` blocks. Each block after the header is in one of these states:
+
+    1. Without pages. `_allocate_pages` backs it, and charges the node's `StagingBudget`.
+    2. Backed and free. `stage` takes it, or `_free_pages` returns its pages and refunds the budget.
+    3. Taken by a message. The receiver releases the message by setting the header's flag of its first block.
+    4. Released. `_reclaim` clears the flag, and the message's blocks are free again.
+
+    `try_reserve` takes no block. It only remembers a backed gap for the next `stage`.
+
     Args:
         port: The port that the connection dialled. A listener behind a proxy has another port, and declines.
 
