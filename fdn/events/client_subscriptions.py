@@ -7,8 +7,15 @@ next forwarded event carries the number of dropped events.
 A burst of large events fills both stages before any client could handle it. Publishers therefore wait for a limited
 grace period, as long as the client makes progress.
 
-Consecutive events without meta travel in one RUN envelope (a *run*), if the client has that feature. A run that a
-client publishes bypasses the queue of each subscribing client whose queue is empty.
+`_forward` sends in three ways:
+
+- One event in an EVENT envelope. Only this form carries a receipt number, a series or a count of dropped events.
+- Consecutive queued events in one RUN envelope (a *run*), if the client has that feature. They share their subject,
+  origin and headers, and have no other meta.
+- A run that a client has published, past the queue (`pass_on`). It must not overtake anything, so no event may be
+  queued or waiting, and no drop unreported.
+
+Each way must report its bytes and events to `window.on_sent`.
 """
 
 import asyncio

@@ -9,6 +9,14 @@ there it is stored in a durable stream, or enters the *flow* (the ordered queue 
 see `fdn.events.flows`. In a flow it waits without a timeout. A waiting event keeps its *ticket*, the client's
 flow-control credit. `NoTicket` marks an event that was sent without credit.
 
+The head of the intake queue takes the first path that accepts it. No path may overtake the client's earlier events.
+
+1. `ClientRuns.take` stores consecutive events of one durable stream in one step.
+2. `_try_forward` sends an event or a run at once, if it needs no ACK and has no deadline.
+3. `_begin_storing` starts a task for an event that has a stream or a deduplication id.
+4. An event that requests acknowledged delivery enters the flow `_ACKNOWLEDGED`.
+5. Any other event is published at most once.
+
 A nonzero `id` in the envelope requests an ACK. For an event that a stream stores, the deadline limits only the wait for
 the ACK, because clients derive it from their timeout.
 """

@@ -7,6 +7,17 @@ at a time.
 Waiting events stay in the subscription's bounded queue, where the overflow policy applies to them. The workers' own
 queue gets one empty `_EventJob` for each event, and a worker fills it from the subscription's queue when it starts the
 job.
+
+An event that has left the queue is running, is held back behind its key, or waits as a filled job for a worker.
+`_unfinished` counts these events, and `busy` and `drain` rely on it. `_take` adds 1, and exactly one of these subtracts
+it:
+
+- `_end`, after the handler's run.
+- `_begin`, if no handler runs: the event is revoked, expired or invalid.
+- `_take_in_order`, if the event has no valid key, or replaces a held event of its series.
+- `_drop_taken`, when the subscription closes.
+
+With `_order`, the first two must go through `_finish`, which frees the key for its next event.
 """
 
 import asyncio
@@ -394,7 +405,7 @@ class HandledSubscription(Subscription[Any]):
             return
         following = self._order.done(job.key)
         if following is not None:
-            self._workers.put(following)  # after `stop_accepting`, no event is held back, so this line is not reached
+            self._workers.put(following)  # `_drop_taken` clears `_order`, so no job is put after `stop_accepting`
         self._on_more()
 
     def _retried(self, job: _EventJob, delivery: Delivery, scope: Scope) -> Coroutine[Any, Any, Any]:

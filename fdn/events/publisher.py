@@ -1,9 +1,17 @@
 """The sending side of at-most-once events: from `node.publish` to every subscribing node, this one included.
 
-`Publisher.publish` is the hot path. It sends without a coroutine when the route is cached and all links have capacity.
-Every other event takes `_send_to_all`, which makes one `_SendTarget` for each receiving node, and waits for the slow
-ones concurrently. An event for a durable stream passes `StreamGate` first. Acknowledged delivery is in
-`fdn.events.delivery`.
+An event takes one of three paths:
+
+- `Publisher.publish` is the hot path. It sends without a coroutine when the route is cached and all links have
+  capacity.
+- `try_forward` does the same for a client's events, and also serves this node's subscriptions.
+- Every other event takes `_send_to_all`, which makes one `_SendTarget` for each receiving node, and waits for the slow
+  ones concurrently.
+
+The two fast paths check every receiver before they send to any, so that the fallback sends no duplicate. All three must
+respect allowances, and count in `published` and `sent`.
+
+An event for a durable stream passes `StreamGate` first. Acknowledged delivery is in `fdn.events.delivery`.
 
 Terms:
 

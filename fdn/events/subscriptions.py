@@ -4,6 +4,15 @@
 
 A *receipt* tracks an at-least-once event until it is handled, or given back for redelivery. A *series* is the events
 with one `latest=` name, of which only the newest stays queued. A *holdup* is a reader that blocks publishers.
+
+Several tasks may read one subscription, so `_unhandled` keeps the receipt of each task's last event. That receipt ends
+in one of three ways:
+
+- Handled: its task reads again, calls `mark_handled`, or closes without an exception. Or the task has ended normally.
+- Given back: its task has failed or was cancelled, or the subscription closes for another reason.
+- Taken over by a reader that forwards the event (`_take_receipt`).
+
+The end of a task is noticed only by the next `mark_handled`, of any task.
 """
 
 import asyncio
@@ -226,7 +235,8 @@ class Subscription(Generic[I_co]):
         queue = self._queue
         while True:
             if queue.count and not queue.full and not queue.by_series:
-                # `EventQueue.take`, inlined, because this loop is the reader's hot path.
+                # `EventQueue.take`, inlined, because this loop is the reader's hot path. The condition excludes the
+                # cases in which `take` does more: it releases credit when full, and updates the index of series.
                 item: Delivery | Dropped | Gap | None = queue.items.popleft()
                 if type(item) is Delivery:
                     queue.count -= 1

@@ -5,11 +5,16 @@ which sends the reply. A job that has expired or was cancelled in the mailbox is
 
 Invariants:
 
-- A queued job holds its ticket, which is its sender's flow-control credit. So a backlog slows the sender.
+- A queued job holds its ticket, which is its sender's flow-control credit. So a backlog slows the sender. `begin_job`,
+  `begin_switched` or `_close_workers` releases the ticket.
 - Each queued or running job counts in `_unfinished` until it ends, because `drain` waits for that number to reach zero.
+  `_finish` lowers it; `end_job` inlines that for a successful cast.
+- `_refuse` undoes both for a job that the mailbox has not taken.
+- A queued cast with `latest=` is in `latest_jobs`, where a newer cast can overwrite it. It must leave that table when
+  it begins.
 
 A *relayed* job is forwarded to a client or another cluster. A *switched* job is a relayed job that needs no worker
-task: see `fdn.calls.switch`.
+task: see `fdn.calls.switch`. `begin_switched` repeats the checks of `begin_job` for it: cancelled, revoked or expired.
 """
 
 import asyncio

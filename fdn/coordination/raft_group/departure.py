@@ -1,10 +1,14 @@
 """Gives up or passes on a node's Raft vote when the node stops gracefully.
 
-- An even number of voters tolerates no more failures than one voter fewer, so a voter of such a group gives up its
-  vote.
-- A node without `data_dir` always gives it up, because it never returns as the same member.
+A *durable* voter has a `data_dir`. The first case that applies decides:
+
 - The only voter first makes another member a voter.
-- The last voter with a `data_dir` keeps its vote, so that stored data never depends on memory alone.
+- The last durable voter keeps its vote, so that stored data never depends on memory alone. If there is exactly one
+  other voter, that one is removed, and the stored log is a majority by itself.
+- A durable voter keeps its vote if the voters are an odd number, and so are the durable ones. An even number tolerates
+  no more failures than one voter fewer.
+- Any other voter gives up its vote, if most of the other voters keep running. A node without `data_dir` never returns
+  as the same member.
 """
 
 import asyncio

@@ -10,11 +10,12 @@ Every node adopts the cluster id and the confirmed version from the others' goss
 values is an *echo*. In a huge cluster, a node holds its echo back while a log replica gossips the same values: n echoes
 would cost each of n members n updates. If the replicas die, the echoes go out, and prevent a second bootstrap.
 
-A *visitor* is a short-lived member, such as a script, that avoids a vote. Two flags decide that, in three steps:
+A *visitor* is a short-lived member, such as a script, that avoids a vote. Two flags hold the state of that decision:
 
-- `_may_be_visitor` alone: the node has no lasting purpose (`note_purpose`), but has joined no cluster.
-- Both flags: it joins a cluster, and gossips provisionally that it visits.
-- `_is_visitor` alone, or neither: the decision is final. `is_visitor` makes it once enough is known of the members.
+- `_may_be_visitor` alone: the node has no lasting purpose (`note_purpose`), but its settings join no cluster. `on_join`
+  may still make it a visitor.
+- Both flags: the node joins a cluster, and counts as a visitor for now.
+- `_is_visitor` alone, or neither: the decision is final. `on_view` makes it once enough is known of the members.
 """
 
 import asyncio

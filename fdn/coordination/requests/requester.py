@@ -10,11 +10,11 @@ the Raft log.
 
 An unfinished request is in exactly one of three places:
 
-- `_backlog`: an operation without a sequence number, because the session is missing or its window is full. It was never
-  sent.
+- `_backlog`: an operation without a sequence number, because the session is missing or its window is full. It has not
+  been applied.
 - `sent_directly`: a command whose first attempt the user's loop has sent itself. `_take_over` moves it to `_in_flight`.
-- `_in_flight`: every other request. If its `sent_to` is empty, the next `_check` sends it. Otherwise it is sent again
-  after `retry_after_s` without a reply.
+- `_in_flight`: every other request. If its `sent_to` is empty, it is sent by the next `_check` at the latest. Otherwise
+  it is sent again after `retry_after_s` without a reply.
 
 Every reserved sequence number must reach `session.end`, or the window stops moving. `_on_done` does that for the
 operations in `_in_flight`, whatever their outcome.

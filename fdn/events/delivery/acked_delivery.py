@@ -216,6 +216,8 @@ class AckedDelivery:
         copies += (((node, _EVENTS), "") for node in route.nodes if node != self._node)
         groups_here = []
         for group in route.groups:
+            # A key stays with the member that has its unhandled messages, so that they keep their order. Any other key
+            # is hashed to a member. Without a key, the publisher picks one.
             pinned = self._redelivery.pinned_destination(group.name, guarantees.key) if guarantees.key else None
             if pinned is not None:
                 copies.append((pinned, group.name))
@@ -270,6 +272,8 @@ class AckedDelivery:
         message, ends_at = await self._build_message(Kind.CAST, target, payload, guarantees, None)
         route = self._directory.route(target)
         message.to = route.to
+        # As in `publish`: the node with the key's unhandled messages, or else the key's hash, or else the route's next
+        # node.
         pinned = self._redelivery.pinned_destination(target, guarantees.key) if guarantees.key else None
         node = (
             pinned[0]
@@ -285,6 +289,7 @@ class AckedDelivery:
         if node == self._node:
             if await self._cast_locally(message, target, guarantees, ends_at):
                 return
+            # The local service has not taken the cast, so it goes to another node.
             others = tuple(each for each in self._directory.route(target).nodes if each != self._node)
             if not others:
                 raise NotFound(

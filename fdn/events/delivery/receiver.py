@@ -83,7 +83,11 @@ class ReceiverStats:
 
 
 class _Inbound:
-    """The receiver's state of one stream: its settled numbers, held messages, and refusals for the next ACK."""
+    """The receiver's state of one stream: its settled numbers, held messages, and refusals for the next ACK.
+
+    A held message is in `held`, counts in `Receiver._held`, and is in `Receiver._waiting` once for each of its
+    `waits_for`. `_stop_waiting` removes one such wait. After the last one, `_ready` takes the message out of `held`.
+    """
 
     __slots__ = ("held", "progress", "refused")
 

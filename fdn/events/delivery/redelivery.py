@@ -7,6 +7,13 @@ A copy loses its receiver when that node dies, restarts, leaves, refuses the cop
 queue group or a cast target can be rerouted. If no member can take a copy that was once acknowledged, the copy is
 *parked* for up to `delivery.member_wait_s`. Any other copy without a receiver is given up, logged, and reported as a
 `DeliveryGivenUp` fact.
+
+Between two inputs, a copy is in one of three places:
+
+- In a stream of `Sender`, until its ACK.
+- In `_copies`, from its ACK to its HANDLED, or while it is parked. It takes no space in the sender's buffer.
+  `Sender.readmit` brings it back, and returns the `Reroute` effect that reaches `_reroute`.
+- In `_local_retries`, if it was rerouted to this node and found the queue full. It still counts in the sender's buffer.
 """
 
 import asyncio

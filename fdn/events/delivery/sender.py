@@ -7,6 +7,10 @@ deadline passes.
 Invariant: a stream never reuses a number, so a receiver can drop duplicates by number. Each transmission carries the
 stream's `floor`, the lowest open number, so that the receiver skips copies that were given up or rerouted.
 
+Invariant: a copy counts in `_unacked` and `_bytes` from `submit` or `readmit` until its one `release`. A copy in a
+`Reroute` effect is in no stream, but still counts. The driver must pass it to exactly one of `redirect`,
+`accepted_locally`, `give_up` and `release`.
+
 The driver's duties:
 
 1. Check `full`, and call `submit`. While `full` is true, a submitter waits or is refused.

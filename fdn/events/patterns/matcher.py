@@ -1,10 +1,17 @@
 """The state machine that matches one pattern against events in time order. Pure, and bounded by `state_max`.
 
-A pattern's `verb` is its form: `A holds TEST`, `A N times`, `A then B` or `A without B`. Step 0 is A, and step 1 is B.
+A pattern's `verb` is its form. Step 0 is A, and step 1 is B. Each key, made of the `by` fields, has at most one open
+window:
+
+- `A holds TEST`: a passing event opens the window, and a failing one closes it. The window's end is a match.
+- `A N times`: the window slides over the key's latest events. The Nth event in it is a match, and empties it.
+- `A then B`: each A starts the window anew. A B inside it is a match.
+- `A without B`: the first A opens the window, and a B closes it. The window's end is a match.
+
 A *lasting* pattern matches a state that a later event ends: `holds`, or `A without A` (a missing heartbeat).
 
 All windows of a pattern have the same length. They therefore end in the order of their insertion, and no heap is
-needed.
+needed. A window that is extended must be removed and inserted again.
 """
 
 import collections

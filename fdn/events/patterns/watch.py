@@ -2,6 +2,13 @@
 
 A silent network partition looks like missing events. So before a timeout completes a `holds` or `without` match, the
 node pings the members. It reports no such match while it reaches at most half of them.
+
+Each tick of `PatternWatch._tick` does one of three things:
+
+- The node is cut off, or was at the last tick: events may be lost, so `PatternMatcher.interrupt` restarts or drops the
+  windows.
+- The tick is on time: all windows that have ended are closed.
+- The tick is late: events may be unread, so only the windows that ended well before the sleep are closed.
 """
 
 import asyncio
@@ -156,10 +163,9 @@ class PatternWatch:
             self._check_members(tuple(silent))
             if self.cut_off or was_cut_off:
                 matcher.interrupt(self._now())
-            elif self._now() - slept_at < 2 * _TICK_S + (_PING_S if silent else 0):  # if late, events may be unread
+            elif self._now() - slept_at < 2 * _TICK_S + (_PING_S if silent else 0):
                 self._emit(matcher.advance(now))
             else:
-                # The loop ran late, so close only the windows that ended well before this sleep.
                 self._emit(matcher.advance(slept_at - _TICK_S))
             if matcher.lost and now >= report_at:
                 report_losses(self._name, matcher)
