@@ -6,6 +6,18 @@ shows which. So a replay rehearses the function before it starts such a call, an
 A *pass* is one execution of the function. A *parked* workflow waits for other code or for an operator. A new call is
 *inserted* if stored entries follow it, and *astray* if the code has skipped the newest entries. A *dead end* is a new
 call whose branch was cancelled before the call could start.
+
+A rehearsal treats each call in one of three ways:
+
+- The call has an entry under its key, and gets the stored outcome.
+- The call *adopts* an entry with another key; see `FlowCursor.adoptable_entry`. If that entry's own call arrives later,
+  the adoption was wrong, and the adopter becomes new.
+- The call is new, and gets a *stand-in* for its result. It becomes inserted when a later call matches an entry that the
+  real pass has not reached.
+
+The rehearsal is *certain* while it follows the path of a real pass. A wrong adoption ends that. So does a stand-in,
+unless its call returns nothing and lies outside a race. `certain_mismatch` checks only the new calls up to that point,
+and `any_mismatch` also the later ones.
 """
 
 import asyncio

@@ -1,8 +1,17 @@
 """The driver of a workflow: it replays the history, records new steps, runs the undos, and suspends on a wait.
 
 The workflow's tasks queue their new calls, writes and waits here. `Replay._drive` serves those queues whenever the code
-is idle. Undos are the compensations of the saga pattern: after a failure or a cancellation, they run in the reverse
-order of their steps.
+is idle, and takes the first case that applies:
+
+- Writes are queued: store a batch.
+- The code has ended, restarts, must be undone or is to be parked: wait for the running steps, and then finish.
+- The workflow's timeout has expired: wait for the running steps with an undo, and stop the run.
+- New calls are queued: check and start them, once the cancelled steps have cleaned up.
+- Only waits are left: poll the leader. Suspend if no wait is over, and neither a step nor external work is running.
+
+Undos are the compensations of the saga pattern: after a failure or a cancellation, they run in the reverse order of
+their steps. `run` therefore drives twice: first the workflow's function, and then, with `_is_undoing`, the undos. With
+`_must_undo`, the first phase only replays the history, so that the code registers its undos.
 
 Invariants:
 
@@ -10,6 +19,8 @@ Invariants:
 - A new call that may be a changed form of an unmatched entry starts only after a rehearsal, so that a code change does
   not repeat an effect.
 - Every record carries the grant's fencing token, so a run whose grant is revoked stops at its next record.
+- The fast paths `_can_start_now` and `_on_idle` bypass `_start_all`. So `_can_fast_start` must be false whenever
+  `_start_all` has something to check or to send.
 """
 
 import asyncio

@@ -116,12 +116,15 @@ class ReplayedTimers:
             should_record: Whether to record a timer that fires now. Its position matters only while an operation is in
                 flight.
         """
+        # A stored timer has fired after the outcome `after`. It is due once the code has received that outcome. It is
+        # also due if the next outcome and all entries that the code must still reach are newer.
         for timer, (_, after, _) in sorted(self._replayed.items(), key=lambda it: it[1]):
             if timer.handle.cancelled():
                 del self._replayed[timer]
             elif after <= last or (after < upcoming and all(after < it.sequence for it in self._history.ahead())):
                 del self._replayed[timer]
                 return _fire(timer)
+        # A timer whose real time has passed waits until no outcome is next.
         while self._expired and upcoming == math.inf:
             if not (timer := self._expired.pop(0)).handle.cancelled():
                 if should_record and self._free_entries > 0:

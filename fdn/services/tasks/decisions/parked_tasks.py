@@ -13,8 +13,8 @@ For the router, a mismatched task is in one of three states:
 - Taken, only in `_tried`: `take` has handed it out. A further mismatch calls `park`, and progress calls `forget`.
 - Only on disk: no running node was left to try it. A sweep offers it again when a new node starts.
 
-The tasks on disk share one set of boots, `_tried_on_disk`, which is the intersection of their own sets. So a node may
-get a task twice, but never misses one.
+The tasks on disk share one set of boots, `_tried_on_disk`, which is the intersection of their own sets. So a sweep may
+offer a task to a node that has already tried it.
 """
 
 import dataclasses
