@@ -2,7 +2,7 @@
 
 A *run* is one attempt at a task, or one delivery of a durable event. All polls with the same token, name and options
 form one worker of the part `client_workers`. That part applies the limits, retries and cancellation, as it does for a
-connected client. It reads `capacity` after each `on_change`, and calls `run` for each run.
+connected client. `on_change` notifies it that `capacity` or `is_blocked` may have changed.
 
 A run passes through these states:
 

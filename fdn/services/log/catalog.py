@@ -119,6 +119,16 @@ class LogCatalog:
     def learn(self, records: Iterable[LogMetadata], serial: int = 0, *, is_stored: bool = False) -> None:
         """Adopt the records that succeed the known ones, and have those that contradict them checked against consensus.
 
+        After a restore, a member may pass on a high version from a discarded history, so the version alone decides
+        nothing:
+
+        - A higher version is adopted if it is credible, unless its history provably lacks the known record's last
+          leadership.
+        - Any other record is checked against consensus if it has a higher version, was written later, or is forked. Two
+          records are *forked* if each lacks the other's last leadership.
+        - A node without a replica adopts a forked record that was written later, without waiting for that check.
+        - All remaining records are old, and are ignored.
+
         Args:
             records: Metadata records of any age.
             serial: The serial up to which these records complete the catalog.

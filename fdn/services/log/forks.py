@@ -57,7 +57,11 @@ def last_leadership(metadata: LogMetadata) -> LogLeadership | None:
 
 
 def descends(metadata: LogMetadata, former: LogMetadata) -> bool | None:
-    """Return whether the history of `metadata` has every leadership of `former`; None if the records cannot show it."""
+    """Return whether the history of `metadata` has every leadership of `former`; None if the records cannot show it.
+
+    Suppose that `former` lists the leaderships A, B. The list A, B, C descends from it. The list A, D does not:
+    consensus was restored to A, and then named D. A truncated list that begins after the epoch of B gives None.
+    """
     listed, last = _leaderships(metadata), last_leadership(former)
     if last is None:
         return None

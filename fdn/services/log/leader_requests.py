@@ -6,6 +6,17 @@ once.
 A message with `stands` is a long poll. Once its leader has confirmed it, it has no retries and no deadline: one
 periodic *renewal* per leader keeps all long polls open. A leader of an earlier release refuses the renewal, and replies
 to the poll soon. `fdn.services.log.long_polls` is the leader's side.
+
+An open request is in `_open` and in its log's window, in one of three states:
+
+- *Queued*: the window is full, so the request is in `waiting`. Its deadline already runs.
+- *Admitted*: its size counts in `admitted_bytes`. It is sent again after a backoff without a reply, after `NotLeader`,
+  and at once to a new leader.
+- *Confirmed*: an admitted long poll that the leader has acknowledged in a renewal. Only this state is absent from
+  `_timed`. The poll gets its retries and a fresh deadline back if the leader changes, loses the poll or misses a
+  renewal.
+
+Every request ends through `cancel`, which removes it from the tables and frees its bytes in the window.
 """
 
 import asyncio

@@ -509,7 +509,14 @@ class LogsPart(Part, Generic[LeaderT]):
             self.on_view(self.kernel.view())
 
     def on_view(self, view: View) -> None:
-        """Derive the stores' health from the members' gossip, and start a catch-up if the catalog is behind."""
+        """Derive the stores' health from the members' gossip, and start a catch-up if the catalog is behind.
+
+        - A store is `up` if its member gossips a record with a store id.
+        - It is `fit` if it also has no disk problem, and its record has `stores`. Its member must be alive, serving,
+          not retiring, and not `unresponsive` to the watchdog. A failover moves a leadership off an unfit store.
+        - A replica of this node's logs is `lost` after it has been unfit for `streaming.repair_after_s`, or at once if
+          its node has left or retires. Repair replaces a lost replica.
+        """
         self._chunks.retain(view.members)
         records = dict(self._decoded({**self.records(view), self._node: _encode(self._record())}, view))
         serving = {node for node in records if view.members[node].status == "alive"}

@@ -9,10 +9,21 @@ in Delos). A node and the simulator run this same code through `LogReplicaEffect
   the former leader cannot commit again. The longest sealed log of the newest epoch then leads.
 - Repair: the leader lists the wanted replicas in `moving_to`, fills them, and then switches to them.
 
+The metadata record alone gives a replica its role. Without a `leader`, the log is being sealed. A replica leads if the
+record names it with its present `boot`, and otherwise follows. `copies` lists the replicas that vote, and `sealed` is
+the index at which the previous epoch ended. A *base* stands for the batches that retention has removed, and carries the
+log's key-value state.
+
 A disk may be rolled back. A replica that knows this counts for no seal until it has caught up. For a replica that
-cannot know, the leader records in the metadata how far a bare majority has committed, and no shorter log may lead. If
-most disks are rolled back, the log forks. `fdn.services.log.forks` decides which history wins, and the other is
-discarded.
+cannot know, the leader records in the metadata (`committed`) how far a bare majority has committed, and no shorter log
+may lead. If most disks are rolled back, the log forks. `fdn.services.log.forks` decides which history wins, and the
+other is discarded.
+
+`trust` is `COPIED` if the store's files are copies, and `ROLLED_BACK` after lost writes or a discard. It returns to
+`CURRENT` when the replica has caught up or becomes the leader. The driver also resets `COPIED` after a grace period.
+
+`health` comes from gossip, and only progress depends on it. A replica is `up` if its member lives, and `fit` if it can
+also take work.
 """
 
 import itertools
@@ -383,6 +394,7 @@ class LogReplica:
         if index > self.commit or epoch == (mine := self._position(index)[0]):
             return False
         oldest, end = next(iter(self._ends.items()))  # retention may have removed earlier epochs
+        # Then `mine` is only an upper bound, except at that epoch's last index.
         return mine != oldest or epoch > mine or index == end
 
     def _proven_commit(self) -> int:
@@ -472,6 +484,8 @@ class LogReplica:
         """Store the new batches of a message that continues this log. Returns up to where the logs are equal."""
         new = [batch for batch in message.batches if not self._has(batch.epoch, batch.index)]
         state = None
+        # Compaction has removed the changes of a `FOLDED` batch, so it is taken only with or after a state that covers
+        # it.
         if new and new[0].changes == FOLDED and max(it.index for it in new if it.changes == FOLDED) > self._applied:
             if (state := message.base) is None:
                 return message.after[1]
@@ -495,6 +509,11 @@ class LogReplica:
 
     def _tick_failover(self, now: float) -> bool:
         """Start or continue a failover if the log needs a new leader. Return whether it does.
+
+        - The log has no leader, the leader is down, or it was an earlier incarnation of this replica: fail over if a
+          majority is up.
+        - The leader is up but unfit, as during a drain: fail over if a majority is fit.
+        - The leader's store is damaged: a fit replica also fails over if a majority is merely up.
 
         The replicas act one after another, `_SEAL_STAGGER_S` apart. A replica first raises the epoch, and then requests
         the seals.
@@ -559,7 +578,14 @@ class LogReplica:
             self._name_leader(best)
 
     def _longest_sealed(self) -> SealedLog | None:
-        """Return the next leader, once a majority is sealed. Its log holds every committed batch."""
+        """Return the next leader, or None while the seals do not suffice.
+
+        The longest log holds every committed batch if a majority is sealed and intact, and if it reaches `committed`.
+        Once all replicas are sealed, the longest log leads even without that proof.
+
+        For example, A and B commit batch 9 while C is down. A dies, and B is rolled back to batch 7. B and C are a
+        majority, but the seal waits for A, because B is untrusted or `committed` names batch 9.
+        """
         if not is_majority(self._seals, self.metadata.copies):
             return None
         best = max(self._seals.values(), key=lambda it: (it.end, it.sender in self._health.fit, it.sender == self.me))
@@ -686,6 +712,7 @@ class LogReplica:
             self._lagged = 0
             return False
         if now >= self._record_commit_at:
+            # A replica lags if it is down, or still lacks a batch that was committed at the previous check.
             is_lagging = (self._lagged and held < self._lagged) or not self._health.up.issuperset(metadata.copies)
             self._lagged, self._record_commit_at = self.commit, now + (every_s if is_lagging else _RESEND_S_MAX / 4)
             if is_lagging:

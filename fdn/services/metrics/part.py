@@ -1,7 +1,18 @@
 """The node part for metrics. It starts with a node that has a data directory, and otherwise at the first query.
 
-It runs on the control plane, so it replies even while user code blocks the user's loop. The computation runs on
-threads.
+It runs on the control plane, so it replies even while user code blocks the user's loop. The data plane's metrics then
+keep their last known values. The computation runs on threads.
+
+`_collect` returns *totals*, which count from the start of the process. The history holds *intervals*, which are
+differences of totals. Every `DETAIL_S`, `_store` appends the change since `_stored`, and then advances `_stored`,
+`_stored_at` and `_stored_number` together.
+
+A query without a period gets the totals. A query with a period adds up:
+
+- The history's intervals up to `_stored_number`. An interval that is appended during the query would otherwise count
+  twice.
+- The unfinished interval: the current totals less `_stored`.
+- The histories that stopped members have handed over to this node, unless the query names its members.
 """
 
 import asyncio

@@ -2,6 +2,19 @@
 
 One task loads the model, runs one batch at a time, and unloads it. If a batch raises, it is bisected until the
 exception belongs to one input, so a bad input fails only its own request.
+
+`state` is what the cluster sees. `ModelsPart` in `fdn.services.models.part` drives the scaling:
+
+- `unloaded`: `load`, or the first request, starts the task.
+- `loading`: requests wait. An isolated model returns to this state when its worker process has ended.
+- `loaded`: batches run.
+- `leaving`: set by the part, so that routers choose other replicas. Batches still run. The part then calls `unload`, or
+  sets `loaded` again.
+- `failed`: the load has raised, and requests fail at once. The part calls `load` again at `retry_at`, and the state
+  stays until a load succeeds.
+
+A job's *size* is its input's length in tokens. Invariant: `_work[sender]` is the total size of that sender's jobs in
+`_senders`. `infer` adds a job and removes it, so code that changes a `size` in between must adjust `_work`.
 """
 
 import asyncio

@@ -137,7 +137,13 @@ def _row_sum(key: str, value: bytes) -> _RowSum:
 
 
 class PartitionsBackup(LogsBackup):
-    """The backup hooks of the partitions.
+    """The backup hooks of the partitions. `fdn.runtime.parts.backup_hooks` calls them in a fixed order.
+
+    A backup calls `copy` while writes go on, makes the cut, which fills `held`, and then calls `export`. A restore
+    calls `conflicts`, `prepare`, `restore` for each record, `verify` and `commit`.
+
+    A restore adds the checksum of each written row to `_unverified_sums`, and subtracts that of the row it replaces.
+    `verify` subtracts the rows that it reads back, so each restored item must end at 0.
 
     A record's kind is the number of its partition. The item `outbox` accompanies every other item.
     """

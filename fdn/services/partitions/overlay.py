@@ -1,4 +1,12 @@
-"""A leader's view of a partition's rows: recent changes in memory, over the rows on disk, like a memtable. Pure."""
+"""A leader's view of a partition's rows: recent changes in memory, over the rows on disk, like a memtable. Pure.
+
+The store *folds* a change by applying it to the rows on disk, on another thread. Between two calls of `release`, only
+keys in `_changes` can change on disk, and reads ignore the stored rows of those keys. The caches `_gaps` and
+`_hidden_until` therefore stay valid until `release`, which clears them.
+
+For example, the disk has the keys 1 to 100 of a queue, and 1 to 90 are deleted in memory. The first scan from 1 reads
+past 90 shadowed rows, and notes in `_hidden_until` that the next one may begin at 91.
+"""
 
 import bisect
 from collections.abc import Mapping
@@ -78,6 +86,7 @@ class RowOverlay:
         ordered = self._ordered()
         low, high = bisect.bisect_left(ordered, start), bisect.bisect_left(ordered, end)
         keys = ordered[max(low, high - limit) : high] if reverse else ordered[low : min(high, low + limit)]
+        # The changed keys alone fill the limit, so no stored row beyond them can be in the result.
         if len(keys) == limit:
             start, end = (keys[0], end) if reverse else (start, keys[-1])
         rows = self._visible(start, end, limit, reverse)

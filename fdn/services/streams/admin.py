@@ -154,7 +154,10 @@ class StreamDeclarations:
             await asyncio.sleep(_REQUEST_TIMEOUT_S if warned else _RETRY_S)
 
     async def _create(self, name: str, policy: StreamPolicy, *, replaces: bool) -> None:
-        """Create a stream, and place its replicas.
+        """Create a stream and place its replicas, or apply a declaration to an existing stream.
+
+        A declaration that changes nothing writes nothing. `catalog.declare` calls `decide` with the current record,
+        again after each lost compare-and-swap, and stores the result unless it is that same record.
 
         Args:
             replaces: Whether the node's own settings or apps declare the stream. An existing stream with another policy

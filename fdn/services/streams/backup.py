@@ -162,7 +162,14 @@ class StreamBackupServer(LogBackupServer):
 
 
 class StreamsBackup(LogsBackup):
-    """Backs up and restores all streams. A stream's backup records are `policy`, `events`, `state` and `end`."""
+    """Backs up and restores all streams. A stream's backup records are `policy`, `events`, `state` and `end`.
+
+    A backup calls `copy` while writes go on, makes the cut, which fills `held`, and then calls `export`. A restore
+    calls `conflicts`, then `restore` for each record, `verify` and `commit`.
+
+    The `policy` record creates a new log with `restoring` set, which serves nobody. `commit` clears that flag, and
+    raises the epoch, so that an ordinary leader replaces the `RestoringStream`.
+    """
 
     def __init__(self, run: BackupRun, part: str) -> None:
         super().__init__(run, part)

@@ -139,7 +139,12 @@ class GroupCoordinator:
             self._save_soon()
 
     def _follow_tail(self) -> None:
-        """Move the cursor of a caught-up group over the events that the tail has found not to match."""
+        """Move the cursor of a caught-up group over the events that the tail has found not to match.
+
+        The `StreamTail` examines new events once for all groups of the stream. A caught-up group's cursor therefore
+        lags until this call, which must precede each use of the cursor. The tail calls `on_new_events` when an event
+        may match, and the group then scans the log itself.
+        """
         if self._is_caught_up:
             self.position.cursor = max(self.position.cursor, self._tail.examined)
 
@@ -151,7 +156,11 @@ class GroupCoordinator:
         return bool(self._consumers)
 
     async def pull(self, pull: PullEvents) -> PulledEvents:
-        """Serve a pull: wait for events, persist their assignment, and return them with their attempt numbers."""
+        """Serve a pull: wait for events, persist their assignment, and return them with their attempt numbers.
+
+        A pull with a new number ends the consumer's earlier pull, and waits for events unless its `count` is 0. A
+        repeated number never waits: it gets those events of that pull that the consumer still holds.
+        """
         began = self._loop.time()
         if pull.consumer not in self._consumers and len(self._consumers) >= self._settings.group_consumers_max:
             raise Overloaded(f"group {self.name} has {len(self._consumers)} consumers (consumers.group_consumers_max)")
@@ -188,7 +197,16 @@ class GroupCoordinator:
         }
 
     async def settle(self, report: SettleEvents) -> None:
-        """Apply a consumer's outcomes. An acknowledgement also counts after the consumer has lost the event."""
+        """Apply a consumer's outcomes.
+
+        - `handled`: the event is removed, even if the consumer has lost it meanwhile. Every other outcome counts only
+          while the consumer holds the event from that pull.
+        - `unbegun`: the event is given back, and the delivery counts as no attempt.
+        - `interrupted`: the event is delivered again, without using a retry.
+        - `crashed`: likewise, but it counts towards the isolation of a poison message.
+        - `failed`: the event is retried after a backoff, and becomes a dead letter after the last retry. A purged event
+          is only released, and `_drop_removed` then forgets it.
+        """
         group = self.group
         failed = (group.unacked.get(each.sequence) for each in report.outcomes if each.kind == "failed")
         await self._load(list(filter(None, failed)))
