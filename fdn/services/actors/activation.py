@@ -4,7 +4,14 @@ The activation first *claims* the actor. The *grant* makes this node the *holder
 *release* is the last commit, which gives the grant up. *Kept replies* answer duplicates of earlier calls; a *review*
 renews or drops the long-term ones. The *outbox* holds the tasks that turns have submitted.
 
-A *turn* is one call or alarm. Turns run one at a time. Invariants for an actor with saved state:
+An activation is claiming (`record` is None), then serving, then leaving (`_leaving` is set). It ends with `task`, after
+the release or at any failure. The calls that are still open then get `_end_reply`.
+
+A *turn* is one call or alarm. Turns run one at a time. `_serve` starts those of the mailbox. To save a loop iteration,
+`call` and `_catch_up` may start one inside the calling task, but only if `_is_free`. A turn that suspends becomes
+`_turn_task`, which `_serve` awaits before any other turn starts.
+
+With saved state, a finished turn waits in `_uncommitted`, and then in `_in_commit` until its reply. Invariants:
 
 - A reply is sent only after its turn's commit, even for a read. The commit's fencing token keeps a former holder from
   replying with stale state.

@@ -1,9 +1,17 @@
 """The alert ledger: the cluster's alerts, silences and history, and the alerts' state machine. Pure.
 
-An alert is `pending` until its condition has held long enough, and then `firing`. It becomes `resolved` only on
-evidence: while the members that reported the condition do not reply, it is `unknown`. An operator can make it `closed`,
-which hides it while its condition holds. An alert that stays `unknown` for `unknown_s` expires. An alert that another
-alert explains is grouped under that cause, and sends no notification of its own.
+Each evaluation gives an alert a finding, or none. Without a finding, either the condition has *ended*, or its evidence
+is *missing* because the members that reported it do not reply. The states and their transitions:
+
+- `pending`: fires once its condition has held for `hold_s`, on fresh evidence. It is dropped at once if the condition
+  ends, and after `resolve_s` of missing evidence.
+- `firing`: becomes `unknown` if the evidence goes missing. If the condition ends, the alert stays `firing`, with
+  `absent_since` set. It is `resolved` after `resolve_s`, unless a finding returns first.
+- `unknown`: returns to `firing` with any evidence, even of the condition's end. After `unknown_s` it expires.
+- `closed`, by an operator: stays hidden while its condition holds, and is dropped like a pending alert.
+
+A resolved or expired alert remains only in the history. That event is notified only if the firing was (`told_at`). An
+alert that another alert explains is grouped under that cause, and sends no notification of its own.
 
 The history doubles as the queue of notifications: an event is `due` until every output has accepted it. The *notifier*
 is the node that evaluates the alerts and sends the notifications.

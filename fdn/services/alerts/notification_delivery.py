@@ -1,6 +1,15 @@
 """Delivery of the ledger's due notifications to the log and the other outputs, with retries.
 
-Each delivery is recorded per output, so a retry goes only to the outputs that have not accepted the notification.
+Each delivery is recorded per output, so a retry goes only to the outputs that have not accepted the notification. A
+send ends in one of three ways:
+
+- Accepted: the progress is saved before the next send.
+- Rate limited (`OutputBusy`): the output backs off, and then gets the same notifications again. This counts as no
+  failure.
+- Failed: all notifications of those alerts wait for the next evaluation, which keeps each alert's order. There they
+  follow the alerts with fewer failures.
+
+An output's turn ends after about `output_timeout_s`, or after `_FAILURES_MAX` consecutive failures.
 """
 
 import asyncio
@@ -97,8 +106,6 @@ class AlertDelivery:
             if (backoff_s := self._backoff_until.get(name, 0.0) - now()) > 0:
                 await asyncio.sleep(backoff_s)
                 self._backoff_until[name] = min(now(), self._backoff_until[name])
-            # After `OutputBusy`, `_try_send` has set a backoff, and the next iteration waits for it. That counts as no
-            # failure.
             group = _first_of_each(due, self._outputs.group_max.get(name, 1))
             error = await self._try_send(name, functools.partial(self._outputs.senders[name], *group))
             if isinstance(error, OutputBusy):

@@ -6,8 +6,14 @@ afterwards. A successor therefore resends only a notification that was in flight
 Alerts must also go out when consensus has no majority. The first node in `succession` then notifies from its own
 replica of the ledger, with the same mark. It merges that replica when the majority is back.
 
-The roles: `HOLDER` has the lease, `ALONE` notifies without it, and `STANDBY` waits to take over. A `WATCHER` may not
-notify, and evaluates only for `watch_s` after a request.
+`succession` ranks the nodes by the roles that they gossip. Each round sets this node's role:
+
+- `HOLDER`: it has the lease. The first node takes the lease if no living member holds it.
+- `ALONE`: it is first, and consensus has failed for `_GRACE_PERIOD_S`. It notifies without the lease.
+- `STANDBY`: any other node that may notify. It does not evaluate, and follows the stored ledger only among the first
+  `_REPLICAS`.
+- `WATCHER`: it may not notify, and never changes its role. It evaluates for `watch_s` after a request, and only while
+  it is first.
 """
 
 import asyncio

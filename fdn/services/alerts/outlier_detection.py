@@ -43,6 +43,13 @@ _FAST_SHARE: Final = 0.75  # share of the span for which a sibling must have bee
 def worse_instances(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapping[str, Vitals]) -> Iterator[Problem]:
     """Yield `instance_worse` for each outlier, or `hot_key` where one key takes most of the outlier's time.
 
+    Three tests select a suspect, in this order. `_error_outlier` or `_latency_outlier` must then confirm it.
+
+    1. Its batch has far more errors than its siblings' batches.
+    2. It still fails in its last few seconds, although at least half of its siblings have recovered. The first test
+       misses that after a shared fault, because all batches then show errors.
+    3. Its batch is far slower than its siblings' batches.
+
     Args:
         methods: The latest batches, by method and member name.
         vitals: The members' vitals, by name.
@@ -57,8 +64,6 @@ def worse_instances(methods: Mapping[str, Mapping[str, CallBatch]], vitals: Mapp
         # a median of booleans is a vote: true if at least half of the siblings have recovered
         is_over = not _sibling_median(not _has_recovered(it, vitals[name]) for name, it in batches.items())
         for node, batch in batches.items():
-            # The second test below finds an instance that still fails after a shared fault, from its last few seconds
-            # alone.
             found = None
             if _fails_more(batch, usual_ratio):
                 found = _error_outlier(method, node, batches, vitals)

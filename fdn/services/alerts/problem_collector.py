@@ -260,6 +260,14 @@ class ProblemCollector:
     async def _refresh(self, ends_at: float, *, evaluates: bool, force: bool = False) -> None:
         """Start the rounds for alerts and vitals that are due, and wait for them until `ends_at` at the latest.
 
+        The age of each kind's last round decides:
+
+        - Below the interval: no round starts.
+        - Up to `_STALE_S` beyond it: a round starts, and the reader gets the former evidence unless the round is quick.
+        - Older: the reader waits for the new round.
+        - More than `_FORGET_S` beyond it: the former vitals are also discarded, so that a slow round shows no outdated
+          problems.
+
         Args:
             force: Whether to treat the last rounds as stale, however recent they are.
         """

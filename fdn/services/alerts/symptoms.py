@@ -223,7 +223,16 @@ def _failing_services(
     now: float,
     just_lost: Collection[str],
 ) -> Iterator[Problem]:
-    """Yield `error_budget` for each service whose calls fail more often than the objective allows."""
+    """Yield `error_budget` for each service whose calls fail more often than the objective allows.
+
+    The problem is listed at once. `hold_s` delays only its alert, the longer the weaker the evidence is:
+
+    - A pair of `_BURNS` windows is exceeded: `_SETTLE_S` at most. Short bursts never outlast that, so a second burst
+      within 5 min fires at once. The exception is a burst that a lost node, or a callee that begins to fail, may
+      explain.
+    - Only the present window shows the fastest burn rate, with `_ERRORS_MIN` errors in 30 s: `_FAST_BURN_S`.
+    - Otherwise: `_SLOW_BURN_S`.
+    """
     failing = _failing(services, settings)
     recent_errors = {f"error_budget:{name}": failures.windows[30].errors for name, (failures, _) in failing.items()}
     beginning = {  # services that have errors right now, but too few for a problem
@@ -235,7 +244,7 @@ def _failing_services(
         short, long = failures.windows[30], failures.windows[failures.burn or 300]
         is_critical = present.share >= failures.threshold(_CRITICAL_BURN)
         losses = _node_loss_causes(just_lost if present.at_callers or failures.error in _NODE_LOSS_ERRORS else ())
-        if failures.burn:  # short bursts of errors never outlast a delay, so a second burst fires at once
+        if failures.burn:
             is_repeat = failures.windows[300].errors >= short.errors + _ERRORS_MIN
             may_be_effect = losses or not beginning.isdisjoint(callee_problem_ids(service, vitals))
             hold_s = 0.0 if is_repeat and not may_be_effect else min(_SETTLE_S, settings.gone_s)

@@ -265,7 +265,18 @@ class ResourceTrend:
         return self._level - self._levels.at(self._at - third_s) >= (self.slope * third_s / 2 or _GROWTH_MIN)
 
     def add(self, now: float, share: float) -> float | None:
-        """Record the used share of the limit. Return the seconds until it is full, or None without a forecast."""
+        """Record the used share of the limit.
+
+        Return the seconds until it is full, 0 if it is, or None without a forecast.
+
+        A forecast exists while `slope` is not 0. Only a new high can start or update it, and the shortest span that
+        qualifies wins. Between two highs it stays. It is withdrawn when usage falls, or stays on a plateau; see
+        `_PLATEAU_S`.
+
+        Suppose that a disk climbs to 90 % each night, and is then cleaned. The first fall makes 0.9 the `_peak`. Later
+        climbs give no forecast until they pass 93 %. A level from which usage fell after having been full is no such
+        peak.
+        """
         step_s, self._at = now - self._at, now
         level, noise = self._smooth(share), self._noise
         self._levels.add(now, level)

@@ -180,7 +180,15 @@ class Vitals(msgspec.Struct, omit_defaults=True):
 class _Onset:
     """Tracks a method's calls since it suddenly began to fail or to be slow.
 
-    With few calls, a regular batch takes long to fill, and would show the fault late.
+    With few calls, a regular batch takes long to fill, and would show the fault late. `_calls` holds the calls since
+    the onset. They are *slow* if every one took longer than `_slow_s`, and *failing* if at least a quarter have failed.
+    Each sample has one of these outcomes:
+
+    - Start over, with a new `_slow_s` from the healthy calls. That happens if the calls are neither slow nor failing,
+      or have just stopped being slow. It also happens after `_ONSET_S` without a bad call.
+    - Report a batch: there are `_ONSET_SLOW_CALLS` slow calls or `_ONSET_ERRORS` errors, and the onset is at most
+      `_ONSET_S` old.
+    - Keep collecting, and report nothing: the evidence is too thin, or the onset is older.
     """
 
     def __init__(self, began: float) -> None:
@@ -213,7 +221,6 @@ class _Onset:
             self._bad_at = now
         self._seen_errors = errors
         is_failing = failed > 0 and 4 * failed >= calls.count
-        # no fault is going on, so start over, and take the threshold from the healthy calls
         if not (is_slow or is_failing) or (was_slow and not is_slow) or now - self._bad_at > _ONSET_S:
             self._began, self._calls, self._errors = now, Distribution(), errors
             if usual.count >= _BATCH_CALLS // 2:
