@@ -632,6 +632,14 @@ class ControlLinks:
             self._discard(link)
 
     def on_link_lost(self, link: Link, event: ConnectionEvent, was_open: bool, dropped: int) -> None:
+        """Handle a lost connection or a failed dial, according to the kind of link.
+
+        - A seed dial ends, and `on_seed` gets its outcome.
+        - A claimed-address link is dropped without a report.
+        - A kept link stays, because it redials by itself. Each loss is evidence for the failure detector.
+        - A transient link is dropped. A refused dial is evidence, and so is the loss of an open link, except in a slow
+          cluster. Any other failed dial is not, because the probe that has caused it reports its own timeout.
+        """
         if self._returns.finish_closing(link):
             return
         self._end_turn(link.peer)
@@ -666,7 +674,6 @@ class ControlLinks:
         # then.
         leaves_to_neighbours = self._is_cluster_slow() and not self._greeter.has_feature(NEWCOMER_FEATURE)
         if link.kept or event.kind is EventKind.REFUSED or (was_open and not leaves_to_neighbours):
-            # otherwise the link was dialled for a probe, which reports its own timeout
             self._owner.on_evidence(link.peer, event)
 
     def _end_turn(self, node: str) -> None:
@@ -751,7 +758,15 @@ class ControlLinks:
             self._rest_timer = self._loop.call_later(_REST_AFTER_S, self._rest_unused)
 
     def _rest_unused(self) -> None:
-        """Close the kept `coordination` links that have sent nothing since the last call."""
+        """Close the kept `coordination` links that have sent nothing since the last call.
+
+        Such a link cycles through three states:
+
+        1. Kept: it is in `_links`.
+        2. Resting: its node is in `_resting`, and there is no link. Only the `gossip` link counts as kept.
+        3. Reopening: `reach` has made a new link for a message, and the node is still in `_resting`. When the dial
+           opens or fails, `_end_rest` makes the link kept again.
+        """
         self._rest_timer = None
         before, self._sent_counts = self._sent_counts, {}
         for node in self._wanted.keys() - self._resting - self._gossip_only:

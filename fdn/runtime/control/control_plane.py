@@ -92,6 +92,17 @@ def features(settings: Settings) -> tuple[str, ...]:
 class ControlPlane:
     """One node's control plane. All methods belong to the control plane's loop.
 
+    The cores are fed through the pump, which calls `_on_settled` when no input is left. A change of a member or a
+    record only marks the view as stale, so that many changes share one view. `_on_settled` then lets `ViewPacer`
+    publish it.
+
+    A joining node is a *newcomer* until it has a member list or stops joining; `Joiner` decides that. Meanwhile:
+
+    - Its HELLO carries `NEWCOMER_FEATURE`.
+    - From its first handshake until `_end_joining`, SWIM's `is_joining` is set. Anti-entropy's timers wait, and an
+      adaptive or HyParView overlay defers the changes of members.
+    - In a huge cluster, it publishes no view. With HyParView, its first view also waits for a link to a neighbour.
+
     Args:
         identity: This node's identity; the endpoints are filled in by `start`.
         greeter: Builds and checks this plane's handshakes. It is expected to consult `check_hello` for each HELLO.

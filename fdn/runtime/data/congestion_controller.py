@@ -124,7 +124,13 @@ class _LinkEpochState:
 class CongestionController:
     """Probes the links in use, and adjusts their windows, batch sizes and lanes.
 
-    All methods belong to the data plane's loop.
+    All methods belong to the data plane's loop. A window shrinks in this cycle:
+
+    1. A poll feeds the link's counters to its `CongestionWindow`, which chooses a `share` of the credit.
+    2. The next probe asks the peer for enough steps per window that this share spans two of them.
+    3. The reply confirms the steps, and brings the round trip and the consumption rate for the next sample.
+    4. `_apply` holds back the rest of the credit, as far as the confirmed steps allow. At `STEPS_MIN` it holds back
+       nothing.
 
     Args:
         links: Yields all outgoing links.

@@ -518,6 +518,18 @@ class DataLinks:
         self._publish(HandshakeRefused(self._loop.time(), link.endpoint, refused.code, refused.reason, inbound=False))
 
     def on_link_lost(self, link: Link, event: ConnectionEvent, was_open: bool, dropped: int) -> None:
+        """Report a lost connection or a failed dial, and decide what becomes of the calls in flight to its node.
+
+        Only the `data` channel carries calls and their replies:
+
+        - After `Link.reconnect`, the link is already dialling. The calls go on, because one that did arrive still gets
+          its reply.
+        - The loss of an open connection, or a refused dial, ends the calls through `on_peer_lost`.
+        - Any other failed dial does not.
+
+        A failed direct dial on `data` is also recorded in `DataRoutes`, whose report lets the control plane choose
+        relays.
+        """
         reason = f"{event.kind.value}{': ' if event.detail else ''}{event.detail}"
         lanes = self._lanes.get((link.peer, link.channel))
         if lanes is not None:
@@ -529,9 +541,9 @@ class DataLinks:
             if link.channel is Channel.DATA and not was_open and self.is_member(link.peer):
                 self._routes.on_direct_dial(link.peer, False)
             self.relaying.on_hop_lost(link.peer, link.channel)
-        if link.channel is not Channel.DATA:  # calls and their replies travel on `data`
+        if link.channel is not Channel.DATA:
             return
-        if link.state is LinkState.DIALING:  # after `Link.reconnect`: a call that did arrive still gets its reply
+        if link.state is LinkState.DIALING:
             self.on_rerouted(link.peer)
         elif was_open or event.kind is EventKind.REFUSED:
             self.on_peer_lost(link.peer, f"the {link.channel} link to it was lost ({reason})")

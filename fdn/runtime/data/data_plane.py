@@ -378,7 +378,18 @@ class DataPlane:
             self.links.relaying.on_relay(origin, envelope, ticket)
 
     def _on_batch(self, channel: Channel, listener: Listener, batch: Batch) -> None:
-        """Charge a batch to its session's credit, and dispatch its envelopes. This is the receive hot path."""
+        """Charge a batch to its session's credit, and dispatch its envelopes. This is the receive hot path.
+
+        Each handler gets a ticket, which it holds for each message that it queues. The batch decides the kind:
+
+        - Kinds that need no credit get `_NO_TICKET`, and only the handlers in `_exempt`.
+        - A batch within its credit gets a `FlowTicket` for each target. `consumed` returns the credit when no ticket
+          holds it.
+        - A batch without credit gets an `_Overdraft`. It is dropped if the session's overdraft has reached one further
+          window of bytes.
+
+        The dispatch itself holds each ticket once, and releases that hold at its end.
+        """
         session = self._sessions.of(channel, listener, batch)
         if session is None:
             return
@@ -401,7 +412,6 @@ class DataPlane:
                 ticket = FlowTicket(credit, target)
             else:
                 self._on_overdraft(session, messages)
-                # Up to one further window of bytes is tolerated. Beyond that, the batch is dropped.
                 if session.overdraft >= self._overdraft_max:
                     return
                 ticket = _Overdraft(session, batch.size)

@@ -101,6 +101,14 @@ class BatchCredit:
 class FlowTicket:
     """The ticket of one batch's messages for one target. See `data_plane.Ticket`.
 
+    `held` counts one hold for the dispatch, and one for each queued message. `FlowCredit.on_dispatched` releases the
+    first, and the receiver's queue releases the others. A held ticket is in one of three states:
+
+    - New: it has `credit`, and no `share`. It moves after one to two ticks, or at once if its flow already exists.
+    - Moved: it has a `share`, and has let go of its `credit`.
+    - Withheld: it has both, because its flow had no capacity. It lets go of the credit when the flow has capacity
+      again.
+
     Attributes:
         credit: The credit that the ticket holds, or None.
         share: The ticket's entry in its flow, or None.

@@ -1,6 +1,12 @@
 """A snapshot of the source of this process's modules, as it was loaded.
 
-A later deployment may replace the files on disk, so they need not show the code that runs.
+A later deployment may replace the files on disk, so they need not show the code that runs. So each file is read as
+early as possible, and is then kept until its module is reloaded:
+
+- After `watch`, an import hook reads each module of the application at its import.
+- At a node's start, `remember` reads the application's modules that were imported earlier.
+- Any other module, such as a library's, is read at its first use. It is inexact if its file has changed since the first
+  node's start.
 """
 
 import contextlib
