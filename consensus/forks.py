@@ -13,13 +13,13 @@ Members on different sides of a fork exchange no Raft message, and that alone pr
 holds them, so the other side elects no leader. `must_discard_log` then names the side that discards its log. A clock
 alone never makes a running member discard a log, unless both sides have a leader.
 
-The first case that applies decides whether this member discards its log:
+The first case that applies decides whether this member yields, and so discards its log:
 
-1. One history began with a sole voter, and the other has several voters. The sole voter's history loses.
+1. One history has had a sole voter since the fork, and the other has several voters. The sole voter's side yields.
 2. This member has a leader. It yields only to a rival leader whose tenure at the fork began later. That rival must also
    have kept its lead, or be the only one of the two that was restored.
-3. The other member leads. This member yields if that leader has kept its lead, or if nothing suggests that this
-   member's history is the later one.
+3. The other member leads, and either has kept its lead, or nothing suggests that this member's history is the later
+   one. This member yields.
 4. Otherwise this member yields only if its history is the earlier one, and the other member has committed the entry at
    the fork.
 """

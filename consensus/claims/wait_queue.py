@@ -104,7 +104,7 @@ class ClaimQueue(msgspec.Struct, array_like=True):
                 return not self.holders or (claim.shared and self.holders[0].shared)
 
     def _next_token(self, index: int) -> int:
-        """Return the fencing token for the first waiter. It exceeds all earlier tokens, unless readers share it."""
+        """Return the first waiter's fencing token. It exceeds those of earlier commands, unless readers share it."""
         claim = self.waiting[0]
         if claim.shared and self.holders:
             return abs(self.holders[0].token)  # no conflicting holder came in between

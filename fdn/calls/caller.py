@@ -14,9 +14,8 @@ A failed attempt of a call is retried in three cases:
 - Consecutive casts to one node are appended to an *open run*: one RUN frame that the connection has not sent yet. This
   copies `OpenRun.add`. Any other message on that connection closes the run, which keeps the order. Appended casts are
   not counted yet, so call `_count_run` before reading the counters, and `_leave_run` before replacing the run.
-- A small call on an open link copies `PendingCalls._send_call`: it checks `calls.in_flight_max`, and makes the same
-  entry in `_pending` and in its deadline's bucket. The first call of a tick finds no bucket, and takes the general
-  path.
+- A small call on an open link copies `PendingCalls._send_call`. It checks `calls.in_flight_max`, and makes the same
+  entries in `_pending` and in its deadline's bucket. Only the general path creates a missing bucket.
 
 A *cast* is a one-way message. A `Route` lists the nodes that offer a target: `route.to` is the target on the wire, and
 `route.only` is its node if it has just one. The *scope* holds the current task's deadline, trace and headers. An

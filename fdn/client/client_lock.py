@@ -5,6 +5,14 @@ implementation. It adds no rule of its own: `ClaimService` waits for the claim a
 delivery attempts of an item.
 
 A *claim* is a place in the wait queue of a lock or similar primitive. Its *ticket* is the owner's state of that claim.
+
+A lock object shows the token and state of one `Acquisition`, but several tasks or threads may share the object. So
+`BaseClaim._reserve` gives each attempt an acquisition of its own:
+
+- If the current acquisition has never had a ticket, and is not in use, the attempt takes it.
+- If it has ended, a clone replaces it in this object.
+- If it is still waiting or holding, a clone goes into a new lock object, which a `with` block then yields. `acquire`
+  returns no object, so this object adopts the clone once that holds the lock.
 """
 
 import functools

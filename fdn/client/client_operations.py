@@ -5,10 +5,23 @@ resumes it when the signal fires or the time is up, and the operation checks whi
 generator's result or exception is that of the operation. If the caller is cancelled, the driver closes the generator,
 whose `finally` blocks clean up.
 
-The `try_*` and `begin_*` methods are fast paths without a generator, for a connection that needs no waiting.
+The `try_*` and `begin_*` methods are fast paths without a generator, for a connection that needs no waiting. Each must
+validate and queue as its general operation does, or decline before it has queued anything.
 
-A *move* is the client's switch to the larger side of a network partition. An *allowance* is the number of further
-messages that the node accepts for a full receiver. A *job* is one incoming call or cast.
+An event is published in one of three ways:
+
+- If a durable stream stores its subject, it gets a deduplication id, and is resent until a node acknowledges it.
+- Otherwise, with at-least-once or effectively-once `delivery`, it is resent in the same way, without that id.
+- Otherwise it is only queued, and `flush` reports a possible loss.
+
+The client caches the streams' subjects in `_is_stored`. The cache is current while `_stored_as_of` equals
+`Core.stream_changes`, which rises when a node announces a change, and when `events` connects to a node with streams.
+
+A *move* is the client's switch to the larger side of a network partition; see `fdn.client.partition_failover`. A call
+that the partition has certainly kept from running waits for the move, and is then sent again without using up a retry.
+
+An *allowance* is the number of further messages that the node accepts for a full receiver. A *job* is one incoming call
+or cast.
 """
 
 import contextlib

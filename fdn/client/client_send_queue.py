@@ -123,6 +123,13 @@ class ClientSendQueue:
     Data messages need credit, and wait in one queue. Control messages and single replies need none, and overtake them
     in a second queue. A chunked message always needs credit.
 
+    `_data_count` and `_data_bytes` count every body in the `run` of every entry in `_data` and `_held_back`. A
+    cancelled or expired entry stays queued, and counted, until it reaches the head.
+
+    `put_plain` and `put_with_headers` append to the entry `_open`. So code that queues another data message, pauses the
+    queue or builds a batch must clear `_open`. Otherwise a message would overtake another, leave despite the pause, or
+    be lost.
+
     Attributes:
         space_freed: Fires when the queue has free space again, and when it has become empty.
         waiters: The signals of the senders that wait for free space, oldest first.

@@ -8,6 +8,13 @@ Invariants:
   unknown.
 - The requests that enter and leave the wait queue have fixed sequence numbers in that session. Consensus deduplicates
   them, so the port may retry them at another node.
+
+The client ends a claim in one of three ways:
+
+- `release` leaves the wait queue, and closes the session. If that fails or is cancelled, a `ClaimCleanup` repeats it in
+  the background with the first `done`. `release_in_background` starts that cleanup directly.
+- `withdraw` ends a wait. It uses a `ClaimCleanup` if the claim may exist, and otherwise only closes the session.
+- Closing the client runs `_abandon` for a claim that still waits for a queue item. `hand_over` then refuses the hold.
 """
 
 import contextlib

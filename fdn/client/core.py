@@ -15,6 +15,15 @@ After each event, the driver does the following, in order:
 
 Signals fire during these steps, and a woken operation inspects the core afterwards. Only one thread at a time may use
 the core.
+
+The client leaves a live node in two ways, and `tick` advances only one of them at a time:
+
+- If the node drains or refuses a service, the client *quiesces*: it holds back new messages, and switches nodes once
+  nothing is in flight. If that takes longer than `_QUIESCE_S`, it stays, and resumes sending.
+- If a network partition has cut the node off, `fdn.client.partition_failover` decides on the move.
+
+A job has two ends. It is `over` when its caller needs no reply any more, and `done` when its handler has finished. Only
+`_finish_job` frees its slot, so the driver must end every job that it was told to start, even a cancelled one.
 """
 
 from collections.abc import Callable, Mapping, Sequence

@@ -53,6 +53,14 @@ class _Side(NamedTuple):
 class PartitionFailover(ConnectionListener):
     """The state of one client's search for a larger side. It owns the second connection, and receives its events.
 
+    Its states are:
+
+    - Off (`due_at` is 0): the node is not cut off. `reset` returns here from every state.
+    - Requesting (`_side_request` is set), after a notice or for a search: the client's node is asked for its side.
+    - Probing (only `_reply_deadline_at` is set): the members in `_untried` are asked for their sides, one at a time.
+    - Watching (neither is set): with `found`, the client moves as soon as nothing pins it to its node. While
+      `_is_needed` is set, `_check` begins another search after the backoff.
+
     Attributes:
         due_at: The time of the next `tick`; 0 while the node is not cut off.
         found: The endpoint of a member of a larger side, or empty.
