@@ -3,6 +3,16 @@
 Every node with `backup.dir` runs the schedule. They coordinate through the metadata record `fdn.backup/last`: a node
 claims a due backup by compare-and-set, and then writes heartbeats into the record. Another node takes over when the
 heartbeats stop.
+
+The record (`LastBackup`) is in the first of these states that applies, which gives the time of the next attempt:
+
+- Not started (`due` is 0): the first node that sees this sets `due` to the current time.
+- Running (`is_running`): `_SILENT_S` after the last heartbeat, which is `tried_at`.
+- Forced (`is_due`), after a restore or a wrong clock: at once.
+- Failed (`error`), or found empty without `cron`: `_RETRY_S` after `tried_at`, or at the next scheduled time if that is
+  earlier.
+- Otherwise: the next scheduled time after `due`, at which the last attempt began. Without `cron`, the first backup is
+  due at once.
 """
 
 import asyncio

@@ -1,9 +1,16 @@
 """Estimation of an instance's knee, the rate at which it saturates, from traffic below that rate. Pure.
 
 Each resource gives one estimate, and the lowest is the knee. Workers and processors follow the utilization law: their
-busy time grows in proportion to the rate. A resource inside the handler, such as a lock, shows only as waiting. A
-queueing formula is therefore fitted to the handler's time (Pollaczek and Khinchine for one server, Sakasegawa for
-several).
+busy time grows in proportion to the rate. The estimates are:
+
+- "workers": their number, divided by the handler's mean time. Four workers at 20 ms a call give 200 calls per second.
+- "event loop": the free share of one core, divided by the interpreter's time per call. `_fit_loop_cost` separates that
+  time from the node's other load.
+- "cores": the free cores, divided by a call's processor time in the interpreter and in a worker process.
+- "contention": a resource inside the handler, such as a lock, which shows only as waiting.
+
+Where the handler's time includes waiting, a queueing formula is fitted to it (Pollaczek and Khinchine for one server,
+Sakasegawa for several).
 """
 
 import math
@@ -113,6 +120,8 @@ def find_knee(samples: Sequence[LoadSample], resources: InstanceResources) -> Kn
         rate = calls / sum(it.seconds for it in samples)
         idle, loop_s, is_own = min(_IDLE_MAX, idle + (loop_s - own_max_s) * rate), own_max_s, False
     # `is_own`: whether the processor time per call can be attributed to this service alone
+    # Other work cannot distort the processor time per call much if the handlers hold the loop, if that time is tiny, or
+    # if a worker process uses more.
     is_own = is_own or resources.holds_loop or loop_s <= 2 * _CALL_COST_S or resources.worker_cpu_s > loop_s
     limits: dict[Bottleneck, float] = {
         "workers": _ratio(resources.workers, mean_s),

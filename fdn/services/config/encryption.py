@@ -3,6 +3,13 @@
 A secret is *sealed*: wrapped as `{"$secret": BASE64}`, which marks it and does not encrypt it. This module replaces the
 BASE64 text with AES-GCM ciphertext on the way to a disk, and reverses that on the way back. Memory, and the state that
 members exchange over CURVE, hold unencrypted seals. `docs/reference/formats.md` gives the layout.
+
+Any known key decrypts. Which key encrypts depends on the destination:
+
+- The store: the newest key of the node's key file, or else the newest learned key. Without either, or before
+  `may_encrypt`, secrets stay unencrypted until `EncryptedStore.reencrypt` finds them.
+- `config.json`: the newest key of the key file, or else the private key. A learned key is never used, because a restart
+  forgets it. The file is encrypted once the store is, or if it was already.
 """
 
 import base64

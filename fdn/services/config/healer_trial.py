@@ -3,6 +3,12 @@
 The healer (self-healing) drives the trial, and judges it. The trial has a lease, so it is reverted if the healer dies.
 It becomes a release only when the healer calls `keep`. Any change by an operator displaces it.
 
+`run` has two cases, which `_trial` tells apart:
+
+- It *starts* a trial under the next release number. It displaces a learning experiment, but never an operator's trial.
+- It *updates* its trial, which keeps its release number and its start time. The head must still hold that trial. If no
+  change is left, the trial keeps its former release.
+
 A *release* is a numbered change of the live configuration. The *head* is the stored record with the stable release, the
 trial, and the highest release number `last`. A *boot* identifies one incarnation of a node.
 """

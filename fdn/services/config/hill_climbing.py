@@ -1,7 +1,14 @@
 """Hill climbing for `fdn config learn`: chooses the next value to try for a bounded number. Pure.
 
 Each experiment is a trial of a neighbouring value. The best value may depend on the load, so results are kept for each
-*load class*: the call rate of a node, rounded to a power of 4.
+*load class*: the call rate of a node, rounded to a power of 4. The next value is the first of these:
+
+1. The last winner in this load class, if the current value differs from it and it lies within the bounds.
+2. One step up, unless a value there has lost against the current value.
+3. One step down, under the same condition.
+
+A value *loses* as a trial that is not kept, or by being replaced by a kept one. So after a successful step up, the
+climb does not step back down.
 """
 
 import math

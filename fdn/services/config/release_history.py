@@ -7,6 +7,9 @@ It must never restore a *revoked* value, which an operator has removed on purpos
 - by returning to a value that the path has had before, which includes its default,
 - or by staging it in a trial that was reverted.
 
+Suppose that a limit has the default 10, and operators release 50, then 20, then 50 again. The third release returns to
+an earlier value, which revokes 20. The healer therefore cannot take that release back.
+
 Only an operator's later release of that value lifts the revocation. The rule compares the effective values of nodes, so
 it holds across the layers. It needs nothing but the releases, so each healer derives the same result, whichever version
 of fdn has written them.

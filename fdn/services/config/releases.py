@@ -9,6 +9,14 @@ A release uses optimistic concurrency. The writer reads the head, lets every mem
 classes, and writes the head with a compare-and-set. It retries if another writer came first, so releases are
 linearizable. It then waits until the members run the release and have saved it.
 
+A rollback undoes what the operator has seen, so it treats the head as follows:
+
+- The healer's trial is reverted, and does not count as the thing to undo.
+- Any other trial is reverted. That is the whole rollback, unless it names a release other than the stable one.
+- Otherwise a new release restores the values of the named release, or of the stable release's parent.
+- Without a number, a release by another writer between two attempts is a `Conflict`. The exception is the healer's
+  release directly on top of the one to undo.
+
 Overrides, and edits of `eventual` paths without a majority, bypass the store. They enter this node's `ConfigState`,
 from which the members pull them.
 """

@@ -1,6 +1,16 @@
 """Finds the handlers whose callers a new build would break, by comparing contracts. Pure.
 
-A new handler must accept every request that the old one accepts, and its reply must decode as the old reply type.
+A new handler must accept every request that the old one accepts, and its reply must decode as the old reply type. A
+handler breaks for three kinds of reason, which affect different call sites:
+
+- *General*: the handler is gone, or its reply or streaming has changed. This affects every call site.
+- *Request*: the parameters have changed. This affects every call site, unless its payload in the source shows that it
+  is safe.
+- *Literal*: the old handler accepts a payload that is spelled out in the source, and the new one rejects it. This
+  affects that call site.
+
+For example, `charge(amount, note="")` becomes `charge(amount, memo="")`. A call with `{"amount": 5}` is unaffected, and
+a call whose payload is a variable counts as affected.
 
 A *contract* is a handler's name, parameters and reply type. A *shape* is a type as MessagePack carries it. The shape
 `choice` is a set of literal values, and `record` is a map with known fields.
