@@ -305,6 +305,8 @@ class SendQueueDrain(abc.ABC):
     def limit_batches(self, bytes_: int) -> None:
         """See `Connection.limit_batches`."""
         self._batch_bytes_max = min(self._limits.batch_bytes_max, self._limits.outbox_bytes_max, bytes_)
+        if self._bulk is None:  # the end of the last transfer sets it otherwise
+            self._slow_path_bytes = self._batch_bytes_max
 
     @property
     def backlog(self) -> int:

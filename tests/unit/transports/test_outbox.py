@@ -91,6 +91,18 @@ async def turn(passes: int = 1) -> None:
 
 
 @on_loop
+async def test_small_messages_obey_a_lowered_batch_size():
+    wire = Wire()
+    wire.open()
+    wire.limit_batches(4096)
+    for number in range(100):
+        wire.send(cast(number, bytes(500)))
+    await turn(3)
+    assert wire.delivered == list(range(100))
+    assert max(map(len, wire.frames)) < 2 * 4096
+
+
+@on_loop
 async def test_a_large_buffer_leaves_beside_the_batch_once_the_peer_takes_it_so():
     wire = Wire()
     wire.open()
