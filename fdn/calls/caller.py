@@ -108,8 +108,10 @@ class Caller(PendingCalls):
     __slots__ = (
         "_backlogs",
         "_call_meters",
+        "_last_headers",
         "_last_meta",
         "_last_scope",
+        "_last_span",
         "_n_calls",
         "_now",
         "_routes",
@@ -173,7 +175,10 @@ class Caller(PendingCalls):
         self._run_route: Route | None = None  # the route of the casts that may be appended to it
         self._run_counted = 0  # the casts of the open run that `_n_casts` includes
         # Consecutive calls of one scope share one `meta` object, so that their batch carries its trace context once.
+        # A revoked `ScopeBlock` overwrites its scope in place, so the span and the headers are compared too.
         self._last_scope: Scope | None = None
+        self._last_span: object = None
+        self._last_headers: object = None
         self._last_meta: dict[int, Any] | None = None
         self.attempts = OpenAttempts(self.route)
         self._n_calls = self._n_casts = self._n_retried = 0
@@ -358,13 +363,19 @@ class Caller(PendingCalls):
                 route = (self._routes.get(target) if options is None else None) or self.route(target, options)
                 if scope is None:
                     meta = None  # a call outside any trace sends no trace context: the callee starts the trace
-                elif scope is self._last_scope and options is None:
+                elif (
+                    scope is self._last_scope
+                    and scope.span_id is self._last_span
+                    and scope.headers is self._last_headers
+                    and options is None
+                ):
                     meta = self._last_meta
                 else:
                     meta = inherited_meta(scope, True)  # True is `is_call`
                     # Options are added to `meta` in place, and an expiry counts down.
                     if options is None and not (scope.expires_at or scope.inherited_expiry_at):
                         self._last_scope, self._last_meta = scope, meta
+                        self._last_span, self._last_headers = scope.span_id, scope.headers
                 # `tried` holds the node of each failed attempt, so its length is the number of failures.
                 node = route.next_but(tried) if tried else route.only or route.next()
                 if options is not None and options.key is not None and not tried:

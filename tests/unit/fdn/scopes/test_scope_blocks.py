@@ -8,7 +8,7 @@ import pytest
 
 import fdn
 from fdn.scopes.context import current_scope, nested
-from fdn.testing import virtual
+from fdn.testing import Cluster, virtual
 
 
 @contextlib.contextmanager
@@ -66,6 +66,25 @@ async def test_the_call_right_after_break_inherits_nothing(block):
         await asyncio.sleep(1)
         assert current_scope() == outer
     assert is_clean()
+
+
+@each_block
+@virtual
+async def test_a_call_after_break_sends_nothing_of_the_call_before_it(block):
+    app = fdn.App("shop")
+
+    @app.service("received")
+    def received() -> tuple[str, dict[str, str]]:
+        scope = current_scope()
+        return scope.trace_id.hex(), dict(scope.headers or {})
+
+    async with Cluster(2, app=app) as cluster:
+        async for _ in rows(block):
+            trace_inside, _ = await cluster[0].call("received@n2")
+            break
+        trace_after, headers = await cluster[0].call("received@n2")
+    assert not headers
+    assert trace_after != trace_inside or not trace_after
 
 
 @each_block
