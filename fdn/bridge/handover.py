@@ -43,7 +43,7 @@ BUFFER_BYTES: Final = 48 * 1024  # the normal size of each connection's kernel s
 _BUFFER_BYTES_MIN: Final = 1  # the send buffer of a stalled connection; Linux grants about 4.6 KB
 # unread bytes at which an ipc connection is full; the smallest buffer never fills that far, so no read goes unnoticed
 _IPC_FULL_BYTES: Final = 10 * 1024
-_ROUND_EVENTS: Final = 32  # the events of one round, if the socket has several connections
+_ROUND_EVENTS: Final = 32  # the events of one round, if they need proof
 _BACKOFF: Final = Backoff(0.001, 0.05)
 
 
@@ -130,9 +130,11 @@ class EventHandover:
         """Queue the next events in ZeroMQ, and return their number."""
         socket = self._socket
         events_max = len(self._unsent)
-        # a stalled connection delays every event of its round, so rounds are small
-        if self._needs_proof and len(socket.connections) > 1:
-            events_max = len(socket.connections) if self._is_filling else _ROUND_EVENTS
+        # A stalled connection delays every event of its round, so rounds are small. That holds for a single connection
+        # too: ZeroMQ may already use a second one that it has not reported yet.
+        if self._needs_proof:
+            is_probing = self._is_filling and len(socket.connections) > 1
+            events_max = len(socket.connections) if is_probing else _ROUND_EVENTS
         sent = 0
         while self._unsent and sent < events_max:
             event = self._unsent[0]
