@@ -33,6 +33,8 @@ _STEP_BYTES_MAX: Final = 1024 * 1024
 _ENVELOPE_BYTES: Final = 64  # counted in addition to each body, so that the window bounds tiny messages too
 _RETRY_S: Final = 0.05  # for a mark that has found the connection full
 _LINE_CHARACTERS_MAX: Final = 1000
+# Queries after a client's last message. One can miss a message that a thread is moving between two queues.
+_LATE_QUERIES: Final = 4
 _SILENT: Final = "a line that its client cannot tell, because its event loop is blocked or its process is stopped"
 _total_decoder = msgspec.msgpack.Decoder(int)
 _report_decoder = msgspec.msgpack.Decoder(tuple[int, float, str])
@@ -68,6 +70,7 @@ class ClientWindow:
         self._retry: asyncio.TimerHandle | None = None
         self._messages = 0  # messages sent since the last holdup query that has got a reply
         self._messages_at_query: int | None = None  # `_messages` at the first unanswered query
+        self._queries_left = 0  # see `_LATE_QUERIES`
         # the last report: waiting messages, seconds of holdup, and the handler's source line
         self._last_report = (0, 0.0, "")
 
@@ -97,7 +100,8 @@ class ClientWindow:
             waiting_here: The number of messages that wait for the client at this node.
         """
         waiting, held_s, line = self._last_report
-        if not self.has_marks or not (self._messages or waiting or waiting_here):
+        self._queries_left = _LATE_QUERIES + 1 if self._messages else max(0, self._queries_left - 1)
+        if not self.has_marks or not (self._queries_left or waiting or waiting_here):
             return None
         is_silent = self._messages_at_query is not None
         if self._messages_at_query is None:

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Iterator
 import pytest
 
 import fdn
+from fdn.client.backlog_reports import BacklogReports
 from fdn.messages.holdups import HoldupClock
 from fdn.testing import Cluster, virtual
 from tests.contract.stage import blocks, call, opened
@@ -226,3 +227,18 @@ async def test_a_durable_handler_is_named_only_while_events_wait_for_it(kind, ca
         hang.end()
         await cluster.advance(10)
         assert not await stuck(cluster[0])
+
+
+@virtual
+async def test_a_holdup_is_named_although_the_clients_first_report_has_missed_it(monkeypatch):
+    hang = Hang()
+    missed = iter([(0, 0.0, "")])
+    report = BacklogReports.report_holdup
+    monkeypatch.setattr(BacklogReports, "report_holdup", lambda *given: next(missed, None) or report(*given))
+    async with Cluster(1) as cluster, opened("Client", cluster, cluster[0]) as api:
+        await api.subscribe("work", hang.awaiting)
+        for value in ("hang", "next"):
+            await cluster[0].publish("work", value)
+        await cluster.advance(60)
+        assert await stuck(cluster[0])
+        hang.end()
