@@ -37,7 +37,6 @@ from fdn.values.durations import Duration, to_seconds
 __all__ = ("ClusterConfig", "ConfigRelease", "LiveConfig")
 
 _log = logging.getLogger(__name__)
-_log = logging.getLogger(__name__)
 _C = TypeVar("_C", bound=Config)
 
 
