@@ -77,12 +77,15 @@ class DashboardAuthenticator:
 
     def find(self, purpose: _Purpose, presented: str) -> DashboardUser | None:
         """Return the user that a token or cookie belongs to. A change of the file applies at once."""
-        if self._path and (stamp := _stamp(self._path)) != self._stamp:
+        # Without users, the last read has failed, perhaps only for a moment.
+        if self._path and ((stamp := _stamp(self._path)) != self._stamp or not self._users):
+            has_changed = stamp != self._stamp
             self._stamp, self._users = stamp, ()
             try:
                 self._users = _read_users(self._path)
             except ConfigError as error:
-                _log.error("the dashboard admits no client until its tokens are valid: %s", error)
+                if has_changed:
+                    _log.error("the dashboard admits no client until its tokens are valid: %s", error)
         return next((user for user in self._users if user.has_secret(purpose, presented)), self.anonymous)
 
 

@@ -1,3 +1,5 @@
+from unittest import mock
+
 import pytest
 
 from fdn.errors import ConfigError
@@ -26,3 +28,13 @@ def test_an_invalid_file_admits_no_client_and_its_tokens_stay_secret(tmp_path, c
     assert admission.find("token", TOKEN) is None
     assert str(file) in caplog.text
     assert TOKEN not in caplog.text
+
+
+def test_a_failed_read_of_the_tokens_is_repeated(tmp_path):
+    file = tmp_path / "tokens"
+    file.write_text(f"reader ann {'a' * 20}\n")
+    authenticator = DashboardAuthenticator(path=str(file))
+    file.write_text(f"reader ann {'b' * 30}\n")
+    with mock.patch("fdn.services.dashboard.authentication.read_text", side_effect=OSError("too many open files")):
+        assert authenticator.find("token", "b" * 30) is None
+    assert authenticator.find("token", "b" * 30).name == "ann"
