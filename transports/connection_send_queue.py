@@ -17,6 +17,10 @@ Terms:
 - A *rank* is a pair of a priority and a `latest` name. A message with such a name replaces an older queued one.
 - A *joined* payload is larger than a usual batch, but is still copied into a shared batch frame.
 - *Staging* passes whole large messages through shared memory.
+- A *lone* message leaves at once, and does not wait for the end of its pass. `_follows_lone_send` decides that.
+- `_deferred` means that some flush will follow. `_pass_ends` means that it is the one at the end of this pass.
+- A parcel has `departures` if its sender waits until it has left. A caller waits for the reply anyway. So both may
+  leave their borrowed memory uncopied in a transfer.
 """
 
 import functools

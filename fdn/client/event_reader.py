@@ -2,6 +2,10 @@
 
 The loop is a coroutine. An asyncio client runs it in a task. A blocking class runs it on a thread, where it never
 suspends. A failed handler ends neither the loop nor the subscription.
+
+An event is *reported* when the subscription acknowledges it as handled. The next `_read` reports the previous event,
+also if the handler has failed in all its retries. With `concurrency` above 1, each run reports its own event instead,
+through `_defer_report`.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -42,7 +46,7 @@ class EventReader(Generic[_Event]):
     _begun = 0  # the number of events that the handler has begun
     _runner: Any = None  # the task or thread of the handler's loop
     _ended: Any = None  # with a handler, a flag that is set when its loop ends
-    _reported: object = None  # identifies the last event that a new `for` loop has found unreported
+    _reported: object = None  # identifies the event of the last warning in `_report_new_loop`
 
     if TYPE_CHECKING:
         pattern: str
@@ -53,14 +57,15 @@ class EventReader(Generic[_Event]):
         def _meta_of(self, event: _Event) -> Mapping[int, Any]: ...
         # the conflation series of the event that was read last
         def _series_of(self, event: _Event) -> Series | None: ...
-        def _retried(self, event: _Event) -> _Event: ...
+        def _retried(self, event: _Event) -> _Event: ...  # returns the event for the handler's next attempt
 
         # The subclass that supplies the tasks or threads implements these methods.
-        async def _read(self) -> _Event | None: ...
+        async def _read(self) -> _Event | None: ...  # waits for the next event; None when the subscription has ended
         async def _sleep(self, seconds: float) -> None: ...
         def _start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None: ...
         def _current_runner(self) -> Any: ...  # the running task, or the id of the running thread
         def _new_flag(self) -> Any: ...  # an `Event` of asyncio or threading
+        # whether a handler's error must end the loop, as a signal or the cancellation of its task must
         def _ends_task(self, error: BaseException) -> bool: ...
 
     def mark_handled(self) -> None:
@@ -75,7 +80,7 @@ class EventReader(Generic[_Event]):
         return logging.getLogger(type(self).__module__)
 
     def _report_new_loop(self, warnings: "WarningLog", unhandled: object) -> None:
-        """Report that the program begins a new `for` loop while an event of an earlier loop is still unreported."""
+        """Warn that the program begins a new `for` loop while an event of an earlier loop is still unreported."""
         from fdn.messages.loop_ack_warning import report_new_loop
 
         is_repeated = self._reported == unhandled

@@ -4,6 +4,9 @@ The first touch of each page through a new mapping costs more than reading it: 0
 unreferenced right after its handlers have run becomes *idle*: it stays mapped without its lock. To other processes,
 this process has released the segment. When the creator refills the same memory, under any name, the mapping is found by
 its inode. A mapping that is referenced for longer ends with its last reference.
+
+Each process that uses a segment holds a shared `flock` on its file. The last one to release it removes the file; see
+`fdn.transports.shm.file_locks`.
 """
 
 import fcntl
@@ -44,7 +47,9 @@ class MappingCache:
         return len(self.used) + len(self._idle)
 
     def map(self, name: str, size: int) -> Segment:
-        """Map the segment of this name, which must have at least `size` bytes. Call `settle` afterwards.
+        """Map the segment of this name. Call `settle` afterwards.
+
+        Only a new mapping is checked against `size`, so the caller must check `nbytes`.
 
         Raises:
             SegmentUnavailable: See `open_segment` and `map_segment`.
@@ -81,6 +86,7 @@ class MappingCache:
 
     def _make_idle(self, segment: Segment) -> None:
         """Unlock a mapping and cache it as idle. Evict the oldest idle mappings past the limit."""
+        # `remove_unused` gives up the shared lock. It returns True if this was the last user, and the file is gone.
         if segment.nbytes > self._idle_bytes_max or remove_unused(self._folder, segment.name, segment.shared_fd):
             return  # too large, or not reusable: unmap it now
         del self.used[segment.name]

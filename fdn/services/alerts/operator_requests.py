@@ -1,4 +1,11 @@
-"""Handlers of operators' requests to list, acknowledge, silence and test alerts, on the evaluating node."""
+"""Handlers of operators' requests to list, acknowledge, silence and test alerts, on the evaluating node.
+
+The *notifier* evaluates the alert rules in rounds, and keeps the alerts, silences and history in its *ledger*. A
+handler changes the ledger, and then calls `commit` with the ids that the history had before. `commit` writes only the
+newer events to the journal, and stores the ledger.
+
+Replies are plain dicts, which `fdn alerts` prints. `stored` is False if the change exists only in this node's memory.
+"""
 
 from collections.abc import Iterable
 from typing import Any, Final
@@ -52,10 +59,12 @@ class AlertRequestHandler:
     @responds_to(AckAlerts)
     async def _acknowledge(self, change: AckAlerts) -> dict[str, Any]:
         ledger = await self._ledger()
+        # This alert names a transactional outbox that no node relays. Closing it means that the outbox is retired, so
+        # the outbox leaves the record that raises the alert; see `fdn.services.alerts.outbox_relays`.
         outboxes = [it.subject for it in ledger.open_alerts() if it.name == WITHOUT_RELAY and it.matches(change.match)]
         if change.close and outboxes:
             await dismiss_outboxes(self._notifier.kernel, outboxes)
-            ledger = await self._ledger()
+            ledger = await self._ledger()  # the store may have replaced its ledger meanwhile
         known = set(ledger.history)
         alerts = ledger.acknowledge(
             change.match, change.by or "operator", change.comment, self._now, close=change.close
@@ -82,6 +91,7 @@ class AlertRequestHandler:
         return self._common_fields | {
             "alerts": [msgspec.to_builtins(each) | {"silenced": ledger.is_silenced(each, now)} for each in alerts],
             "silences": [msgspec.to_builtins(each) for each in ledger.silences.values() if each.until > now],
+            # Without the notifier's lease, another node may send the same notifications.
             "perhaps_twice": notifier.role is NotifierRole.ALONE,
             "outputs": dict(notifier.delivery.errors),
             "problems": dict(notifier.evaluator.problems),

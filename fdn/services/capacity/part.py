@@ -146,6 +146,8 @@ class CapacityPart(Part):
                 return {it.labels["service"]: weekly_demand(it.points) for it in month.series}
 
             is_whole = all(reason in ("left", "dead") for reason in month.missing.values())
+            # This runs on the control plane's loop, which the computation must not block. That loop is also the user's
+            # only with an inline control plane, as in a simulation, where a thread would break determinism.
             found = weeks() if self.kernel.host.loop is self.kernel.loop else await offload(weeks)
             # an incomplete result is used, but counts as old, so that the next survey refreshes it
             self._weeks = self._now() if is_whole else -math.inf, found

@@ -99,7 +99,8 @@ def hang_explanations(
 def leak_explanations(problem: Problem, situation: Situation, settings: HealingSettings) -> list[Explanation]:
     """Return the harmless explanations of a `resource_full` problem: a full cache or pool, and a warm-up.
 
-    After a restart, usage must pass the level at which that restart happened.
+    After a restart, usage must get halfway from that restart's level to the limit. So a service that merely warms up
+    to the same level is not restarted again.
     """
     share = problem.numbers.get("used_share", 1.0)
     restarts = (
@@ -107,7 +108,7 @@ def leak_explanations(problem: Problem, situation: Situation, settings: HealingS
     )
     reached = max((it.numbers.get("used_share", 0.0) for it in restarts), default=0.0)
     needed = max(settings.leak_share, (1 + reached) / 2 if reached else 0.0)
-    # `left_s` is the forecast time until the limit is reached.
+    # `left_s` is the forecast time until the limit is reached. It is 0 or absent at the limit.
     is_full = not problem.numbers.get("left_s")
     is_growing = bool(problem.numbers.get("growing", 1))
     # Exhausted descriptors cannot grow further. Memory that stays at its limit again after a restart is a full cache.
