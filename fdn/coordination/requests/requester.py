@@ -264,11 +264,13 @@ class Requester:
 
     def execute(self, operation: Operation, timeout_s: float, done: OnReply) -> None:
         """Execute an operation at most once, in the node's session. `done` is called as for `send_request`."""
-        self._execute(operation, self._loop.time() + timeout_s, done)
+        # The user's loop frees space in the window at any moment. Operations that wait for that space go first.
+        self._drain_backlog()
+        self._execute(operation, self._loop.time() + timeout_s, done, must_wait=bool(self._backlog))
 
-    def _execute(self, operation: Operation, ends_at: float, done: OnReply) -> None:
+    def _execute(self, operation: Operation, ends_at: float, done: OnReply, *, must_wait: bool = False) -> None:
         session = self.session
-        sequence, acknowledged = (0, 0) if session is None or self._closed else session.reserve(1)
+        sequence, acknowledged = (0, 0) if session is None or self._closed or must_wait else session.reserve(1)
         # A sequence number of 0 means that the session's window is full.
         if session is None or not sequence:
             self._take_over()  # a blocked user's loop must not keep the window full

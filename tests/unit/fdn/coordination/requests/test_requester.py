@@ -20,6 +20,7 @@ from fdn.consensus.machine import (
 )
 from fdn.coordination.requests.messages import ConsensusReply, ConsensusRequest, ConsensusRequestKind
 from fdn.coordination.requests.requester import Requester, new_handle
+from fdn.coordination.requests.session import WINDOW
 from fdn.errors import Conflict, Error, NoQuorum, NotLeader, Overloaded, Unreachable, to_wire
 from fdn.testing import until, virtual
 
@@ -99,6 +100,23 @@ async def test_a_state_changing_request_is_retried_with_the_same_number() -> Non
     played.answer(second, DONE)
     played.answer(first, DONE)  # too late
     assert [outcome.result for outcome in played.outcomes if isinstance(outcome, ConsensusReply)] == [DONE]
+    played.leads = ""
+    await played.requester.close()
+
+
+@virtual
+async def test_a_write_overtakes_none_that_waits_for_the_window() -> None:
+    played = Played()
+    played.requester.execute(SET, 5.0, played.outcomes.append)
+    await played.open()
+    played.answer((await played.next())[1], DONE)
+    session = played.requester.session
+    first, _ = session.reserve(WINDOW)  # as the user's loop does
+    played.requester.execute(SET, 5.0, played.outcomes.append)
+    session.end(first)
+    played.requester.execute(Txn(then=(Put("later", b""),)), 5.0, played.outcomes.append)
+    _, request = await played.next()
+    assert do_of(request) == SessionCommand(session.handle, first + WINDOW, first, SET)
     played.leads = ""
     await played.requester.close()
 
