@@ -11,7 +11,7 @@ place of worker tasks.
 
 Invariants:
 
-- Whoever queues a job or a run adds 1 to `ticket.held` and to `_unfinished`. The base class releases the ticket when
+- Each queued job or run adds 1 to `ticket.held` and to `_unfinished`. The base class releases the ticket when
   the job begins or is refused, and calls `_finish_one` when it ends. A run does both when it is exhausted.
 - An inline cast has three paths, for speed: `on_cast` itself, `_cast_inline`, and `_accept_run`. Each counts the cast,
   runs it in a fresh context, shows it to the observer, records its time, and reports its failure.

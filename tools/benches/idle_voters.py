@@ -20,7 +20,7 @@ from typing import Any, Final
 __all__ = ("run", "verdict")
 
 _ROOT: Final = Path(__file__).parents[2]
-# What the cluster uses once, and the seconds until it is idle. Unused data connections close after a minute.
+# Each feature that is used once, and the seconds until it is idle. Unused data connections close after a minute.
 _LOADS: Final = {"keys": 10.0, "tasks": 80.0, "streams": 80.0}
 _START_S: Final = 120.0
 _RATIO_MAX: Final = 0.5

@@ -1,4 +1,4 @@
-"""What an idle member keeps open and sends, counted in virtual time."""
+"""An idle member's open links and messages, counted in virtual time."""
 
 import asyncio
 import collections
