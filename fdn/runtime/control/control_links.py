@@ -6,16 +6,14 @@ four kinds of link:
 
 - A *kept* link leads to a member that the overlay wants as a neighbour. It redials by itself, and each loss is evidence
   for the failure detector.
-- A *transient* link is opened for a request or probe to any other member, and is closed when idle. A `coordination`
-  link that is needed again soon is *recurring*, and may idle longer: each renewal of a session would cost two dials.
+- A *transient* link is opened for a request or probe to any other member, and `TransientLinks` closes it when idle.
 - A *seed dial* is a single attempt to reach a bare endpoint, of a seed or of a member declared dead. If the handshake
   succeeds, the connection becomes that node's link. Until then its `peer` is empty.
 - A *claimed-address* link leads to the address in a node's HELLO while membership has another address; see
   `send_to_claimed`.
 
-A neighbour's kept `coordination` link *rests* while it is unused: it is closed, and the next message reopens it.
-ZeroMQ's pings on idle connections would otherwise be most of an idle member's traffic. The `gossip` link stays open,
-and reveals the neighbour's failure meanwhile.
+A neighbour's kept `coordination` link *rests* while it is unused: `RestingLinks` closes it, and the next message
+reopens it.
 
 In a *join storm*, many members arrive at once. Their kept links are then *paced*: `MeshPacer` dials them in turn.
 """
@@ -27,13 +25,13 @@ from typing import Protocol
 
 import msgspec
 
+from fdn.runtime.control.idle_links import REOPEN_TIMEOUT_FACTOR, RestingLinks, TransientLinks
 from fdn.runtime.control.return_paths import RETURN_FEATURE, ReturnPaths, may_return
 from fdn.runtime.diagnostics.facts import DialFailed, Fact, HandshakeRefused, LinkDown, LinkUp, SettingsDiffer
 from fdn.runtime.links.greeter import Greeter
 from fdn.runtime.links.link import JOIN_STORM_TIMEOUT_FACTOR, Link
 from fdn.runtime.links.sessions import Session, Sessions, SessionsStats
 from fdn.runtime.membership.mesh_pacer import MeshPacer
-from fdn.scopes.background import cancel
 from fdn.settings import LinkSettings
 from fdn.topologies.cluster_sizes import LARGE_MEMBERS
 from fdn.transports.channel import Channel
@@ -70,14 +68,6 @@ _CLAIMED_LINKS_MAX = 64
 _DIAL_FAILURES_MAX = 1024  # unreachable endpoints whose last failure is remembered
 # The reason given to `LinksOwner.on_link_lost` when a failed dial has dropped queued messages.
 UNDELIVERED = "the dial got no answer"
-_TRANSIENT_MAX = 4096  # transient links at a time; a seed or a leader may need two for each member
-_TRANSIENT_IDLE_S = 2.5  # a transient link is closed after this long without a message
-_RECURRING_SWEEPS = 4  # a recurring link is closed after this many sweeps without a message
-# A resting link's dial outlasts the silence that an open link would: a pause by its timeout, and a cut by its redials.
-_REOPEN_TIMEOUT_FACTOR = 3
-_REOPEN_REDIAL_S = 0.5
-_REOPEN_REDIALS = 10
-_REST_AFTER_S = 10.0  # a kept `coordination` link rests after one to two times this long without a message
 
 
 class LinksOwner(Protocol):
@@ -141,7 +131,6 @@ class ControlLinks:
         is_cluster_slow: Callable[[], bool] = bool,
         has_joiners: Callable[[], bool] = bool,
     ) -> None:
-        self._has_joiners = has_joiners
         self._is_cluster_slow = is_cluster_slow
         self._transport = transport
         self._greeter = greeter
@@ -157,18 +146,22 @@ class ControlLinks:
         self._wanted: dict[str, Mapping[str, str]] = {}  # the endpoints of the overlay's neighbours, by node
         self._features: dict[str, tuple[str, ...]] = {}  # the features in the WELCOME of each member's gossip link
         self._claimed_links: dict[tuple[str, Channel], Link] = {}  # claimed-address links; see `send_to_claimed`
-        self._transient: dict[Link, int] = {}  # transient links, each with its count of sent messages at the last sweep
-        self._recurring: dict[Link, int] = {}  # recurring links, each with its consecutive sweeps without a message
-        self._swept_at: dict[str, float] = {}  # when a sweep has lately closed the `coordination` link to a node
-        self._sweeper: asyncio.TimerHandle | None = None
-        self._skipped_sweeps = 0
+        self._transient = TransientLinks(
+            loop, close_link=self._close_transient, is_cluster_slow=is_cluster_slow, has_joiners=has_joiners
+        )
         self._pacer = MeshPacer(loop, rng, self._open)
         # the neighbours to which only the `gossip` link is kept
         self._gossip_only: set[str] = set()
         self.may_rest: Callable[[str], bool] = lambda node: False
-        self._resting: set[str] = set()  # the neighbours whose `coordination` link rests, or is reopening
-        self._sent_counts: dict[Link, int] = {}  # of the kept `coordination` links, at the last `_rest_unused`
-        self._rest_timer: asyncio.TimerHandle | None = None
+        self._resting = RestingLinks(
+            loop,
+            transport,
+            links=self._links,
+            neighbours=lambda: self._wanted.keys() - self._gossip_only,
+            may_rest=lambda node: self.may_rest(node),  # `OverlayDriver` replaces the attribute later
+            close_link=lambda link: self._discard(link, "not needed"),
+            is_cluster_slow=is_cluster_slow,
+        )
         # see `was_paced`
         self._paced: set[str] = set()
         self._slow: set[str] = set()  # endpoints at which the last dial timed out
@@ -218,7 +211,7 @@ class ControlLinks:
             gossip_only: Keep only the `gossip` link. The `coordination` link opens on demand, and closes when idle.
         """
         if gossip_only or endpoints != self._wanted.get(node):
-            self._resting.discard(node)
+            self._resting.nodes.discard(node)
         if not gossip_only:
             self._gossip_only.discard(node)
         # A neighbour whose `coordination` link is already kept and open is not downgraded to `gossip` only.
@@ -234,7 +227,7 @@ class ControlLinks:
             self._open(node)
 
     def _kept_channels(self, node: str) -> tuple[Channel, ...]:
-        return (Channel.GOSSIP,) if node in self._gossip_only or node in self._resting else CONTROL_CHANNELS
+        return (Channel.GOSSIP,) if node in self._gossip_only or node in self._resting.nodes else CONTROL_CHANNELS
 
     def _open(self, node: str) -> None:
         """Open the kept links to a wanted node. Replace a link that leads to an outdated endpoint."""
@@ -243,20 +236,20 @@ class ControlLinks:
             endpoint = endpoints.get(channel.value, "")
             link = self._links.get((node, channel))
             if link is not None and link.endpoint != endpoint and endpoint:
-                self._transient.pop(link, None)
+                self._transient.discard(link)
                 link.close()
                 link = None
             if link is None and endpoint:
                 link = self._make(node, channel, endpoint, kept=True)
             if link is not None:
                 link.kept = True
-                self._transient.pop(link, None)
+                self._transient.discard(link)
                 link.open()
                 link.redial_now()
         if self.are_open(node):
             self._pacer.done(node)
         if self.is_open(node):  # a transient link or a seed dial may have become a kept link
-            self._watch_use()
+            self._resting.watch_use()
 
     def disconnect(self, node: str, goodbye: str = "") -> None:
         """Close the links to this node, and end its sessions."""
@@ -276,7 +269,7 @@ class ControlLinks:
         self._features.pop(node, None)
         self._close_claimed_links(node)
         self._gossip_only.discard(node)
-        self._resting.discard(node)
+        self._resting.nodes.discard(node)
         self._paced.discard(node)
         was_waiting = node in self._pacer
         self._pacer.done(node)
@@ -286,7 +279,7 @@ class ControlLinks:
         for channel in CONTROL_CHANNELS:
             link = self._links.pop((node, channel), None)
             if link is not None:
-                self._transient.pop(link, None)
+                self._transient.discard(link)
                 link.close(goodbye)
         self._owner.on_links_changed()
 
@@ -324,14 +317,12 @@ class ControlLinks:
         if (node, channel) not in self._links and node in self._pacer:
             self._open(node)
         link = self._links.get((node, channel))
-        if link is None and channel is Channel.COORDINATION and node in self._resting:
+        if link is None and channel is Channel.COORDINATION and node in self._resting.nodes:
             link = self._make(node, channel, self._wanted[node][channel.value], kept=True)
-            link.open()
-            self._loop.call_later(_REOPEN_REDIAL_S, self._redial_reopening, link, _REOPEN_REDIALS)
-        elif link is None and endpoint and len(self._transient) < _TRANSIENT_MAX:
-            self._mark_transient(link := self._make(node, channel, endpoint, kept=False))
-            if channel is Channel.COORDINATION and self._was_swept_lately(node):
-                self._recurring[link] = 0
+            self._resting.reopen(link)
+        elif link is None and endpoint and not self._transient.is_full:
+            link = self._make(node, channel, endpoint, kept=False)
+            self._transient.add(link, may_recur=channel is Channel.COORDINATION)
             link.open()
         return link
 
@@ -384,7 +375,7 @@ class ControlLinks:
 
     def is_resting(self, node: str) -> bool:
         """Whether the `coordination` link to that node is closed only because it was unused."""
-        return node in self._resting
+        return node in self._resting.nodes
 
     def was_paced(self, node: str) -> bool:
         """Whether the links to that node were requested during a join storm, and have not been lost since."""
@@ -473,9 +464,8 @@ class ControlLinks:
 
     def close(self, goodbye: str) -> None:
         """Close all links with a BYE. The transport stays open."""
-        cancel(self._sweeper, self._rest_timer)
-        self._resting.clear()
-        self._transient.clear()
+        self._resting.close()
+        self._transient.close()
         self._pacer.close()
         self._returns.close()
         for link in [*self._links.values(), *self._dials.values(), *self._claimed_links.values()]:
@@ -565,7 +555,7 @@ class ControlLinks:
         """Return the factor on `links.handshake_timeout_s` for one dial."""
         if link.endpoint in self._slow or self._is_cluster_slow():
             return JOIN_STORM_TIMEOUT_FACTOR
-        return _REOPEN_TIMEOUT_FACTOR if link.was_connected and self._is_reopening(link) else 1
+        return REOPEN_TIMEOUT_FACTOR if link.was_connected and self._resting.is_reopening(link) else 1
 
     def on_link_open(self, link: Link, welcome: Welcome) -> None:
         self._slow.discard(link.endpoint)
@@ -590,9 +580,9 @@ class ControlLinks:
         self._owner.on_links_changed()
         self._owner.on_handshake(identity, False)
         self._owner.on_link_up(identity.node, link.channel)
-        self._end_rest(link)  # last, because the overlay has not seen the link go down
+        self._resting.end_rest(link)  # last, because the overlay has not seen the link go down
         if link.kept and link.channel is Channel.COORDINATION:
-            self._watch_use()
+            self._resting.watch_use()
 
     def _adopt_dial(self, link: Link, identity: Identity) -> None:
         """Adopt a seed dial's connection as the node's link.
@@ -605,18 +595,18 @@ class ControlLinks:
             link.close("not needed")
             return
         if former is not None:
-            self._transient.pop(former, None)
+            self._transient.discard(former)
             link.replace(former)
         link.peer = identity.node
         link.kept = identity.node in self._wanted and identity.node not in self._gossip_only
         self._links[key] = link
         if not link.kept:
-            self._mark_transient(link)
+            self._transient.add(link, may_recur=False)
 
     def on_link_refused(self, link: Link, refused: Refused) -> None:
         self._publish(HandshakeRefused(self._loop.time(), link.endpoint, refused.code, refused.reason, inbound=False))
         self._end_turn(link.peer)
-        if self._end_rest(link):
+        if self._resting.end_rest(link):
             self._owner.on_links_changed()
         if refused.code == RefusedCode.ID_TAKEN:
             self._owner.on_id_taken(refused)
@@ -643,7 +633,7 @@ class ControlLinks:
         if self._returns.finish_closing(link):
             return
         self._end_turn(link.peer)
-        if self._end_rest(link):
+        if self._resting.end_rest(link):
             self._owner.on_links_changed()
         if not link.peer:
             self._slow.discard(link.endpoint)
@@ -712,99 +702,18 @@ class ControlLinks:
             if link is not None:
                 link.close()
 
-    def _mark_transient(self, link: Link) -> None:
-        """Mark a link as transient, so that `_sweep` closes it when it is idle."""
-        # No count of sent messages equals -1, so the link survives its first sweep.
-        self._transient[link] = -1
-        if self._sweeper is None:
-            self._sweeper = self._loop.call_later(_TRANSIENT_IDLE_S, self._sweep)
-
-    def _sweep(self) -> None:
-        """Close the transient links that have sent nothing since the last sweep.
-
-        During a join storm most sweeps are skipped, because the links would be redialled.
-        """
-        self._sweeper = None
-        # In a slow cluster, only one sweep in `JOIN_STORM_TIMEOUT_FACTOR` runs. None runs while joiners wait.
-        self._skipped_sweeps = (self._skipped_sweeps + 1) % JOIN_STORM_TIMEOUT_FACTOR if self._is_cluster_slow() else 0
-        self._recurring = {link: sweeps for link, sweeps in self._recurring.items() if link in self._transient}
-        self._swept_at = {node: at for node, at in self._swept_at.items() if self._was_swept_lately(node)}
-        for link, sent_before in [] if self._skipped_sweeps or self._has_joiners() else list(self._transient.items()):
-            sent = -1 if link.connection is None else link.connection.stats().messages_sent
-            is_idle = link.connection is not None and sent == sent_before
-            if link in self._recurring:
-                self._recurring[link] = self._recurring[link] + 1 if is_idle else 0
-                is_idle = self._recurring[link] >= _RECURRING_SWEEPS
-            if not is_idle:
-                self._transient[link] = sent
-                continue
-            if link.channel is Channel.COORDINATION:
-                self._swept_at[link.peer] = self._loop.time()
-            if link.channel is Channel.COORDINATION and self._returns.is_on:
-                del self._transient[link], self._links[link.peer, link.channel]
-                self._returns.close_gracefully(link, "not needed")
-            else:
-                self._discard(link, "not needed")
-            self._owner.on_links_changed()
-        if self._transient:
-            self._sweeper = self._loop.call_later(_TRANSIENT_IDLE_S, self._sweep)
-
-    def _was_swept_lately(self, node: str) -> bool:
-        swept_at = self._swept_at.get(node)
-        return swept_at is not None and self._loop.time() - swept_at < _RECURRING_SWEEPS * _TRANSIENT_IDLE_S
-
-    def _watch_use(self) -> None:
-        if self._rest_timer is None:
-            self._rest_timer = self._loop.call_later(_REST_AFTER_S, self._rest_unused)
-
-    def _rest_unused(self) -> None:
-        """Close the kept `coordination` links that have sent nothing since the last call.
-
-        Such a link cycles through three states:
-
-        1. Kept: it is in `_links`.
-        2. Resting: its node is in `_resting`, and there is no link. Only the `gossip` link counts as kept.
-        3. Reopening: `reach` has made a new link for a message, and the node is still in `_resting`. When the dial
-           opens or fails, `_end_rest` makes the link kept again.
-        """
-        self._rest_timer = None
-        before, self._sent_counts = self._sent_counts, {}
-        for node in self._wanted.keys() - self._resting - self._gossip_only:
-            link = self._links.get((node, Channel.COORDINATION))
-            if link is not None and link.connection is not None:
-                self._sent_counts[link] = link.connection.stats().messages_sent
-        unused = [link for link, sent in self._sent_counts.items() if sent == before.get(link)]
-        for link in [] if self._is_cluster_slow() else sorted(unused, key=lambda it: it.peer):
-            if self.are_open(link.peer) and self.may_rest(link.peer):
-                self._resting.add(link.peer)
-                del self._sent_counts[link]
-                self._discard(link, "not needed")
-        if self._sent_counts:
-            self._watch_use()
-
-    def _is_reopening(self, link: Link) -> bool:
-        return link.peer in self._resting and link is self._links.get((link.peer, Channel.COORDINATION))
-
-    def _redial_reopening(self, link: Link, redials_left: int) -> None:
-        """Dial again if TCP has not connected, and keep the waiting messages. A failed dial would drop them."""
-        if self._is_reopening(link) and not link.was_connected and self.is_open(link.peer, Channel.GOSSIP):
-            link.reroute(self._transport)
-            if redials_left > 1:
-                self._loop.call_later(_REOPEN_REDIAL_S, self._redial_reopening, link, redials_left - 1)
-
-    def _end_rest(self, link: Link) -> bool:
-        """Count a reopened `coordination` link as kept again, once its dial has ended. Return whether it had rested.
-
-        Until then, the neighbour stays reachable by its `gossip` link alone.
-        """
-        if not self._is_reopening(link):
-            return False
-        self._resting.remove(link.peer)
-        return True
+    def _close_transient(self, link: Link) -> None:
+        """Close an idle transient link. Replies that are in flight on a return path still arrive."""
+        if link.channel is Channel.COORDINATION and self._returns.is_on:
+            del self._links[link.peer, link.channel]
+            self._returns.close_gracefully(link, "not needed")
+        else:
+            self._discard(link, "not needed")
+        self._owner.on_links_changed()
 
     def _discard(self, link: Link, goodbye: str = "") -> None:
         """Close and forget a link that is not kept."""
-        self._transient.pop(link, None)
+        self._transient.discard(link)
         if self._is_claimed_link(link):
             del self._claimed_links[link.peer, link.channel]
             link.close()

@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from fdn.coordination.raft_group.detours import Detours
-from fdn.runtime.control import control_links
+from fdn.runtime.control import idle_links
 from fdn.runtime.links.link import LinkState
 from fdn.settings import OverlaySettings
 from fdn.testing import Cluster, until, virtual
@@ -59,7 +59,7 @@ async def test_a_reply_that_crosses_the_requesters_bye_arrives():
 @virtual
 async def test_a_reply_after_the_requesters_bye_takes_a_link():
     async with ends_of_a_chain() as (_, requester, replier):
-        replier._control.requests.handlers["fdn.test"] = lambda _: asyncio.sleep(3 * control_links._TRANSIENT_IDLE_S, 7)
+        replier._control.requests.handlers["fdn.test"] = lambda _: asyncio.sleep(3 * idle_links._TRANSIENT_IDLE_S, 7)
         assert await requester._control.send_request(replier.id, "fdn.test", None, 60) == 7
 
 
