@@ -119,7 +119,7 @@ class Node(
         observers: See every call, cast, event and stream item begin and end; the observers of the apps are added.
         control: `thread` runs the control plane on its own thread, where user code cannot delay it. `inline` runs it on
             this loop, for tests and virtual time.
-        transport: A factory for each plane's transport. None uses ZeroMQ.
+        transport: A factory for each plane's transport, whose interface is not public. None uses ZeroMQ.
         rng: The random source for everything except identities. None seeds one from the system.
         wall: The machine's clock, in seconds since 1970. The state nodes' clocks decide the cluster's time.
         **overrides: Individual settings, which override `settings`.
