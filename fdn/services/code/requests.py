@@ -246,7 +246,7 @@ class SearchShare(Request[tuple[list[ModuleOutline], IndexShare, list[str]]]):
     parse_all: bool = False
 
 
-@_source_request("fdn.code.member.source")
+@_source_request("fdn.code.member.source", audited=True)
 class ReadSource(Request[SourceText]):
     """Requests lines of a module from a member."""
 

@@ -9,6 +9,7 @@ import pytest
 import fdn
 import fdn.sync
 from fdn.cli.root import run
+from fdn.keys.audit import entries
 from fdn.testing import ProcessCluster
 from tools.soaks import code as code_index
 
@@ -67,3 +68,20 @@ def test_source_needs_its_own_permission(tmp_path: Path, monkeypatch: pytest.Mon
             with pytest.raises(fdn.Denied, match=r"code\.source"):
                 ask("json.decoder")
         assert "class JSONDecoder" in node.code.source("json.decoder").rows[0].text
+
+
+def test_a_client_that_reads_source_from_one_member_is_audited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    for line in ("keys init", "keys issue n1", "keys issue ops --client", "acl set allow ops admin code.>"):
+        assert run(line.split()) == 0
+    n1, ops = (str(next(tmp_path.rglob(f"{name}.key"))) for name in ("n1", "ops"))
+    with (
+        fdn.sync.Node(name="n1", key_file=n1, audit_file="audit", bind="tcp://127.0.0.1:0") as node,
+        fdn.sync.Client(node.endpoint, key_file=ops, timeout=60) as client,
+    ):
+        (whole,) = client.code.source("json.decoder").rows
+        request = {"module": "json.decoder", "digest": whole.digest}
+        assert client.call("fdn.code.member.source", request, channel="coordination")["text"] == whole.text
+    allowed = [(it["who"][:3], it["why"]) for it in entries(tmp_path / "audit") if it["what"] == "request allowed"]
+    assert allowed == [("ops", f"fdn.code.{verb}: admin code.source") for verb in ("source", "member.source")]
