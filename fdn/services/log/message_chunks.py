@@ -1,4 +1,7 @@
-"""Chunking of log messages above `data.body_bytes_max`. That setting limits one event, and a batch may exceed it."""
+"""Chunking of log messages that a link does not take whole.
+
+`data.body_bytes_max` limits one event, and a batch of events may exceed it.
+"""
 
 from collections.abc import Container, Iterator
 from typing import Any, Final
@@ -24,7 +27,10 @@ def split_message(number: int, encoded: bytes) -> Iterator[LogMessageChunk]:
     """
     starts = range(0, len(encoded), _CHUNK_BYTES)
     if len(starts) > _CHUNKS_MAX:
-        raise ValueError(f"a stream message of {len(encoded)} bytes exceeds data.body_bytes_max")
+        raise ValueError(
+            f"a log message of {len(encoded)} bytes exceeds {_CHUNKS_MAX * _CHUNK_BYTES}, "
+            "the fixed limit for splitting a message that its link does not take whole"
+        )
     for index, start in enumerate(starts):
         yield LogMessageChunk(number, index, len(starts), encoded[start : start + _CHUNK_BYTES])
 

@@ -617,12 +617,15 @@ class LogsPart(Part, Generic[LeaderT]):
             self.kernel.data.links.link(node, Channel.EVENTS).send_exempt(envelope)
         except Unreachable:
             pass  # the sender of each request retries it
-        except OversizedEnvelope:
+        except OversizedEnvelope as oversized:
             try:
                 for chunk in split_message(self._boot + self._messages_sent, encoded):
                     self._send(node, chunk)
             except ValueError as error:
-                self._dropped.report(node, BadRequest(str(error), hint="raise data.body_bytes_max on every node"))
+                hint = f"store smaller events; the link takes {oversized.limit} bytes at once"
+                if len(encoded) > self.kernel.settings.data.body_bytes_max:
+                    hint += ", so you can also raise data.body_bytes_max on every node"
+                self._dropped.report(node, BadRequest(str(error), hint=hint))
 
     def _on_envelope(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         if origin.is_client:

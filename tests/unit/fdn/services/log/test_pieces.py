@@ -1,5 +1,7 @@
 import asyncio
 
+import pytest
+
 from fdn.services.log.message_chunks import LogMessageAssembler, split_message
 from fdn.settings.messages import DataSettings
 from fdn.testing import Cluster, virtual
@@ -11,6 +13,12 @@ def test_a_message_with_a_lost_chunk_is_dropped_and_never_mixed_with_another():
     a, b = list(split_message(1, b"a" * 70_000)), list(split_message(2, b"b" * 70_000))
     assert not any(joiner.add("n1", piece) for piece in (a[0], a[2], a[0], b[1], b[2], a[0]))
     assert [joiner.add("n1", piece) for piece in b] == [None, None, b"b" * 70_000]
+
+
+def test_a_message_with_too_many_chunks_names_the_limit_for_splitting():
+    assert next(split_message(1, bytes(65_536_000))).count == 2000
+    with pytest.raises(ValueError, match="65536001 bytes exceeds 65536000, the fixed limit for splitting"):
+        next(split_message(1, bytes(65_536_001)))
 
 
 @virtual
