@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 import fdn
+from fdn.handlers.services import Service
 from fdn.scopes.context import scope_var
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
@@ -425,3 +426,26 @@ async def test_the_remaining_time_is_right_on_a_thread_and_without_a_deadline():
         await node.cast("job")
         await node.publish("news")
         assert left == [pytest.approx(3, abs=0.01), math.inf, math.inf]
+
+
+# -- replaceable services
+
+
+@virtual
+async def test_a_refused_service_does_not_remove_the_replaceable_one():
+    class Shop:
+        def order(self) -> str:
+            return "own"
+
+    async with World() as world:
+        (node,) = await world.cluster(1)
+        imported = Service("shop", lambda: "imported", concurrency=1, mailbox_max=1, yields=True)
+        node._dispatcher.add(imported)
+        node.serve("shop.order", lambda: "other")
+        with pytest.raises(fdn.ConfigError, match=r"served by this node already \(shop\.order\)"):
+            node.serve("shop", Shop)
+        assert node._dispatcher.service("shop") is imported
+
+        await node.withdraw("shop.order")
+        node.serve("shop", Shop)
+        assert await node.call("shop.order") == "own"
