@@ -72,7 +72,7 @@ async def main():
         with span("web"):
             trace_id = await cluster[0].call("order")
         assert (got := tree()) == {**BELOW, "order": "web", "web": None}, got
-        own = await cluster[0]._control.requests.answer_here("fdn.trace.get", {"trace_id": trace_id})
+        own = await cluster[0]._control.requests.handle_locally("fdn.trace.get", {"trace_id": trace_id})
         assert [it["depth"] for it in own["spans"]] == [0, 1, 1, 1], own
         with span("quiet"):
             await cluster[0].call("order")
