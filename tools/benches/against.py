@@ -23,7 +23,7 @@ from fdn.bench.plan import REPLY_TIMEOUT_S, rotated
 from fdn.bench.worker import BenchProcess
 from fdn.errors import Error
 from tools.progress import StepFailedError
-from tools.runs import SOME, Targets, report, say, table
+from tools.runs import SOME, Targets, announce, report, say, table
 
 __all__ = ("ROUNDS", "compare", "run", "unpacked", "verdict")
 
@@ -76,8 +76,7 @@ def run(root: Path, commit: str, rounds: int, into: Path | None, only: Collectio
                 failed[title] = f"{title} was not measured"
             else:
                 for name in measured[0]:
-                    figures[name] = compare([one[name] for one in measured])
-                    say(f"{name}: {figures[name]}")
+                    figures[name] = announce(name, compare([one[name] for one in measured]))
     result = {"against": commit, "rounds": rounds, **figures}
     return report(into, result, failed if only else verdict(result), lambda _: table(figures))
 
@@ -117,10 +116,14 @@ def _round(title: str, group: _Group, trees: Mapping[str, Path], number: int) ->
             }
         turn_of = {side: started.result() for side, started in sides.items()}
         turns = [{side: turn_of[side]() for side in rotated(turn_of, turn)} for turn in range(_TURNS)]
-    return {
-        name: {side: statistics.median(turn[side][name] for turn in turns) for side in trees}
-        for name in turns[0]["new"]
-    }
+        # The figures are printed before the processes end, because a failed stop would lose them.
+        return {
+            name: announce(
+                f"{name}, round {number + 1}, us",
+                {side: statistics.median(turn[side][name] for turn in turns) for side in trees},
+            )
+            for name in turns[0]["new"]
+        }
 
 
 def _interpreter(tree: Path) -> tuple[str, ...]:

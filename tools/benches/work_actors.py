@@ -28,6 +28,7 @@ from fdn.testing import ProcessCluster
 from tools.benches.peers import environment
 from tools.benches.peers.work_load import LoadMeter
 from tools.progress import StepFailedError
+from tools.runs import announce
 
 __all__ = ("measure",)
 
@@ -46,7 +47,7 @@ def measure(quick: bool = False) -> dict[str, Any]:
     with ProcessCluster() as cluster:
         cluster.start(3, "--expect", "3", app="tools.soaks.actors_app:app")
         figures = asyncio.run(_measure(cluster, seconds, _QUICK_STORED if quick else _STORED))
-    figures |= _ray(seconds)
+    figures |= announce("ray", _ray(seconds))
     if rate := figures.get("ray_calls_per_s"):
         figures["actor_to_ray"] = round(figures["saved_calls_per_s"] / rate, 2)
         figures["unsaved_actor_to_ray"] = round(figures["unsaved_calls_per_s"] / rate, 2)
@@ -61,7 +62,7 @@ async def _measure(cluster: ProcessCluster, seconds: float, stored: int) -> dict
         figures |= await _rate("saved_256_actors", lambda key: node.actor("counter", key, timeout=60).add(), seconds)
         async with fdn.Client(cluster[0].endpoint, cluster=cluster.name, timeout=60) as client:
             figures |= await _rate("client_saved", lambda _: client.actor("counter", "one").add(), seconds)
-        return figures | await _store(cluster, node, stored)
+        return figures | announce("stored", await _store(cluster, node, stored))
 
 
 async def _store(cluster: ProcessCluster, node: fdn.Node, count: int) -> dict[str, Any]:
@@ -112,7 +113,7 @@ async def _rate(name: str, add: Callable[[int], Awaitable[int]], seconds: float)
             last = value
 
     await asyncio.gather(*map(keep, range(_IN_FLIGHT)))
-    found = meter.figures()
+    found = announce(name, meter.figures())
     return {f"{name}_calls_per_s": found["per_s"], f"{name}_cpu_ms": found["cpu_ms"]}
 
 

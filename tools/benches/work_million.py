@@ -16,6 +16,7 @@ from fdn.services.partitions.requests import ListPartitions
 from fdn.services.partitions.store import FILE
 from fdn.services.partitions.tenant import partition_of
 from fdn.testing import NodeProcess, ProcessCluster
+from tools.runs import announce
 
 __all__ = ("measure",)
 
@@ -40,26 +41,33 @@ def measure(quick: bool = False, tasks: int = _TASKS) -> dict[str, Any]:
             for first in range(1, count, _CHUNK):
                 numbers = range(first, min(first + _CHUNK, count))
                 client.tasks.submit_many(_NAME, [(f"s3://photos/2030/{it:012}.jpg", 256) for it in numbers])
-            fill_s = time.monotonic() - began
+            stored_per_s = announce("stored_per_s", round(count / (time.monotonic() - began)))
             time.sleep(_SETTLE_S)
             peaks = {node.name: _memory_mb(node, "VmHWM") for node in nodes}
+            announce("mb_per_node before the failover", _growth_mb(before, peaks))
             disk_bytes = (cluster.folder / f"{leader}.data" / FILE).stat().st_size
+            disk_mb = announce("disk_mb_per_node", round(disk_bytes / 1e6))
             if send_request(client, ListPartitions())[partition_of(_NAME)].leader != leader:
                 raise AssertionError("the leader has changed without a fault")
             began = time.monotonic()
             cluster[leader].kill()
             client.submit(_NAME, "last", 0, id="last")
-            failover_s = time.monotonic() - began
+            failover_s = announce("failover_s", round(time.monotonic() - began, 2))
             if (waiting := client.tasks.counts(_NAME)[0].waiting) != count + 1:
                 raise AssertionError(f"{waiting} tasks wait after the failover, and {count + 1} were acknowledged")
         peaks |= {node.name: _memory_mb(node, "VmHWM") for node in nodes if node.name != leader}
+        mb_per_node = announce("mb_per_node", _growth_mb(before, peaks))
     return {
         "waiting_tasks": count,
-        "mb_per_node": round(max(peaks[name] - before[name] for name in before), 1),
-        "failover_s": round(failover_s, 2),
-        "disk_mb_per_node": round(disk_bytes / 1e6),
-        "stored_per_s": round(count / fill_s),
+        "mb_per_node": mb_per_node,
+        "failover_s": failover_s,
+        "disk_mb_per_node": disk_mb,
+        "stored_per_s": stored_per_s,
     }
+
+
+def _growth_mb(before: dict[str, float], peaks: dict[str, float]) -> float:
+    return round(max(peaks[name] - before[name] for name in before), 1)
 
 
 def _memory_mb(node: NodeProcess, field: str) -> float:

@@ -8,6 +8,7 @@ import psutil
 
 from fdn.testing import ProcessCluster
 from tools.benches.work_app import poll
+from tools.runs import announce
 
 __all__ = ("measure",)
 
@@ -34,7 +35,8 @@ def measure(quick: bool = False) -> dict[str, Any]:
                 return float(sum(psutil.Process(node.pid).cpu_times()[:2]) - before)
 
             cpu_s(10)  # warm-up: the node imports and bootstraps what it needs
-            few_s, many_s = cpu_s(count), cpu_s(10 * count)
+            few_s = announce("polls_cpu_s", cpu_s(count))
+            many_s = announce("tenfold_polls_cpu_s", cpu_s(10 * count))
     if not quick and many_s > _RATIO_MAX * few_s:
         raise AssertionError(f"{count} polls have cost {few_s:.2f} s, and ten times as many {many_s:.2f} s")
     return {

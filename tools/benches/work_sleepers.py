@@ -12,6 +12,7 @@ import psutil
 
 from fdn.testing import ProcessCluster, eventually
 from tools.benches.work_app import nap
+from tools.runs import announce
 
 __all__ = ("measure",)
 
@@ -40,15 +41,16 @@ def measure(quick: bool = False) -> dict[str, Any]:
 
             began = time.monotonic()
             early, late = fill(0, count // 5), fill(count // 5, count)
-            took_s = time.monotonic() - began
+            per_s = announce("sleepers_per_s", round(count / (time.monotonic() - began)))
+            growth = max(after - before for before, after in zip(early, late, strict=True))
+            growth_mb = announce("sleeper_mb_growth", round(growth / 1e6, 1))
             (last,) = client.tasks.list(nap, limit=1)
             if [(it.kind, it.state) for it in client.tasks.run(nap, last.id).steps()] != [("sleep", "waiting")]:
                 raise AssertionError(f"the workflow {last.id} does not sleep")
-    growth = max(after - before for before, after in zip(early, late, strict=True))
     return {
         "sleeping_workflows": count,
-        "sleepers_per_s": round(count / took_s),
-        "sleeper_mb_growth": round(growth / 1e6, 1),
+        "sleepers_per_s": per_s,
+        "sleeper_mb_growth": growth_mb,
     }
 
 

@@ -22,6 +22,7 @@ import psutil
 
 import fdn
 from fdn.workers.pool import WorkerPool
+from tools.runs import announce
 
 __all__ = ("measure",)
 
@@ -36,8 +37,9 @@ def measure(quick: bool = False) -> dict[str, float]:
     """Return the figures. `quick` takes fewer samples."""
     figures: dict[str, float] = {}
     for part in (_start_and_memory, _array, _loop_gap, _collection, _map):
-        figures |= asyncio.run(part(quick))
-    return {name: round(value, 3) for name, value in figures.items()}
+        for name, value in asyncio.run(part(quick)).items():
+            figures[name] = announce(name, round(value, 3))
+    return figures
 
 
 def _collected_pid(pause_s: float) -> int:

@@ -15,6 +15,8 @@ from typing import Any, Final
 
 import psutil
 
+from tools.runs import announce
+
 __all__ = ("IN_FLIGHT", "LoadMeter", "measure_async", "measure_blocking")
 
 IN_FLIGHT: Final = 256
@@ -78,7 +80,7 @@ async def measure_async(
             counts[key] = await actor(key)
             meter.count(began, before, counts[key])
 
-    async def lone_and_loaded(caller: Callable[[int, LoadMeter], Awaitable[None]]) -> dict[str, Any]:
+    async def lone_and_loaded(kind: str, caller: Callable[[int, LoadMeter], Awaitable[None]]) -> dict[str, Any]:
         figures = {}
         for name, in_flight, span_s in (
             ("warm", 8, seconds / 8),
@@ -87,17 +89,17 @@ async def measure_async(
         ):
             meter = LoadMeter(root, span_s)
             await asyncio.gather(*(caller(number, meter) for number in range(in_flight)))
-            figures[name] = meter.figures()
-        del figures["warm"]
+            if name != "warm":
+                figures[name] = announce(f"{kind}, {name}", meter.figures())
         return figures
 
-    result = await lone_and_loaded(lambda _, meter: keep(task, meter))
+    result = await lone_and_loaded("task", lambda _, meter: keep(task, meter))
     if workflow is not None:
-        result["workflow"] = await lone_and_loaded(lambda _, meter: keep(workflow, meter))
+        result["workflow"] = await lone_and_loaded("workflow", lambda _, meter: keep(workflow, meter))
     if actor is not None:
         keys = [f"k{number}" for number in range(IN_FLIGHT)]
         counts = dict(zip(keys, await asyncio.gather(*map(actor, keys)), strict=True))
-        result["actor"] = await lone_and_loaded(lambda number, meter: keep_counting(keys[number], meter))
+        result["actor"] = await lone_and_loaded("actor", lambda number, meter: keep_counting(keys[number], meter))
     return result
 
 
@@ -120,7 +122,8 @@ def measure_blocking(
     for value in range(10):
         result_of(submit(value))
     keep(meter := LoadMeter(root, seconds / 2), 1)
-    lone, meter = meter.figures(), LoadMeter(root, seconds)
+    lone = announce("lone", meter.figures())
+    meter = LoadMeter(root, seconds)
     with concurrent.futures.ThreadPoolExecutor(_THREADS) as threads:
         list(threads.map(keep, [meter] * _THREADS, [IN_FLIGHT // _THREADS] * _THREADS))
-    return {"lone": lone, "loaded": meter.figures()}
+    return {"lone": lone, "loaded": announce("loaded", meter.figures())}
