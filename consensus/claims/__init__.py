@@ -7,6 +7,9 @@ head of the queue are admitted.
 `ClaimTable` is a part of the Raft state machine, `fdn.consensus.machine.Machine`, and changes only through the log.
 """
 
+import importlib
+from typing import TYPE_CHECKING
+
 from fdn.consensus.claims.operations import (
     UNSEEN,
     AddClaim,
@@ -20,8 +23,6 @@ from fdn.consensus.claims.operations import (
     ResizeSemaphore,
     SetClaimValue,
 )
-from fdn.consensus.claims.table import ClaimTable, OnQueueChanged
-from fdn.consensus.claims.wait_queue import ClaimQueue
 
 __all__ = (
     "UNSEEN",
@@ -39,3 +40,15 @@ __all__ = (
     "ResizeSemaphore",
     "SetClaimValue",
 )
+
+# A node that only sends operations does not import the code that applies them.
+if TYPE_CHECKING:
+    from fdn.consensus.claims.table import ClaimTable, OnQueueChanged
+    from fdn.consensus.claims.wait_queue import ClaimQueue
+else:
+    _MODULES = {"ClaimTable": "table", "OnQueueChanged": "table", "ClaimQueue": "wait_queue"}
+
+    def __getattr__(name):
+        if name not in _MODULES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)

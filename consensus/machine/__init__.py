@@ -4,6 +4,9 @@
 `Leases` decides on the leader which sessions have expired; `History` feeds watches.
 """
 
+import importlib
+from typing import TYPE_CHECKING
+
 from fdn.consensus.machine.commands import (
     ABSENT,
     Add,
@@ -30,10 +33,7 @@ from fdn.consensus.machine.commands import (
     encode_command,
 )
 from fdn.consensus.machine.history import Compacted, History, KeyChange
-from fdn.consensus.machine.kv_store import KeyValueStore
-from fdn.consensus.machine.leases import Leases
 from fdn.consensus.machine.limits import MachineLimits
-from fdn.consensus.machine.machine import Machine, MachineState, read_state
 from fdn.consensus.machine.sessions import HANDLE_BITS
 
 __all__ = (
@@ -71,3 +71,22 @@ __all__ = (
     "encode_command",
     "read_state",
 )
+
+# A node that only sends commands does not import the code that applies them.
+if TYPE_CHECKING:
+    from fdn.consensus.machine.kv_store import KeyValueStore
+    from fdn.consensus.machine.leases import Leases
+    from fdn.consensus.machine.machine import Machine, MachineState, read_state
+else:
+    _MODULES = {
+        "KeyValueStore": "kv_store",
+        "Leases": "leases",
+        "Machine": "machine",
+        "MachineState": "machine",
+        "read_state": "machine",
+    }
+
+    def __getattr__(name):
+        if name not in _MODULES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)

@@ -34,7 +34,13 @@ class ConsensusPart(Part):
         super().__init__(kernel, declared)
         rng = random.Random(kernel.rng.getrandbits(64))
         self._member = ConsensusMember(
-            kernel.consensus, kernel.host.loop, rng, kernel.boottime, kernel.wall, lambda: kernel.clock.is_confirmed
+            kernel.consensus,
+            kernel.host.loop,
+            rng,
+            kernel.boottime,
+            kernel.parts.preload,
+            kernel.wall,
+            lambda: kernel.clock.is_confirmed,
         )
         # Exists only while this node is the leader and has wait queues.
         self._claims: ClaimMonitor | None = None

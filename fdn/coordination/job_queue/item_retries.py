@@ -20,7 +20,6 @@ leaves a duplicate, and never loses an item.
 import asyncio
 import contextvars
 import functools
-import hashlib
 import logging
 import urllib.parse
 from collections.abc import Callable
@@ -202,4 +201,6 @@ def _schedule_key(name: str) -> str:
 
 
 def _marker_key(name: str, value: bytes) -> str:
+    import hashlib
+
     return f"{_schedule_key(name)}/{hashlib.blake2b(value, digest_size=12).hexdigest()}"

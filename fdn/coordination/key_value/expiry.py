@@ -8,7 +8,7 @@ import asyncio
 import heapq
 import math
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -26,10 +26,12 @@ from fdn.consensus.machine import (
     TxnResult,
 )
 from fdn.coordination.key_value.kv_validation import EXPIRY_PREFIX
-from fdn.coordination.raft_group.raft_driver import RaftDriver
 from fdn.coordination.requests.messages import ConsensusReply
 from fdn.coordination.requests.requester import Requester
 from fdn.errors import Error
+
+if TYPE_CHECKING:
+    from fdn.coordination.raft_group.raft_driver import RaftDriver
 
 __all__ = ("ExpirySweeper", "with_expiry", "without_expiry")
 
@@ -74,7 +76,7 @@ class ExpirySweeper:
 
     def __init__(
         self,
-        group: RaftDriver,
+        group: "RaftDriver",
         requester: Requester,
         loop: asyncio.AbstractEventLoop,
         wall: Callable[[], float],

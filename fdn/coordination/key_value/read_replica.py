@@ -15,11 +15,11 @@ import logging
 import math
 import random
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from fdn.consensus.machine import Get, KeyValue, KeyValueStore, MachineLimits, TxnResult
+from fdn.consensus.machine import Get, KeyValue, MachineLimits, TxnResult
 from fdn.coordination.requests.messages import (
     CatchUpReply,
     CatchUpRequest,
@@ -31,6 +31,9 @@ from fdn.coordination.requests.messages import (
 from fdn.coordination.requests.requester import OnReply
 from fdn.errors import Denied, Error
 from fdn.scopes.background import cancel_all, done_within, settle, start_task
+
+if TYPE_CHECKING:
+    from fdn.consensus.machine import KeyValueStore
 
 __all__ = ("KvReadReplica",)
 
@@ -152,6 +155,8 @@ class KvReadReplica:
 
         The replica gets the first page's revision, so the next poll brings the changes made during the load.
         """
+        from fdn.consensus.machine import KeyValueStore
+
         began, entries, size = page.revision, list[KeyValue](), 0
         while page.rows:
             entries += page.rows

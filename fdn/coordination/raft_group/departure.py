@@ -14,11 +14,13 @@ A *durable* voter has a `data_dir`. The first case that applies decides:
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from fdn.consensus.raft import Configuration
 from fdn.errors import BadRequest, Denied, Error, NotFound
 from fdn.runtime.membership.view import Member, NodeState, Standing
+
+if TYPE_CHECKING:
+    from fdn.consensus.raft import Configuration
 
 __all__ = ("change_before_stop", "give_up_vote", "is_volatile")
 
@@ -31,7 +33,7 @@ def is_volatile(raft_status: Standing | None) -> bool:
     return raft_status is not None and raft_status.storage == "memory" and not raft_status.witness
 
 
-def change_before_stop(me: str, configuration: Configuration, members: Mapping[str, Member]) -> dict[str, str]:
+def change_before_stop(me: str, configuration: "Configuration", members: Mapping[str, Member]) -> dict[str, str]:
     """Return the payload of the next `fdn.raft.change` request; empty if the voters stay as they are."""
     voters = set[str](configuration.voters)
     if me not in voters:

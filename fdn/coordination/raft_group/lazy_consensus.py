@@ -42,12 +42,13 @@ from fdn.topologies.cluster_sizes import HUGE_MEMBERS
 if TYPE_CHECKING:
     from fdn.coordination.raft_group.member import ConsensusMember
 
-__all__ = ("RAFT", "LazyConsensus")
+__all__ = ("ACKNOWLEDGED", "RAFT", "LazyConsensus")
 
 _log = logging.getLogger("fdn.coordination.place")
 _PROBLEM_CHARS_MAX: Final = 600  # problems travel in the gossiped record
 _ADOPTED: Final = ("cluster_id", "first_voters", "confirmed", "restored_at")  # the fields of an echo
 RAFT: Final = "fdn.raft"
+ACKNOWLEDGED: Final = "fdn.acknowledged"  # the protocol of `fdn.coordination.raft_group.rollback_guard`
 
 
 class LazyConsensus:

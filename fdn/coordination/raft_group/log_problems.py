@@ -1,10 +1,11 @@
 """The problem texts for a member whose log is unusable, each with its remedy. `Standing.problems` gossips them."""
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from fdn.consensus.raft import Cause
-from fdn.coordination.raft_group.raft_driver import RaftDriver
 from fdn.runtime.membership.view import Member
+
+if TYPE_CHECKING:
+    from fdn.coordination.raft_group.raft_driver import RaftDriver
 
 __all__ = (
     "OLD_LOG",
@@ -25,8 +26,10 @@ _NO_VOTER_REMEDY: Final = (
 )
 
 
-def storage_problem(group: RaftDriver) -> str:
+def storage_problem(group: "RaftDriver") -> str:
     """Return the problem of a member whose disk hangs or whose Raft core has stopped; otherwise ""."""
+    from fdn.consensus.raft import Cause
+
     if not group.is_stopped:
         return f"the disk has finished no write for {_HANG_S:g} s; check it" if group.disk_silent_s >= _HANG_S else ""
     change = group.status().history[-1]

@@ -1,7 +1,8 @@
 """This node's member of consensus: it wires up the requester, opens the Raft log, and routes messages.
 
 Every node that uses consensus has a `ConsensusMember`, and can send requests. Only a log replica, which is a voter or a
-learner, also has a `RaftDriver` and serves requests.
+learner, also has a `RaftDriver` and serves requests. Raft, its storage and the state machine are imported when the log
+opens, because most members of a large cluster never hold it.
 
 `fdn.coordination.founding.rule` decides which node bootstraps the group; a node that has a stored log resumes with it.
 The leader's autopilot chooses the other replicas. Such a member opens its log when the leader first writes to it.
@@ -25,32 +26,28 @@ import functools
 import logging
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.consensus.forks import LogSummary
 from fdn.consensus.identity import NodeId
 from fdn.consensus.machine import Txn, TxnResult
-from fdn.consensus.raft import Configuration, RaftRole, RaftSettings, RoleChanged
+from fdn.consensus.raft import Configuration
 from fdn.consensus.raft.lineage import NONCE_BITS, make_stamp
-from fdn.consensus.storage import OpenedStorage, StorageError, Write
+from fdn.consensus.storage import StorageError
 from fdn.coordination.founding.split_brain import new_cluster_id
 from fdn.coordination.job_queue.item_retries import ItemRetries
-from fdn.coordination.key_value.change_feed import ChangeBroadcaster
 from fdn.coordination.key_value.expiry import ExpirySweeper, with_expiry
 from fdn.coordination.key_value.kv_requests import KvRequests
 from fdn.coordination.key_value.read_replica import KvReadReplica
 from fdn.coordination.locks.claim_requests import ClaimRequests
 from fdn.coordination.locks.lease_keeper import LeaseKeeper
-from fdn.coordination.raft_group.autopilot_driver import AutopilotDriver, first_voters
 from fdn.coordination.raft_group.departure import change_before_stop, give_up_vote
 from fdn.coordination.raft_group.detours import DETOUR, Detours
 from fdn.coordination.raft_group.incidents import LogIncident, LogIncidents, write_incident
-from fdn.coordination.raft_group.lazy_consensus import RAFT, LazyConsensus
-from fdn.coordination.raft_group.log_opening import is_full_disk, open_log, wait_for_free_space
+from fdn.coordination.raft_group.lazy_consensus import ACKNOWLEDGED, RAFT, LazyConsensus
 from fdn.coordination.raft_group.log_problems import (
     OLD_LOG,
     STORAGE,
@@ -60,11 +57,7 @@ from fdn.coordination.raft_group.log_problems import (
     storage_failed,
     storage_problem,
 )
-from fdn.coordination.raft_group.raft_driver import RaftDriver
 from fdn.coordination.raft_group.raft_requests import RaftRequests
-from fdn.coordination.raft_group.rollback_evidence import LogReplicaFacts
-from fdn.coordination.raft_group.rollback_guard import ACKNOWLEDGED, RollbackGuard
-from fdn.coordination.raft_group.stored_log import FORMER_LOG, UNCOMPARED, compare_former_log, set_aside
 from fdn.coordination.requests.batch_splitting import send_fitting
 from fdn.coordination.requests.messages import (
     PROTOCOL,
@@ -77,23 +70,32 @@ from fdn.coordination.requests.messages import (
     decode,
     encode,
 )
-from fdn.coordination.requests.permissions import denial_of
 from fdn.coordination.requests.requester import Requester
-from fdn.coordination.requests.responder import Responder
 from fdn.coordination.requests.voter_probes import VoterProbes
 from fdn.errors import BadRequest, Error, NotLeader, VersionMismatch, to_wire
-from fdn.keys.rules import prefix_pattern
 from fdn.messages.failure_log import FailureLog
 from fdn.runtime.control.control_links import UNDELIVERED
 from fdn.runtime.diagnostics.facts import LeaderChanged
 from fdn.runtime.loops.plane_thread import PlaneLoop
-from fdn.runtime.loops.storage_thread import StorageThread
+from fdn.runtime.membership.identity import FORMER_LOG, UNCOMPARED
 from fdn.runtime.parts.upgrade_confirmation import bootstrap_version
 from fdn.scopes.background import cancel, cancel_all, start_task
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.offload import offload
 from fdn.values.entropy import random_bits, wall_ms
+
+if TYPE_CHECKING:
+    from fdn.consensus.forks import LogSummary
+    from fdn.consensus.raft import RoleChanged
+    from fdn.consensus.storage import OpenedStorage, Write
+    from fdn.coordination.key_value.change_feed import ChangeBroadcaster
+    from fdn.coordination.raft_group.autopilot_driver import AutopilotDriver
+    from fdn.coordination.raft_group.raft_driver import RaftDriver
+    from fdn.coordination.raft_group.rollback_evidence import LogReplicaFacts
+    from fdn.coordination.raft_group.rollback_guard import RollbackGuard
+    from fdn.coordination.requests.responder import Responder
+    from fdn.runtime.loops.storage_thread import StorageThread
 
 __all__ = ("ConsensusMember",)
 
@@ -109,6 +111,14 @@ _DIRECT: Final = "\0"  # a prefix of a requester's id: the replies go over its d
 # directory.
 _UNUSED: Final = "it has not begun: consensus starts at its first use, such as `fdn kv put KEY VALUE`"
 _VOLATILE: Final = "; if they have ended without a data_dir, stop all nodes and start them again"
+# With its imports, this is the code that only a log replica runs.
+_REPLICA_CODE: Final = (
+    "fdn.coordination.raft_group.autopilot_driver:AutopilotDriver",
+    "fdn.coordination.raft_group.log_opening:open_log",
+    "fdn.coordination.raft_group.rollback_guard:RollbackGuard",
+    "fdn.coordination.raft_group.stored_log:set_aside",
+    "fdn.coordination.requests.responder:Responder",
+)
 
 
 class ConsensusMember:
@@ -117,6 +127,7 @@ class ConsensusMember:
     Args:
         consensus: Supplies the members, the settings and the data directory.
         boottime: Returns seconds of a clock that advances while the machine sleeps.
+        preload: Imports the code that `module:name` references name, on another thread.
         wall: Returns the seconds since 1970.
         is_time_confirmed: Returns whether `wall` is confirmed by more than this machine's clock.
 
@@ -135,6 +146,7 @@ class ConsensusMember:
         loop: asyncio.AbstractEventLoop,
         rng: random.Random,
         boottime: Callable[[], float],
+        preload: Callable[[Sequence[str]], Awaitable[None]],
         wall: Callable[[], float] = time.time,
         is_time_confirmed: Callable[[], bool] = lambda: True,
     ) -> None:
@@ -146,6 +158,7 @@ class ConsensusMember:
         self._unreadable = FailureLog(loop, "%d message(s) are not valid consensus messages, the last from %s: %s")
         self._rng = rng
         self._boottime = boottime
+        self._preload = preload
         self._wall = wall
         self._is_time_confirmed = is_time_confirmed
         self.sweeper: ExpirySweeper | None = None
@@ -217,6 +230,8 @@ class ConsensusMember:
         self.incidents.load()
         folder = self._identity.folder
         self._has_former_log = folder is not None and (folder / FORMER_LOG / UNCOMPARED).exists()
+        if not (self._identity.cluster_id or self._settings.stateless):
+            await self._import_replica()  # this node may bootstrap, and must not wait between that decision and `_open`
         if self._identity.has_log:
             await self._open((), self._identity.cluster_id)
 
@@ -230,11 +245,7 @@ class ConsensusMember:
         change = functools.partial(self.handle_request, "fdn.raft.change")
         self._has_given_up_vote = await give_up_vote(self._me, self._change_before_stop, change, timeout_s)
         group = self.group
-        if (
-            group is not None
-            and group.status().role is RaftRole.LEADER
-            and len(group.status().configuration.voters) > 1
-        ):
+        if group is not None and group.is_leader and len(group.status().configuration.voters) > 1:
             with contextlib.suppress(Error):  # without a transfer, the other voters hold an election
                 await group.transfer(None, _TRANSFER_TIMEOUT_S)
 
@@ -541,6 +552,8 @@ class ConsensusMember:
             self._bootstrap_if_due()
 
     async def _bootstrap_group(self, backers: Sequence[str]) -> None:
+        from fdn.coordination.raft_group.autopilot_driver import first_voters
+
         cluster_id = new_cluster_id(wall_ms() / 1000)
         await self._open(first_voters(self._consensus, backers), cluster_id)
         if self._identity.cluster_id == cluster_id:  # otherwise another node has bootstrapped while the log opened
@@ -548,6 +561,11 @@ class ConsensusMember:
             _log.info("consensus of cluster %s begins here", cluster_id)
 
     # -- the log
+
+    async def _import_replica(self) -> None:
+        """Import `_REPLICA_CODE` on another thread, so that the control plane's own loop keeps sending heartbeats."""
+        if isinstance(self._loop, PlaneLoop):
+            await self._preload(_REPLICA_CODE)
 
     def _open_soon(self) -> None:
         if self._opening is None and not self._closed:
@@ -561,8 +579,17 @@ class ConsensusMember:
         if not opening.cancelled() and (error := opening.exception()) is not None:
             self._consensus.report(STORAGE, storage_failed(error.__cause__ or error))
 
-    async def _open(self, voters: Sequence[str], cluster_id: str, facts: LogReplicaFacts | None = None) -> None:
+    async def _open(self, voters: Sequence[str], cluster_id: str, facts: "LogReplicaFacts | None" = None) -> None:
         """Open the log, and start the Raft member and the components that need a log. `voters` configures a new log."""
+        await self._import_replica()
+        from fdn.consensus.raft import RaftSettings
+        from fdn.coordination.key_value.change_feed import ChangeBroadcaster
+        from fdn.coordination.raft_group.autopilot_driver import AutopilotDriver
+        from fdn.coordination.raft_group.log_opening import open_log
+        from fdn.coordination.raft_group.raft_driver import RaftDriver
+        from fdn.coordination.raft_group.rollback_guard import RollbackGuard
+        from fdn.coordination.requests.responder import Responder
+
         is_bootstrapper = bool(voters) and not self._identity.cluster_id
         initial_configuration = Configuration(tuple(map(NodeId, voters)))
         thread, opened, state = await open_log(
@@ -631,7 +658,7 @@ class ConsensusMember:
         """Return the term and index of the last applied entry, or (0, 0) without a log."""
         return (0, 0) if (group := self.group) is None else group.applied
 
-    def _discard_forked_log(self, first: int, winner: LogSummary, facts: LogReplicaFacts) -> None:
+    def _discard_forked_log(self, first: int, winner: "LogSummary", facts: "LogReplicaFacts") -> None:
         """Stop using a forked log at once, and replace it. Requests go to other replicas until an empty log is open."""
         if self._closed or self.group is None or self._opening is not None:
             return
@@ -647,7 +674,9 @@ class ConsensusMember:
         self.requester.on_lost(self._me)
         self._update_status()
 
-    async def _replace_log(self, first: int, winner: LogSummary, facts: LogReplicaFacts) -> None:
+    async def _replace_log(self, first: int, winner: "LogSummary", facts: "LogReplicaFacts") -> None:
+        from fdn.coordination.raft_group.stored_log import set_aside
+
         await self._close_log()
         await self._read_replica.close()
         folder = self._identity.folder
@@ -662,7 +691,9 @@ class ConsensusMember:
         self.incidents.load()
         await self._open((), self._identity.cluster_id, facts if folder is None else None)
 
-    async def _compare_former_log(self, recovered: LogSummary) -> None:
+    async def _compare_former_log(self, recovered: "LogSummary") -> None:
+        from fdn.coordination.raft_group.stored_log import compare_former_log
+
         assert self._identity.folder is not None
         try:
             await offload(compare_former_log, self._identity.folder, recovered)
@@ -671,6 +702,8 @@ class ConsensusMember:
         self.incidents.load()
 
     def _on_storage_failed(self, error: StorageError) -> None:
+        from fdn.coordination.raft_group.log_opening import is_full_disk
+
         if self.group is None:
             return
         self.group.storage_failed(error)
@@ -682,6 +715,8 @@ class ConsensusMember:
 
         Until then, the group has one working voter less.
         """
+        from fdn.coordination.raft_group.log_opening import wait_for_free_space
+
         with contextlib.suppress(OSError):  # the disk has failed in another way, and the problem stays
             await wait_for_free_space(folder)
             if self.group is not None and self._opening is None:
@@ -704,6 +739,8 @@ class ConsensusMember:
             self._broadcaster.on_applied(bool(self._read_replica_nodes) and self.group.known_leader == self._me)
 
     def _broadcast_changes(self, batch: KeyChangeBatch) -> None:
+        from fdn.keys.rules import prefix_pattern
+
         restrict, body = self._consensus.restrict, encode(batch)
         if restrict is None:
             self._control.broadcast(PROTOCOL, body, self._read_replica_nodes)
@@ -715,7 +752,7 @@ class ConsensusMember:
             if check_permission is None or check_permission("read", prefix_pattern("")) is None:
                 self._control.send(node, PROTOCOL, body)
 
-    def _on_changed(self, changed: RoleChanged) -> None:
+    def _on_changed(self, changed: "RoleChanged") -> None:
         _log.info(
             "consensus: %s in term %d, led by %s: %s",
             changed.role.value,
@@ -759,7 +796,7 @@ class ConsensusMember:
             status = self.group.status()
             replicas = (*status.configuration.voters, *status.configuration.learners)
             self._control.pin(replicas if self._me in replicas else ())
-            if status.role is RaftRole.LEADER:
+            if self.group.is_leader:
                 role, term, voters = "leader", status.term, status.configuration.voters
             elif status.configuration.is_voter(self._me):
                 role = "voter"
@@ -790,7 +827,7 @@ class ConsensusMember:
 
     def _before_autopilot(self) -> None:
         self._report_problems()  # a hanging disk causes no event, so it is checked at each decision
-        if self.group is not None and self.group.status().role is RaftRole.LEADER:
+        if self.group is not None and self.group.is_leader:
             self._update_status()
 
     def _is_witness(self) -> bool:
@@ -850,6 +887,8 @@ class ConsensusMember:
         check_permission: Callable[[str, str], Error | None] | None,
     ) -> Sequence[ConsensusRequest]:
         """Return the requests that a member is permitted to make, and refuse the others with the reason."""
+        from fdn.coordination.requests.permissions import denial_of
+
         if check_permission is None:
             return requests
         allowed = []

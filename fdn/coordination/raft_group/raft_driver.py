@@ -436,6 +436,11 @@ class RaftDriver:
         return self.configuration.halves == ((self._me,),)
 
     @property
+    def is_leader(self) -> bool:
+        """Whether this member is the leader."""
+        return self._raft.role is RaftRole.LEADER
+
+    @property
     def is_stopped(self) -> bool:
         """Whether this member has stopped for good, as after a failed write."""
         return self._raft.role is RaftRole.STOPPED

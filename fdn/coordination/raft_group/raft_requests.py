@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, Final
 import blake3
 
 from fdn.consensus.identity import NodeId
-from fdn.consensus.raft import Configuration, RaftRole, RaftStatus, RoleChanged
-from fdn.coordination.raft_group.raft_driver import RaftDriver
 from fdn.errors import BadRequest, Conflict, NoQuorum, NotFound
 from fdn.transports.offload import offload
 
 if TYPE_CHECKING:
+    from fdn.consensus.raft import Configuration, RaftStatus, RoleChanged
     from fdn.coordination.raft_group.member import ConsensusMember
+    from fdn.coordination.raft_group.raft_driver import RaftDriver
 
 __all__ = ("RaftRequests",)
 
@@ -97,7 +97,7 @@ class RaftRequests:
             "history": [self._history_entry(changed, now) for changed in status.history],
         }
 
-    def _history_entry(self, changed: RoleChanged, now: float) -> Mapping[str, Any]:
+    def _history_entry(self, changed: "RoleChanged", now: float) -> Mapping[str, Any]:
         return {
             "age_ms": round((now - changed.at) * 1000),
             "role": changed.role.value,
@@ -108,7 +108,7 @@ class RaftRequests:
             "detail": changed.detail,
         }
 
-    def _peers(self, status: RaftStatus) -> list[dict[str, Any]]:
+    def _peers(self, status: "RaftStatus") -> list[dict[str, Any]]:
         member, configuration = self._member, status.configuration
         rows = []
         for node in sorted(configuration.members):
@@ -128,7 +128,7 @@ class RaftRequests:
             )
         return rows
 
-    async def _change(self, group: RaftDriver, add: str, remove: str) -> dict[str, Any]:
+    async def _change(self, group: "RaftDriver", add: str, remove: str) -> dict[str, Any]:
         configuration = group.status().configuration
         voters, learners = set(configuration.voters), set(configuration.learners)
         if add:
@@ -146,10 +146,10 @@ class RaftRequests:
         after = group.status().configuration
         return {"voters": after.voters, "learners": after.learners}
 
-    async def _digest(self, group: RaftDriver) -> dict[str, Any]:
+    async def _digest(self, group: "RaftDriver") -> dict[str, Any]:
         """Return the BLAKE3 digest of the state machine, and the log index of that state."""
         index, chunks = group.machine.index, group.machine.dump()
-        if group.status().role is RaftRole.STOPPED:
+        if group.is_stopped:
             raise Conflict("this member has stopped: its disk failed", hint="its log says more")
 
         def hashed() -> str:
@@ -162,7 +162,7 @@ class RaftRequests:
         return {"index": index, "digest": await offload(hashed)}
 
 
-def _role(configuration: Configuration, node: NodeId) -> str:
+def _role(configuration: "Configuration", node: NodeId) -> str:
     if node in configuration.witnesses:
         return "witness"
     return "voter" if configuration.is_voter(node) else "learner"

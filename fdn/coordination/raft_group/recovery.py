@@ -22,9 +22,16 @@ from fdn.consensus.recovery import Survivor, choose, survey
 from fdn.consensus.storage import StorageError
 from fdn.coordination.founding.split_brain import new_cluster_id
 from fdn.coordination.raft_group.rollback_evidence import LogProgress, evidence_against
-from fdn.coordination.raft_group.stored_log import FORMER_LOG, UNCOMPARED, StoredLog
+from fdn.coordination.raft_group.stored_log import StoredLog
 from fdn.errors import ConfigError
-from fdn.runtime.membership.identity import ACKNOWLEDGED_FILE, LOG_FOLDER, NodeIdentity, open_identity
+from fdn.runtime.membership.identity import (
+    ACKNOWLEDGED_FILE,
+    FORMER_LOG,
+    LOG_FOLDER,
+    UNCOMPARED,
+    NodeIdentity,
+    open_identity,
+)
 
 __all__ = ("SurvivingLog", "SurvivingLogs", "follow_recovery", "recover_from")
 

@@ -46,7 +46,7 @@ from fdn.consensus.identity import NodeId
 from fdn.consensus.raft.lineage import Tenure, identity_of
 from fdn.consensus.raft.messages import Message, PreVote, RequestVote
 from fdn.coordination.raft_group.incidents import LogIncident, LogIncidents, write_incident
-from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
+from fdn.coordination.raft_group.lazy_consensus import ACKNOWLEDGED, LazyConsensus
 from fdn.coordination.raft_group.raft_driver import STARVED_GRACE_S, RaftDriver
 from fdn.coordination.raft_group.rollback_evidence import (
     LogProgress,
@@ -61,10 +61,8 @@ from fdn.scopes.background import start_task, stop_task
 from fdn.system_requests.retry import any_error, with_retries
 from fdn.transports.offload import offload
 
-__all__ = ("ACKNOWLEDGED", "RollbackGuard")
+__all__ = ("RollbackGuard",)
 
-# The protocol name of `_LogFactsMessage`.
-ACKNOWLEDGED: Final = "fdn.acknowledged"
 _TICK_S: Final = 1.0  # changed facts are shared and stored at this interval
 _GRACE_ELECTIONS: Final = 4  # election timeouts for which a starting member waits for silent replicas
 # The timeout of one linearizable read in `_catch_up`.

@@ -9,7 +9,6 @@ import contextlib
 import shutil
 import time
 from pathlib import Path
-from typing import Final
 
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.forks import LogSummary, first_difference
@@ -22,12 +21,9 @@ from fdn.consensus.storage.files import sync, sync_folder
 from fdn.coordination.raft_group.incidents import LogIncident, write_incident
 from fdn.coordination.raft_group.rollback_evidence import LogReplicaFacts, read_facts, summary_of, write_facts
 from fdn.coordination.raft_group.storage_driver import read_snapshot_state
-from fdn.runtime.membership.identity import ACKNOWLEDGED_FILE, LOG_FOLDER
+from fdn.runtime.membership.identity import ACKNOWLEDGED_FILE, FORMER_LOG, LOG_FOLDER, UNCOMPARED
 
-__all__ = ("FORMER_LOG", "UNCOMPARED", "StoredLog", "compare_former_log", "set_aside")
-
-FORMER_LOG: Final = f"{LOG_FOLDER}.before-recovery"
-UNCOMPARED: Final = "uncompared"  # a marker file in the former log, until that log was compared with the recovered one
+__all__ = ("StoredLog", "compare_former_log", "set_aside")
 
 
 class StoredLog:

@@ -1,7 +1,11 @@
 """Converts the outcome of a Raft request into the error for its caller."""
 
-from fdn.consensus.raft import Refusal, RequestOutcome, RequestResult
+from typing import TYPE_CHECKING
+
 from fdn.errors import BadRequest, Conflict, Error, NoQuorum, NotLeader, Overloaded, Unreachable
+
+if TYPE_CHECKING:
+    from fdn.consensus.raft import RequestResult
 
 __all__ = ("error_of", "member_stopped_error", "stopped_in_flight_error", "stopping_error", "unknown_outcome_error")
 
@@ -30,8 +34,10 @@ def unknown_outcome_error(why: str) -> Error:
     )
 
 
-def error_of(result: RequestResult) -> Error:
+def error_of(result: "RequestResult") -> Error:
     """Return the error for a result whose outcome is not `DONE`."""
+    from fdn.consensus.raft import Refusal, RequestOutcome
+
     detail = f": {result.detail}" if result.detail else ""
     if result.outcome is RequestOutcome.UNKNOWN:
         return unknown_outcome_error(f"leadership ended{detail}")

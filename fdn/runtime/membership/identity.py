@@ -24,7 +24,9 @@ from fdn.values.entropy import random_bytes
 __all__ = (
     "ACKNOWLEDGED_FILE",
     "COPIES_FILE",
+    "FORMER_LOG",
     "LOG_FOLDER",
+    "UNCOMPARED",
     "NodeIdentity",
     "default_name",
     "establish_identity",
@@ -33,6 +35,8 @@ __all__ = (
 )
 
 LOG_FOLDER = "consensus"  # in the data directory
+FORMER_LOG = f"{LOG_FOLDER}.before-recovery"  # the log that `fdn raft recover` has replaced
+UNCOMPARED = "uncompared"  # a marker file in the former log, until that log was compared with the recovered one
 COPIES_FILE = "copies.sqlite"  # in the data directory: the leaderless data
 ACKNOWLEDGED_FILE = f"{LOG_FOLDER}/acknowledged.json"  # see `fdn.coordination.raft_group.rollback_guard`
 _FILE = "identity.json"

@@ -20,6 +20,7 @@ import contextvars
 import errno
 import functools
 import logging
+import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -130,6 +131,13 @@ class PartHost:
         # On the user's loop, a part of that plane is imported right here. With None, `_make` imports it on a thread.
         is_here = declared.plane == "data" and asyncio.get_running_loop() is self._kernel.loop
         return await self._run("control", self._load(name, resolve(declared.module) if is_here else None))
+
+    async def preload(self, references: Iterable[str]) -> None:
+        """Import the modules of `module:name` references on a thread. Runs on the control plane's loop."""
+        for reference in references:
+            if reference.partition(":")[0] not in sys.modules:
+                async with self._importing:
+                    await _imported(reference)
 
     async def respond(self, name: str, request: "Request[_T]", timeout_s: float | None = None) -> _T:
         """Let a part handle a typed request, on the loop of its plane."""
