@@ -396,28 +396,32 @@ class ClientSendQueue:
         count = size = 0
         pack = msgpack.Packer().pack
         self._open = None
-        while queue and size < _BATCH_BYTES_MAX and count + len(run := queue[0].run) <= _ENVELOPES_MAX:
-            # `credit` is given only for the data queue. A chunked message ends the batch, and `_next_chunk` sends it.
-            if credit is not None and len(queue[0].body) > self.limits.frame_bytes_max:
+        while queue and size < _BATCH_BYTES_MAX:
+            each = queue[0]
+            messages = len(each.run)
+            if count + messages > _ENVELOPES_MAX:
                 break
-            each = queue.popleft()
+            if credit is not None:  # it is given only for the data queue
+                body_bytes = len(each.body)
+                if body_bytes > self.limits.frame_bytes_max:
+                    break  # `_next_chunk` sends this message
+                self._data_count -= messages
+                self._data_bytes -= body_bytes if messages == 1 else sum(map(len, each.run))
+            queue.popleft()
             if self._latest and self._latest.get(series := series_of("", each.to, each.meta) or _NO_SERIES) is each:
                 del self._latest[series]
-            if credit is not None:
-                self._data_count -= len(run)
-                self._data_bytes -= len(each.body) if len(run) == 1 else sum(map(len, run))
             if each.dropped or (each.deadline_at and each.deadline_at <= now):
                 continue
             # The remaining time is computed only now, so that the wait for credit counts against the deadline.
-            left_ms = each.left_ms(now)
-            count += len(run)
-            kind = each.kind
-            if len(run) > 1 and self.takes_runs and (each.meta is None or self.takes_header_runs):
-                kind, run = Kind.RUN, [array(run)]
-            for body in run:
-                packed = envelope(kind, each.to, each.number, left_ms, each.meta, body, pack)
+            left_ms = each.left_ms(now) if each.deadline_at else 0
+            count += messages
+            if messages == 1:
+                packed = envelope(each.kind, each.to, each.number, left_ms, each.meta, each.body, pack)
                 envelopes.append(packed)
                 size += len(packed)
+            else:
+                envelopes += (several := self._encode_run(each, left_ms, pack))
+                size += sum(map(len, several))
             if each.on_sent is not None:
                 each.on_sent()
         if not envelopes:
@@ -426,3 +430,10 @@ class ClientSendQueue:
         if credit is not None:
             credit.spend(count, len(frame))
         return frame
+
+    def _encode_run(self, entry: QueuedEnvelope, left_ms: int, pack: Callable[[Any], bytes]) -> list[bytes]:
+        """Encode an entry's messages as one RUN if the node accepts it, and otherwise one by one."""
+        kind, bodies = entry.kind, entry.run
+        if self.takes_runs and (entry.meta is None or self.takes_header_runs):
+            kind, bodies = Kind.RUN, [array(bodies)]
+        return [envelope(kind, entry.to, entry.number, left_ms, entry.meta, body, pack) for body in bodies]

@@ -6,6 +6,7 @@ msgpack packs plain values, which have only one encoding. Every other value goes
 imports msgspec.
 """
 
+import itertools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -45,6 +46,7 @@ _SHORT_BYTES_MAX: Final = 256  # the size limit of MessagePack's bin 8
 # The bin 8 header for each size.
 _SHORT_HEADS: Final = [b"\xc4%c" % size for size in range(_SHORT_BYTES_MAX)]
 _new_tuple: Final = tuple.__new__  # a third of the cost of a named tuple's own constructor
+_COLUMNS_MIN: Final = 8  # a smaller batch is checked faster one envelope at a time
 # The MessagePack header of an array with six elements.
 _ENVELOPE_OF_SIX: Final = b"\x96"
 
@@ -184,6 +186,8 @@ def decode(frame: bytes, attachments: Sequence[bytes] = ()) -> list[ReceivedEnve
         found = unpack(memoryview(frame)[1:], on_ext)
         if not isinstance(found, list):
             return []
+        if len(found) >= _COLUMNS_MIN and not attachments and (regular := _received_by_columns(found)):
+            return regular
         has_items = Kind.ITEM in [each[0] for each in found if type(each) is list and each]
         # Only an ITEM needs its size, and measuring takes a second pass over the frame.
         sizes = _body_sizes(frame) if has_items else (0,) * len(found)
@@ -336,6 +340,24 @@ def _received(fields: Any, size: int) -> ReceivedEnvelope | None:
     to = to if type(to) is str else ""
     meta = meta if type(meta) is dict else {}
     return _new_tuple(ReceivedEnvelope, (kind, to, number or 0, deadline_ms or 0, meta, body, size))
+
+
+def _received_by_columns(found: list[Any]) -> list[ReceivedEnvelope] | None:
+    """Build the envelopes of a batch, or return None if it has an ITEM, or an envelope that `_received` must mend.
+
+    Each check covers one field of all envelopes, so that its loop runs in C.
+    """
+    if {*map(type, found)} != {list} or {*map(len, found)} != {6}:
+        return None
+    kinds, targets, numbers, deadlines_ms, metas, bodies = zip(*found, strict=True)
+    if {*map(type, kinds + numbers + deadlines_ms)} != {int} or {*map(type, targets)} != {str}:
+        return None
+    if min(kinds) < 0 or Kind.ITEM in kinds:
+        return None
+    maps = [meta if type(meta) is dict else {} for meta in metas]
+    # The last field is `size`, which only an ITEM has.
+    rows = zip(kinds, targets, numbers, deadlines_ms, maps, bodies, itertools.repeat(0))
+    return list(map(_new_tuple, itertools.repeat(ReceivedEnvelope), rows))
 
 
 def _with_attachments(received: ReceivedEnvelope, attachments: Sequence[bytes]) -> ReceivedEnvelope:

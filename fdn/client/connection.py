@@ -53,6 +53,8 @@ __all__ = (
 
 CHANNELS: Final = ("coordination", "data", "events")
 PROBE: Final = "scout"  # the socket name of the connection that `ClientConnection.make_probe` returns
+# After the handshake, only these kinds can concern the connection itself.
+_CONNECTION_KINDS: Final = frozenset({Kind.BYE, Kind.CREDIT, Kind.CORE})
 # The feature that allows a RUN of events with headers.
 _HEADER_RUNS: Final = "header_runs"
 # The feature that allows a RUN of casts with headers, and any RUN of casts to a client.
@@ -376,9 +378,11 @@ class ClientConnection:
             envelopes = reassembled(envelopes, attachments)
         self.received += len(envelopes)
         for received in envelopes:
-            if not link.dialled:
+            if link.ready and received.kind not in _CONNECTION_KINDS:
+                self._listener.on_envelope(channel, received, now)
+            elif not link.dialled:
                 return  # an earlier envelope of this frame has closed the link
-            if not link.ready:
+            elif not link.ready:
                 self._on_handshake_reply(link, received, now)
             elif received.kind == Kind.BYE:
                 self._on_bye(link, received.body, now)

@@ -77,6 +77,7 @@ _TRACE_BYTES, _SPAN_BYTES = 16, 8  # W3C Trace Context, section 3.2
 _TRACE, _TRACESTATE, _HEADERS = int(MetaKey.TRACE), int(MetaKey.TRACESTATE), int(MetaKey.HEADERS)
 _EXPIRES_MS: Final = int(MetaKey.EXPIRES_MS)
 _PARENT_SPAN: Final = int(MetaKey.PARENT_SPAN)
+_BESIDE_TRACE: Final = frozenset({_TRACESTATE, _HEADERS, _EXPIRES_MS})  # the other keys that `received_scope` reads
 HEADERS_BYTES_MAX: Final = 8192  # of names and values together, as UTF-8: they travel with every message
 _NONE: Final[Mapping[str, str]] = {}
 _force_setattr = msgspec.structs.force_setattr
@@ -374,7 +375,12 @@ def one_way_scope(meta: Mapping[int, Any] | None, deadline_ms: int, arrived_at: 
 
 def client_scope(meta: Mapping[int, Any], deadline_at: float) -> Scope:
     """Return the scope of a client's handler. It shares the span that the client's node has made, if there is one."""
-    scope, parent_id = received_scope(meta, deadline_at), meta.get(_PARENT_SPAN)
+    parent_id = meta.get(_PARENT_SPAN)
+    if type(parent_id) is bytes and _BESIDE_TRACE.isdisjoint(meta):  # the fast path: most calls carry only a trace
+        trace_id, span_id = unpack_trace(meta.get(_TRACE))
+        if trace_id:  # None is `headers`, and 0.0 is `expires_at`
+            return Scope(trace_id, span_id, deadline_at, None, 0.0, parent_id, meta[_TRACE][2] & 0xFF)
+    scope = received_scope(meta, deadline_at)
     if type(parent_id) is bytes:  # the scope is new, so no other code sees the change
         _force_setattr(scope, "span_id", scope.parent_id)
         _force_setattr(scope, "parent_id", parent_id)

@@ -46,6 +46,32 @@ def test_reading_fills_in_what_was_left_out_and_passes_over_what_is_more():
     ]
 
 
+@pytest.mark.parametrize(
+    "odd",
+    [
+        [6, "a", 1, 2, {1: 2}, "regular"],
+        [6, "a", 1, 2, "no map", 0],
+        [6, "a", 1, 2, None],
+        [6, "a", 1, 2, None, 0, "more"],
+        [Kind.ITEM, "", 1, 0, None, "measured"],
+        [-1, "a", 1, 2, None, 0],
+        [True, "a", 1, 2, None, 0],
+        [6, None, 1, 2, None, 0],
+        [6, "a", None, 2, None, 0],
+        [6, "a", 1, 2.5, None, 0],
+        "sixsix",
+        7,
+    ],
+)
+def test_a_large_batch_decodes_by_the_rules_of_a_small_one(odd: Any, monkeypatch):
+    envelopes = [[5, "x", number, 9, None, number] for number in range(20)]
+    envelopes.insert(7, odd)
+    decoded = decode(frame(*envelopes))
+    monkeypatch.setattr("fdn.client.codec._COLUMNS_MIN", 100)
+    assert len(decoded) >= 20
+    assert decoded == decode(frame(*envelopes))
+
+
 def test_an_item_reports_its_size_in_octets():
     long = b"\xdb\x00\x00\x00\x01x"  # a str32 of one character, which nobody would write that is in their right mind
     item = b"\x96\x08\xa0\x01\x00\xc0" + long
