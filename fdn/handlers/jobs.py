@@ -14,7 +14,7 @@ from fdn.messages.conflation import Series
 from fdn.messages.delivery_receipt import Receipt
 from fdn.messages.observers import Activity, Observer, observe_instant
 from fdn.runtime.data.data_plane import Origin, Ticket
-from fdn.scopes.context import Scope, new_span, new_trace, received_scope, scope_var
+from fdn.scopes.context import Scope, new_span, new_trace, received_scope, scope_var, unpack_trace
 from fdn.transports.wire.batch_trace import BatchTrace
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
@@ -23,6 +23,7 @@ __all__ = ("SMALL_JOB_BYTES_MAX", "STREAMED", "CallJob", "Job", "scope_of")
 SMALL_JOB_BYTES_MAX: Final = 4096  # the largest job that may wait for a client without holding its sender's credit
 STREAMED: Final[Any] = object()  # the result of a job that has sent its reply itself, as a stream
 _CALL: Final = int(Kind.CALL)  # looking up an enum member costs as much as making an envelope
+_TRACE: Final = int(MetaKey.TRACE)
 _WINDOW: Final = int(MetaKey.WINDOW)
 _NO_CONTEXT: Final = Scope()
 
@@ -130,4 +131,9 @@ def scope_of(envelope: Envelope, deadline_at: float) -> Scope:
             return Scope(new_trace(), new_span(), deadline_at, None, 0.0, b"", 0, "", envelope.id, arrived_at)
         return Scope(b"", b"", deadline_at, inherited_expiry_at=deadline_at) if deadline_at else _NO_CONTEXT
     is_call = envelope.kind == _CALL
+    if is_call and len(meta) == 1 and _TRACE in meta:  # the fast path: most traced calls carry nothing else
+        trace_id, parent_id = unpack_trace(meta[_TRACE])
+        if trace_id:
+            flags = meta[_TRACE][2] & 0xFF
+            return Scope(trace_id, new_span(), deadline_at, None, 0.0, parent_id, flags, "", envelope.id, arrived_at)
     return received_scope(meta, deadline_at, is_call, envelope.id, arrived_at, 0.0 if is_call else deadline_at)
