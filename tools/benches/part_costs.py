@@ -3,6 +3,7 @@
 Each figure comes from a child process that runs this file against one source tree.
 Two identical nodes differ by more than an observer costs, so one pair of nodes runs with and without the observer.
 `--trace` measures the cost of a trace instead: see `tools.benches.trace_cost`.
+`--steps` counts the Python work of a call instead: see `tools.benches.call_steps`.
 """
 
 import asyncio
@@ -54,7 +55,7 @@ def verdict(result: Mapping[str, Any]) -> dict[str, str]:
 
 def run(arguments: Sequence[str]) -> int:
     """Measure both trees in turns, and print the medians."""
-    from tools.benches import trace_cost
+    from tools.benches import call_steps, trace_cost
     from tools.benches.against import unpacked
     from tools.runs import RunParser, announce, report, say, table
 
@@ -63,13 +64,16 @@ def run(arguments: Sequence[str]) -> int:
     parser.option("--rounds", 9, "processes per figure", least=1)
     parser.names("--trace", trace_cost.FIGURES, "measure only the cost of a trace, for these calls in flight")
     parser.option("--duration", 15.0, "seconds of each figure of --trace")
+    parser.names("--steps", call_steps.FIGURES, "count only the function calls and byte codes of these calls")
     options = parser.parse_args(arguments)
-    if options.trace:
-        traces = {}
-        for name, figure in trace_cost.measure(options.trace, options.duration):
-            traces[name] = figure
+    if options.trace or options.steps:
+        figures: dict[str, Mapping[str, Any]] = {}
+        for name, figure in (
+            trace_cost.measure(options.trace, options.duration) if options.trace else call_steps.measure(options.steps)
+        ):
+            figures[name] = figure
             say(f"{name}: {figure}")
-        return report(options.json, traces, {}, table)
+        return report(options.json, figures, {}, table)
     with unpacked(_ROOT, options.against) as released:
         trees = (_ROOT, released)
         for tree in trees:
