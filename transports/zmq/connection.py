@@ -35,7 +35,7 @@ from fdn.transports.zmq.detour_outlets import DialStripe, StagingOutlet, StripeO
 from fdn.transports.zmq.dial_diagnosis import lacks_keys, probe, resolve
 from fdn.transports.zmq.monitor import Monitor
 from fdn.transports.zmq.reactor import Reactor, SocketPump
-from fdn.transports.zmq.sockets import make_socket, milliseconds, read_message, send_message
+from fdn.transports.zmq.sockets import make_socket, milliseconds, read_message, send_frame, send_message
 from fdn.transports.zmq.tcp_backoff import backoff_s, bound_backoff
 from fdn.transports.zmq.unread_limit import ConnectionTally, Traffic, received_bytes, shut_down_connection
 
@@ -259,7 +259,7 @@ class ZmqConnection(SendQueue):
                 if attachments:
                     send_message(self._socket, frame, attachments)
                 else:
-                    self._socket.send(frame, zmq.NOBLOCK)
+                    send_frame(self._socket, frame, zmq.NOBLOCK)
             except zmq.Again:
                 pass
             else:

@@ -37,7 +37,7 @@ from fdn.transports.zmq.detour_intake import DetourIntake
 from fdn.transports.zmq.monitor import Monitor
 from fdn.transports.zmq.reactor import Reactor, SocketPump
 from fdn.transports.zmq.reply_backlog import ListenerReplyBacklog
-from fdn.transports.zmq.sockets import make_socket, milliseconds, read_message, send_message
+from fdn.transports.zmq.sockets import make_socket, milliseconds, read_message, send_frame, send_message
 from fdn.transports.zmq.tcp_backoff import bound_backoff
 from fdn.transports.zmq.unread_limit import ConnectionTally, ListenerTallies, Traffic, shut_down_connection
 from fdn.transports.zmq.zap import USER_ID, require_curve
@@ -227,11 +227,11 @@ class ZmqListener:
             return SendOutcome.FULL
         try:
             # The first frame fails if the peer is gone or its queue is full; the further frames cannot fail.
-            self._socket.send(source, _MORE)
+            send_frame(self._socket, source, _MORE)
             if attachments:
                 send_message(self._socket, frame, attachments)
             else:
-                self._socket.send(frame, zmq.NOBLOCK)
+                send_frame(self._socket, frame, zmq.NOBLOCK)
         except zmq.ZMQError as error:
             if error.errno not in (errno.EAGAIN, errno.EHOSTUNREACH):
                 raise

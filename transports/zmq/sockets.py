@@ -1,9 +1,10 @@
 """Socket options, and the reading and sending of messages, for all sockets of the ZeroMQ transport."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import zmq
+import zmq.backend
 
 from fdn.transports.buffer_ownership import RECEIVED_MEMORY, give_to_socket
 from fdn.transports.channel import Channel
@@ -11,7 +12,7 @@ from fdn.transports.endpoint import Endpoint
 from fdn.transports.limits import Limits
 from fdn.transports.parcel import Buffer
 
-__all__ = ("make_socket", "milliseconds", "read_message", "send_message")
+__all__ = ("make_socket", "milliseconds", "read_message", "send_frame", "send_message")
 
 _ACCEPT_QUEUE = 4096  # in a join storm all nodes dial their seed at once, and libzmq's 100 would drop most attempts
 
@@ -23,6 +24,9 @@ _COPY_BYTES_MAX = 32 * 1024
 _COPY_SENT_BYTES_MAX = 256 * 1024
 
 RECEIVED_MEMORY.add(zmq.Frame)
+
+# Sends one frame: (socket, frame, flags). `zmq.Socket.send` wraps this in Python, only for the draft socket types.
+send_frame: Callable[["zmq.Socket[bytes]", bytes, int], object] = zmq.backend.Socket.send
 
 
 def make_socket(
