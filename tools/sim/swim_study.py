@@ -57,6 +57,8 @@ class _PaperSwim(Swim):
         del evidence  # the papers know nothing of connections
         super().__init__(me, settings, rng)
         self._prober.is_plain = True
+        self._gossiper._skipped_suspects = lambda now: set()  # type: ignore[method-assign]
+        self._gossiper.corrections = lambda claims, sender: ()  # type: ignore[method-assign]
 
     def _compensate_for_stall(self, now: float) -> None:
         self._last_now = now
@@ -64,8 +66,8 @@ class _PaperSwim(Swim):
     def _next_reminder_at(self, now: float) -> float:
         return float("inf")
 
-    def _spared(self, now: float) -> set[NodeId]:
-        return set()
+    def _doubts(self, accuser: NodeId, now: float) -> bool:
+        return False
 
     def _accuses_old_incarnation(self, message: Message) -> bool:
         return False
