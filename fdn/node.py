@@ -282,7 +282,9 @@ class Node(
         report = await drain(
             self._drain_stages(consumers), self.settings.drain_timeout_s, self._loop, self._on_stage_ended
         )
-        await self._acked_delivery.hand_over(stopping=self._stopping is not None)
+        self._has_drained_for_stop |= self._stopping is not None
+        if self._acked.built is not None:
+            await self._acked.built.hand_over(stopping=self._has_drained_for_stop)
         return report
 
     async def stop(self) -> None:
@@ -604,19 +606,19 @@ class Node(
         """Return the drain stages in order: those of the kernel, each preceded by the parts that drain before it."""
         # The members that have not confirmed the drain; `notify_members` updates the list.
         unaware = [member.name for member in self.reachable() if not member.me]
+        clients, acked = self._clients, self._acked
 
         async def notify_members() -> None:
             unaware[:] = await self._announce(min(_DRAIN_ANNOUNCE_TIMEOUT_S, self.settings.drain_timeout_s / 2))
             self._host.post(self._control.notify_clients_of_drain)
 
         async def drain_clients() -> None:
-            while clients_left():  # an event may still enter a flow after its stream has stored it
-                await self._gateway.drain()
-                await self._event_gateway.drain()
-                await self._flow_queues.drain()
+            if clients.built is not None:
+                await clients.built.drain()
 
-        def clients_left() -> int:
-            return self._gateway.count + self._event_gateway.publishing + self._flow_queues.count
+        async def drain_deliveries() -> None:
+            if acked.built is not None:
+                await acked.built.drain()
 
         async def drain_handlers() -> None:
             # Event handlers and cast handlers may each create work for the other kind.
@@ -633,9 +635,9 @@ class Node(
             # Each stage has a name, a function that waits for its work, and one that counts the work that is left.
             Stage("members", notify_members, lambda: len(unaware)),
             Stage("calls", self._dispatcher.drain, lambda: self._dispatcher.unfinished),
-            Stage("clients", drain_clients, clients_left),
+            Stage("clients", drain_clients, lambda: 0 if clients.built is None else clients.built.unfinished),
             Stage("events", drain_handlers, lambda: self._events.handling),
-            Stage("deliveries", self._acked_delivery.drain, lambda: self._acked_delivery.unacked),
+            Stage("deliveries", drain_deliveries, lambda: 0 if acked.built is None else acked.built.unacked),
             Stage("sends", flush_sends, self._data.links.queued),
         )
         parts, stages = self._parts, []

@@ -12,6 +12,8 @@ Invariants:
 - A component that needs closing is added to `_closers` when it is built. The node closes them in reverse order, also
   after a failed start.
 - Large components are imported where they are built, so that a program which starts no node does not load them.
+- The gateways for clients, acknowledged delivery and the resilient caller are `Lazy`: their first use or first message
+  builds them. Code that only notifies, drains or closes such a component reads `built`, and builds nothing.
 """
 
 import asyncio
@@ -29,14 +31,17 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import msgspec
 
 from fdn import __version__
+from fdn.assembly.lazy import Closer, Lazy
 from fdn.blobs.blob_store import NodeBlobStore
 from fdn.blobs.held_blobs import blob_requests
 from fdn.calls.caller import Caller
+from fdn.calls.client_handover import CLIENT_MOVED
+from fdn.calls.client_liveness import BEGUN
 from fdn.calls.frame_router import FrameRouter, by_channel
 from fdn.calls.retry import Retry
 from fdn.calls.stream_calls import StreamCaller
 from fdn.errors import Error, Unreachable
-from fdn.events.delivery.wire_format import HANDLED
+from fdn.events.delivery.wire_format import HANDLED, SEQUENCE_BITS
 from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.interceptors import Interceptor, sees_messages
 from fdn.messages.message_metrics import Recorder
@@ -87,8 +92,14 @@ from fdn.warnings.log import WarningLog
 
 if TYPE_CHECKING:
     from fdn.assembly.access_control import AccessControl
+    from fdn.assembly.client_gateways import ClientGateways
     from fdn.assembly.kernel import KernelNode
-    from fdn.calls.client_workers import ClientWorkers
+    from fdn.calls.client_services import ClientServices
+    from fdn.calls.flow_queues import FlowQueues
+    from fdn.calls.gateway import Gateway
+    from fdn.events.delivery.acked_delivery import AckedDelivery
+    from fdn.messages.offers import Interest
+    from fdn.registry.resilience.resilient_caller import ResilientCaller
     from fdn.warnings.problems import Problem
 
 __all__ = ("Assembly", "TransportFactory")
@@ -161,16 +172,17 @@ class Assembly:
         # The node's endpoints by channel name; empty before the start.
         self._endpoints: dict[str, str] = {}
         self._draining = False
+        self._has_drained_for_stop = False
         self._announcer = RecordAnnouncer(
             compose=lambda: self._own_services.compose(self._dispatcher.offers().services),
             compose_one=lambda service: self._own_services.compose_one(service),
             interests=lambda: self._events.interests(),
-            of_clients=lambda: (self._client_services.names(), self._event_gateway.subscriptions.interests()),
+            of_clients=self._offers_of_clients,
             send=self._send_offers,
             apply_here=lambda *change: self._on_instances(self._directory.put_unpublished(self.id, *change)),
         )
         self._parts = PartHost(PARTS)
-        self._closers: list[Callable[[], Awaitable[object]]] = []  # in the order in which the components were opened
+        self._closers: list[Closer] = []  # in the order in which the components were opened
 
     @property
     def id(self) -> str:
@@ -310,9 +322,13 @@ class Assembly:
         self._data.map_shared = self._shared_memory.map_shared
         links.lender, links.staging = self._shared_memory.lender, self._shared_memory.staging
         self._data.protocols[SHM] = self._shared_memory.on_mapped
+        self._clients = Lazy(self._build_client_gateways, self._closers)
+        self._acked = Lazy(self._build_acked_delivery, self._closers)
+        self._resilient = Lazy(self._build_resilient_caller, self._closers)
         self._build_calls(node_identity)
         self._build_blobs(node_identity)
         self._build_events(node_identity)
+        self._route_clients()
         self._build_registry(node_identity)
         self._attach_parts(node_identity)
         if self._access is not None:
@@ -367,16 +383,17 @@ class Assembly:
     def _install_access_checks(self, access: "AccessControl", node_identity: NodeIdentity) -> Callable[[], None]:
         """Install the access checks in front of the handlers. Return the function to call when the rules change."""
         guard, handlers = access.guard(node_identity.node), self._data.handlers
+        clients = self._clients.get()
         for kind, act in ((Kind.CALL, "call"), (Kind.CAST, "call"), (Kind.EVENT, "publish")):
             handlers[kind] = guard.wrap(act, handlers[kind])
         handlers[Kind.RUN] = by_channel(
             # `by_channel` picks its first handler for the `data` channel, and its second for `events`.
             guard.wrap("call", self._dispatcher.on_run),
-            guard.wrap("publish", self._event_gateway.on_run),
+            guard.wrap("publish", clients.events.on_run),
         )
-        self._late_subscribers.subscribe = by_channel(
+        clients.late_subscribers.subscribe = by_channel(
             guard.wrap("serve", self._client_services.on_subscribe),
-            guard.wrap("subscribe", self._event_gateway.on_subscribe),
+            guard.wrap("subscribe", clients.events.on_subscribe),
         )
         self._acked_delivery.intake.check_permission = guard.check_acked_message
         self._events.check_permission = access.permissions.denial
@@ -388,7 +405,7 @@ class Assembly:
             self._data.recheck_keys()
             self._gateway.recheck_access(access.permissions.denial)
             self._client_services.recheck_access(access.permissions.denial)
-            self._event_gateway.recheck_permissions(access.permissions.denial)
+            clients.events.recheck_permissions(access.permissions.denial)
             self._events.restrict(access.permissions.checker_for_member)
 
         return recheck_permissions
@@ -402,15 +419,8 @@ class Assembly:
     # -- messaging
 
     def _build_calls(self, node_identity: NodeIdentity) -> None:
-        """Build the components for calls and casts: the dispatcher, the callers and the gateway for clients."""
-        from fdn.calls.client_handover import CLIENT_MOVED, ClientHandover
-        from fdn.calls.client_probe import ClientProbe
-        from fdn.calls.client_services import ClientServices
-        from fdn.calls.flow_queues import FlowQueues
-        from fdn.calls.gateway import Gateway
-        from fdn.calls.stall_fence import StallFence
+        """Build the components for calls and casts: the dispatcher and the callers."""
         from fdn.registry.balancing.load_balancer import LoadBalancer
-        from fdn.registry.resilience.resilient_caller import ResilientCaller
 
         settings = self.settings
         self._dispatcher = Dispatcher(
@@ -431,71 +441,12 @@ class Assembly:
         self._load_balancer = LoadBalancer(
             node_identity.node, settings.services, self._directory, self._loop, self._rng, self._facts.publish
         )
-        self._resilient_caller = ResilientCaller(
-            self._caller,
-            self._load_balancer,
-            self._directory,
-            settings.calls.timeout_s,
-            self._loop,
-            self._facts.publish,
-        )
         self._streams = StreamCaller(self._caller, node_identity.node, settings, self._loop)
         self._closers.append(self._close_streams)
-        self._client_probe = probe = ClientProbe(self._data.give_up, self._loop)
-        fence = StallFence(lambda: len(self._view.members) > 1, self._loop)
-        self._data.on_client_session_opened = fence.session_opened
-        self._flow_queues = queues = FlowQueues(fence, self._recorder, settings.links.sessions_max, self._loop)
-        handover = ClientHandover(node_identity.node, self._caller, self._data.links, queues)
-        self._data.delay_welcomes(handover.before_welcome)
-        self._data.protocols[CLIENT_MOVED] = handover.on_notice
-
-        async def close_flows() -> None:
-            has_clients = bool(fence.sessions)
-            await queues.close()
-            await handover.close()
-            if has_clients:  # the goodbye that follows makes the clients move to other nodes
-                await handover.arrived()
-
-        self._closers.append(close_flows)
-        self._gateway = Gateway(
-            self._caller,
-            self._streams,
-            queues,
-            handover,
-            probe,
-            node_identity.node,
-            settings,
-            self._loop,
-            self._parts.load,
-        )
-        self._closers.append(self._gateway.close)
-        self._dispatcher.client_forwarder = self._gateway
-        give_up = self._data.give_up
-
-        def connected(clients: Collection[str], probe: Envelope) -> Awaitable[set[str]]:
-            return self._host.call(lambda: self._control.links.probe_clients(clients, probe))
-
-        def is_offered_elsewhere(name: str) -> bool:
-            return any(it.node != node_identity.node for it in self._directory.index.serving(name))
-
-        def make_workers() -> "ClientWorkers":
-            from fdn.calls.client_workers import ClientWorkers
-
-            return ClientWorkers(self._streams, node_identity.node, settings, self._parts.load, connected, give_up)
-
-        self._client_services = ClientServices(
-            self._dispatcher,
-            self._streams,
-            probe,
-            node_identity.node,
-            settings,
-            self._loop,
-            self._announce,
-            give_up,
-            is_offered_elsewhere,
-            make_workers,
-        )
-        self._closers.append(self._client_services.close)
+        self._clients.add_closer(lambda clients: clients.close_probe())
+        self._clients.add_closer(lambda clients: clients.close_flows())
+        self._clients.add_closer(lambda clients: clients.calls.close())
+        self._clients.add_closer(lambda clients: clients.services.close())
         FrameRouter(self._caller, self._streams, self._dispatcher).attach(self._data)
 
     def _build_blobs(self, node_identity: NodeIdentity) -> None:
@@ -519,11 +470,7 @@ class Assembly:
         self._dispatcher.add(blob_requests(self._blobs.service))
 
     def _build_events(self, node_identity: NodeIdentity) -> None:
-        """Build publish and subscribe, acknowledged delivery, and the event gateway for clients."""
-        from fdn.calls.client_liveness import BEGUN
-        from fdn.calls.late_subscribers import LateSubscribers
-        from fdn.events.delivery.acked_delivery import AckedDelivery
-        from fdn.events.gateway import EventGateway
+        """Build publish and subscribe, and route the frames of acknowledged delivery."""
         from fdn.events.pubsub import Events
 
         self._events = Events(
@@ -540,74 +487,51 @@ class Assembly:
         )
         self._closers.append(self._events.close)
         self._events.balance_groups(self._load_balancer.balance_group)
-        self._acked_delivery = AckedDelivery(
-            node_identity.node,
-            self._data.links,
-            self._directory,
-            self._dispatcher,
-            self._events,
-            self.settings,
-            self._loop,
-            self._rng,
-            self._facts.publish,
-            self._caller.loopback,
-            self._caller.allowances,
-        )
-        self._closers.append(self._acked_delivery.close)
-        self._events.on_acked_event = self._dispatcher.on_numbered = self._acked_delivery.intake.on_message
+        self._first_sequence = self._rng.getrandbits(SEQUENCE_BITS)
+        self._acked.add_closer(lambda acked: acked.close())
+        self._clients.add_closer(lambda clients: clients.events.close())
+        self._clients.add_closer(lambda clients: clients.late_subscribers.close())
 
-        def on_ack(origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-            # With this ACK, a serving client announces that a handler has begun. Every other ACK is for acknowledged
-            # delivery.
-            if envelope.to == BEGUN:
-                self._client_services.on_begun(origin, envelope)
-            else:
-                self._acked_delivery.on_ack(origin, envelope, ticket)
+        def on_acked_message(origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+            self._acked.get().intake.on_message(origin, envelope, ticket)
 
-        self._data.handlers[Kind.ACK] = on_ack
-        self._event_gateway = EventGateway(
-            self._events,
-            self._acked_delivery,
-            self._flow_queues,
-            self._client_probe,
-            node_identity.node,
-            self.settings,
-            self._loop,
-        )
-        self._closers.append(self._event_gateway.close)
-        self._events.for_clients = self._event_gateway
-        self._data.handlers[Kind.HANDLED] = self._event_gateway.on_handled
+        # `_build_acked_delivery` replaces this detour.
+        self._events.on_acked_event = self._dispatcher.on_numbered = on_acked_message
+        self._data.handlers[Kind.ACK] = self._on_ack
+        self._data.handlers[Kind.HANDLED] = self._on_handled
         self._data.handlers[Kind.EVENT] = self._events.on_event
-        self._data.handlers[Kind.RUN] = by_channel(self._dispatcher.on_run, self._event_gateway.on_run)
-        self._late_subscribers = LateSubscribers(
-            by_channel(self._client_services.on_subscribe, self._event_gateway.on_subscribe),
-            by_channel(self._client_services.on_unsubscribe, self._event_gateway.on_unsubscribe),
-            self._has_successor,
-            functools.partial(self._host.post, self._control.notify_clients_of_drain),
-            self._loop,
-        )
-        self._closers.append(self._late_subscribers.close)
-        self._data.handlers[Kind.SUBSCRIBE] = self._late_subscribers.on_subscribe
-        self._data.handlers[Kind.UNSUBSCRIBE] = self._late_subscribers.on_unsubscribe
         self._data.protocols[ALLOWANCES] = by_channel(
             self._caller.allowances.on_notice, self._events.publisher.allowances.on_notice
         )
         self._caller.allowances.publish = self._events.publisher.allowances.publish = self._facts.publish
-        self._data.flows.receiver_of = self._receiver_of
-        self._data.on_client_session_closed = self._on_client_session_closed
         self._watch_holdups(node_identity)
 
     def _watch_holdups(self, node_identity: NodeIdentity) -> None:
-        """Start reporting the slow handlers that hold up waiting messages, of this node and of its clients."""
+        """Start reporting the slow handlers that hold up waiting messages."""
         from fdn.handlers.holdup_watch import HoldupWatch
-        from fdn.messages.holdups import HOLDUP, MARK
 
-        services, subscriptions = self._client_services, self._event_gateway.subscriptions
         self._holdups = HoldupWatch(node_identity.name, self._loop)
         self._holdups.sources += (self._dispatcher.holdups, self._events.holdups)
-        self._holdups.sources += (services.holdups, subscriptions.holdups)
         self._closers.append(self._holdups.close)
-        self._data.protocols |= dict.fromkeys((MARK, HOLDUP), by_channel(services.on_notice, subscriptions.on_notice))
+
+    def _route_clients(self) -> None:
+        """Route the sessions and frames of clients to `ClientGateways`. The first of them builds it."""
+        data, clients = self._data, self._clients.get
+
+        def before_welcome(session: Session, welcome: Callable[[], object]) -> None:
+            if session.is_client:
+                clients().handover.before_welcome(session, welcome)
+            else:
+                welcome()
+
+        data.delay_welcomes(before_welcome)
+        data.on_client_session_opened = lambda session: clients().fence.session_opened(session)
+        data.on_client_session_closed = lambda session: clients().session_closed(session)
+        data.handlers[Kind.RUN] = by_channel(self._dispatcher.on_run, lambda *frame: clients().events.on_run(*frame))
+        data.handlers[Kind.SUBSCRIBE] = lambda *frame: clients().late_subscribers.on_subscribe(*frame)
+        data.handlers[Kind.UNSUBSCRIBE] = lambda *frame: clients().late_subscribers.on_unsubscribe(*frame)
+        data.protocols[CLIENT_MOVED] = lambda *frame: clients().handover.on_notice(*frame)
+        data.flows.receiver_of = self._receiver_of
 
     def _build_registry(self, node_identity: NodeIdentity) -> None:
         """Build the registry of this node's services, and its request handlers."""
@@ -651,48 +575,47 @@ class Assembly:
         self._closers.append(lambda: self._host.run(self._clock.close()))
 
         self._consensus = LazyConsensus(self._control, self.settings, node_identity, self._host.loop, parts.load)
-        parts.attach(
-            Kernel(
-                settings=self.settings,
-                identity=node_identity,
-                loop=self._loop,
-                host=self._host,
-                rng=self._rng,
-                wall=self._wall,
-                clock=self._clock,
-                boottime=self._loop.time if self._inline else _boottime,
-                started_at=self._loop.time(),
-                recorder=self._recorder,
-                journal=self._journal,
-                warnings=self._warnings,
-                audit=None if self._access is None else self._access.audit,
-                loop_lag=self._loop_lag,
-                load=parts.load,
-                started=parts.get,
-                problems=problems,
-                access=self._access,
-                allows=None if self._access is None else self._access.permissions.allows,
-                control=self._control,
-                consensus=self._consensus,
-                node=cast("KernelNode", self),
-                parts=parts,
-                injected=self._injected,
-                runner=self._runner,
-                data=self._data,
-                caller=self._caller,
-                streams=self._streams,
-                dispatcher=self._dispatcher,
-                events=self._events,
-                directory=self._directory,
-                own_services=self._own_services,
-                blobs=self._blobs,
-                view=lambda: self._view,
-                is_ready=self._is_ready,
-                publish_fact=self._facts.publish,
-                publish_offers=self._announcer.publish,
-                offer_bytes_left=self._announcer.bytes_left,
-            )
+        self._kernel = Kernel(
+            settings=self.settings,
+            identity=node_identity,
+            loop=self._loop,
+            host=self._host,
+            rng=self._rng,
+            wall=self._wall,
+            clock=self._clock,
+            boottime=self._loop.time if self._inline else _boottime,
+            started_at=self._loop.time(),
+            recorder=self._recorder,
+            journal=self._journal,
+            warnings=self._warnings,
+            audit=None if self._access is None else self._access.audit,
+            loop_lag=self._loop_lag,
+            load=parts.load,
+            started=parts.get,
+            problems=problems,
+            access=self._access,
+            allows=None if self._access is None else self._access.permissions.allows,
+            control=self._control,
+            consensus=self._consensus,
+            node=cast("KernelNode", self),
+            parts=parts,
+            injected=self._injected,
+            runner=self._runner,
+            data=self._data,
+            caller=self._caller,
+            streams=self._streams,
+            dispatcher=self._dispatcher,
+            events=self._events,
+            directory=self._directory,
+            own_services=self._own_services,
+            blobs=self._blobs,
+            view=lambda: self._view,
+            is_ready=self._is_ready,
+            publish_fact=self._facts.publish,
+            publish_offers=self._announcer.publish,
+            offer_bytes_left=self._announcer.bytes_left,
         )
+        parts.attach(self._kernel)
         self._events.gate.attach(self._control, self._host, self._data_greeter, parts.begin_loading)
         self._control.requests.handlers |= self._consensus.request_handlers() | parts.request_handlers()
         self._control.requests.handlers |= receiver_count_handlers(self._events, self._directory, self._loop)
@@ -723,18 +646,86 @@ class Assembly:
         self._closers.append(lambda: self._host.run(discovery.close()))
         await self._host.run(discovery.start())
 
+    # -- the components that are built at their first use
+
+    def _build_client_gateways(self) -> "ClientGateways":
+        from fdn.assembly.client_gateways import ClientGateways
+
+        return ClientGateways(self._kernel, self._holdups, self._acked.get, self._announce, self._has_successor)
+
+    def _build_acked_delivery(self) -> "AckedDelivery":
+        from fdn.events.delivery.acked_delivery import AckedDelivery
+
+        acked = AckedDelivery(
+            self.id,
+            self._data.links,
+            self._directory,
+            self._dispatcher,
+            self._events,
+            self.settings,
+            self._loop,
+            self._rng,
+            self._facts.publish,
+            self._caller.loopback,
+            self._caller.allowances,
+            first_sequence=self._first_sequence,
+            is_stopping=self._has_drained_for_stop,
+        )
+        acked.on_view(self._view)
+        self._events.on_acked_event = self._dispatcher.on_numbered = acked.intake.on_message
+        return acked
+
+    def _build_resilient_caller(self) -> "ResilientCaller":
+        from fdn.registry.resilience.resilient_caller import ResilientCaller
+
+        timeout_s = self.settings.calls.timeout_s
+        resilient = ResilientCaller(
+            self._caller, self._load_balancer, self._directory, timeout_s, self._loop, self._facts.publish
+        )
+        resilient.on_view(self._view)
+        return resilient
+
+    @property
+    def _acked_delivery(self) -> "AckedDelivery":
+        return self._acked.get()
+
+    @property
+    def _gateway(self) -> "Gateway":
+        return self._clients.get().calls
+
+    @property
+    def _client_services(self) -> "ClientServices":
+        return self._clients.get().services
+
+    @property
+    def _flow_queues(self) -> "FlowQueues":
+        return self._clients.get().queues
+
     # -- input that several components receive
+
+    def _on_ack(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        """Route an ACK: a serving client's notice that a handler has begun, or else one of acknowledged delivery."""
+        if envelope.to == BEGUN:
+            self._client_services.on_begun(origin, envelope)
+        else:
+            self._acked.get().on_ack(origin, envelope, ticket)
+
+    def _on_handled(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        """Route a HANDLED: a client's to its subscription, and a node's to acknowledged delivery."""
+        assert isinstance(origin, Session)
+        if origin.is_client:
+            self._clients.get().events.subscriptions.on_handled(origin, envelope)
+        else:
+            self._acked.get().on_handled(origin, envelope)
 
     def _receiver_of(self, session: Session, target: str) -> str:
         """Return the name of the receiver whose flow a message for `target` belongs to."""
-        return target if session.channel is Channel.DATA else self._event_gateway.receiver_of(session, target)
+        return target if session.channel is Channel.DATA else self._clients.get().events.receiver_of(session, target)
 
-    def _on_client_session_closed(self, session: Session) -> None:
-        self._flow_queues.session_closed(session)
-        self._late_subscribers.session_closed(session)
-        self._gateway.session_closed(session)
-        self._event_gateway.session_closed(session)
-        self._client_services.session_closed(session)
+    def _offers_of_clients(self) -> "tuple[Collection[str], Collection[Interest]]":
+        """Return the names that this node's clients serve, and the events that they subscribe to."""
+        clients = self._clients.built
+        return ((), ()) if clients is None else (clients.services.names(), clients.events.subscriptions.interests())
 
     def _has_successor(self) -> bool:
         """Return whether this node is draining, and another member could take over its clients."""
@@ -743,7 +734,6 @@ class Assembly:
 
     async def _close_streams(self) -> None:
         self._streams.close()
-        self._client_probe.close()
 
     # -- the node's offers: its services and subscriptions
 
@@ -791,10 +781,13 @@ class Assembly:
             self._identity.catch_up(me.incarnation[0])
         self._load_balancer.on_view(view)
         self._on_instances(self._directory.on_view(view))
-        self._resilient_caller.on_view(view)
+        self._caller.attempts.on_view(view)
+        if self._resilient.built is not None:
+            self._resilient.built.on_view(view)
         self._data.on_view(view)
         self._events.on_view(view)
-        self._acked_delivery.on_view(view)
+        if self._acked.built is not None:
+            self._acked.built.on_view(view)
         self._parts.on_data_view(view)
         self._events.gate.on_view(view)  # last, because it asks the streams part whether this view shows newer streams
 
@@ -818,7 +811,7 @@ class Assembly:
             "delivery": self._acked_delivery.stats(),
             "blobs": self._blobs.stats(),
             "shared": self._shared_memory.stats(),
-            "services": self._resilient_caller.stats(),
+            "services": self._resilient.get().stats(),
             "parts": await self._parts.stats(),
         }
 

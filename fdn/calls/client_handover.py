@@ -10,12 +10,11 @@ import asyncio
 import contextlib
 import functools
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from fdn.calls.caller import Caller
-from fdn.calls.flow_queues import FlowQueues
 from fdn.errors import Error
 from fdn.messages.payloads import encode
 from fdn.runtime.data.data_links import DataLinks
@@ -24,6 +23,9 @@ from fdn.runtime.links.link import Link
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import TaskSet, cancel_all, settle
 from fdn.transports.wire.envelope import Envelope, Kind
+
+if TYPE_CHECKING:
+    from fdn.calls.flow_queues import FlowQueues
 
 __all__ = ("CLIENT_MOVED", "ClientHandover")
 
@@ -38,7 +40,7 @@ _moved_decoder = msgspec.msgpack.Decoder(tuple[str, int] | None)
 class ClientHandover:
     """Both sides of a client's move: the new node's and the former node's. It runs on the data plane's loop."""
 
-    def __init__(self, node: str, caller: Caller, links: DataLinks, queues: FlowQueues) -> None:
+    def __init__(self, node: str, caller: Caller, links: DataLinks, queues: "FlowQueues") -> None:
         self._node = node
         self._caller = caller
         self._links = links

@@ -18,9 +18,8 @@ import collections
 import contextvars
 import functools
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from fdn.calls.stall_fence import StallFence
 from fdn.errors import Error
 from fdn.handlers.worker_tasks import yield_to_loop
 from fdn.messages.conflation import series_of
@@ -31,6 +30,9 @@ from fdn.scopes.background import cancel_all, settle, start_task
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.runs import run_length
+
+if TYPE_CHECKING:
+    from fdn.calls.stall_fence import StallFence
 
 __all__ = ("FlowKeys", "FlowQueues", "WaitingMessage")
 
@@ -147,7 +149,7 @@ class FlowQueues:
     """
 
     def __init__(
-        self, fence: StallFence, recorder: Recorder, departed_max: int, loop: asyncio.AbstractEventLoop
+        self, fence: "StallFence", recorder: Recorder, departed_max: int, loop: asyncio.AbstractEventLoop
     ) -> None:
         self.fence = fence
         self._recorder = recorder

@@ -23,7 +23,8 @@ the ACK, because clients derive it from their timeout.
 
 import asyncio
 import functools
-from typing import Any, Final
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -32,7 +33,6 @@ from fdn.calls.flow_queues import FlowKeys, FlowQueues, WaitingMessage
 from fdn.errors import BadRequest, Error, Overloaded, to_wire
 from fdn.events.client_runs import ID_REUSED_ACK, ClientRuns
 from fdn.events.client_subscriptions import ClientSubscriptions
-from fdn.events.delivery.acked_delivery import AckedDelivery
 from fdn.events.delivery.guarantees import DeliveryGuarantees
 from fdn.events.delivery.wire_format import read_message_id
 from fdn.events.flows import ClientSender
@@ -50,6 +50,9 @@ from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import bodies_of, split_run
 
+if TYPE_CHECKING:
+    from fdn.events.delivery.acked_delivery import AckedDelivery
+
 __all__ = ("EventGateway",)
 
 # The key of a client's intake queue in `FlowQueues`. `_INTAKE.path[0]` names the queue itself.
@@ -65,7 +68,7 @@ class EventGateway:
     def __init__(
         self,
         events: Events,
-        acked_delivery: AckedDelivery,
+        acked_delivery: "Callable[[], AckedDelivery]",
         queues: FlowQueues,
         probe: ClientProbe,
         node: str,
@@ -73,12 +76,13 @@ class EventGateway:
         loop: asyncio.AbstractEventLoop,
     ) -> None:
         self._events = events
-        self._acked_delivery = acked_delivery
         self._queues = queues
         self._flows = events.publisher.flows
         self._publish_with = observed(events.observer, "event.out", events.publisher.publish_with)
         self._submit_acknowledged = observed(
-            events.observer, "event.out", events.recorder.timed("event.out", acked_delivery.publish)
+            events.observer,
+            "event.out",
+            events.recorder.timed("event.out", lambda *event: acked_delivery().publish(*event)),
         )
         self.subscriptions = ClientSubscriptions(events, probe, node, settings, loop)
         self.on_subscribe = self.subscriptions.on_subscribe
@@ -258,14 +262,6 @@ class EventGateway:
             session.reply(_acknowledgement(envelope.id, result))
 
     # -- subscriptions and sessions
-
-    def on_handled(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """Route a HANDLED: a client's to its subscription, and a node's to acknowledged delivery."""
-        assert isinstance(origin, Session)
-        if origin.is_client:
-            self.subscriptions.on_handled(origin, envelope)
-        else:
-            self._acked_delivery.on_handled(origin, envelope)
 
     def session_closed(self, session: Session) -> None:
         """End the subscriptions of a closed session. The events that the client has published are still sent."""

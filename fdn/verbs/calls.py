@@ -336,10 +336,10 @@ class NodeCallMethods(Assembly):
         cast = observed_eagerly(self._observer, "cast.out", self._caller.cast)
         cast_with = observed(self._observer, "cast.out", self._caller.cast_with)
         self._send_acked_cast = observed(
-            self._observer, "cast.out", self._recorder.timed("cast.out", self._acked_delivery.cast)
+            self._observer, "cast.out", self._recorder.timed("cast.out", lambda *cast: self._acked.get().cast(*cast))
         )
         # `settings.services` holds the policies by service, which only the resilient caller applies
-        self._inner_call = self._resilient_caller.call if self.settings.services else self._caller.call
+        self._inner_call = self._resilient.get().call if self.settings.services else self._caller.call
         self._call, self._cast, self._cast_with = self._inner_call, cast, cast_with
         # only the path with options chooses a lane; `_no_options` is therefore `NO_OPTIONS` with several lanes, and
         # otherwise None
@@ -410,7 +410,7 @@ class NodeCallMethods(Assembly):
         self._check_running()
         call: Callable[..., Awaitable[Any]] = self._inner_call
         if policy is not None:
-            call = functools.partial(self._resilient_caller.call, policy=policy)
+            call = functools.partial(self._resilient.get().call, policy=policy)
         return await compose_send(
             self._interceptors,
             lambda out: call(out.target, out.payload, out.timeout_s, decoder, tries, out.options),

@@ -379,7 +379,9 @@ class NodeEventMethods(PoolOwner):
         publish = observed_eagerly(self._observer, "event.out", self._events.publisher.publish)
         publish_with = observed(self._observer, "event.out", self._events.publisher.publish_with)
         self._send_acked_event = observed(
-            self._observer, "event.out", self._recorder.timed("event.out", self._acked_delivery.publish)
+            self._observer,
+            "event.out",
+            self._recorder.timed("event.out", lambda *event: self._acked.get().publish(*event)),
         )
         self._publish, self._publish_with = publish, publish_with
         if self.settings.events.parallelism > 1:

@@ -1,25 +1,58 @@
 """A plain member's start stays cheap, measured in counts. `python3 -m tools bench start` measures its time."""
 
+import asyncio
 import json
 import subprocess
 import sys
 
 import pytest
 
+import fdn
+
 pytestmark = pytest.mark.slow
 
 # Each module costs about 0.6 ms. Before you raise the limit, check whether a plain member runs the new modules.
-MODULES_MAX = 520
+MODULES_MAX = 470
 # The standard decorator takes 2 ms a class. Use `fdn._dataclass`, or a `msgspec.Struct` in the lower packages.
 STANDARD_DATACLASSES_MAX = 16
 LOADED_AT_FIRST_USE = (
     "fdn.blobs.content",
     "fdn.blobs.partial_file",
+    "fdn.calls.client_services",
+    "fdn.calls.gateway",
     "fdn.calls.proxy",
     "fdn.consensus",
+    "fdn.events.delivery.acked_delivery",
+    "fdn.events.gateway",
+    "fdn.registry.balancing.pool",
+    "fdn.registry.resilience",
     "fdn.registry.match_expressions",
     "fdn.topologies.client_server.client_server",
 )
+LOCK_MODULES_MAX = 70
+ONLY_ON_LOG_REPLICAS = (
+    "fdn.consensus.autopilot",
+    "fdn.consensus.claims.table",
+    "fdn.consensus.machine.machine",
+    "fdn.consensus.raft.interface",
+    "fdn.coordination.raft_group.raft_driver",
+    "sqlite3",
+)
+
+LOCK_PROGRAM = """
+import asyncio, json, sys
+import fdn
+
+async def main():
+    settings = {"bind": "tcp://127.0.0.1:0", "parts": {"traces": {"kept_per_method": 0}}}
+    async with fdn.Node(join=[sys.argv[1]], stateless=True, **settings) as node:
+        before = set(sys.modules)
+        async with node.lock("first", timeout=60):
+            pass
+    print(json.dumps(sorted(sys.modules.keys() - before)))
+
+asyncio.run(main())
+"""
 
 PROGRAM = """
 import asyncio, dataclasses, gc, importlib, json, sys
@@ -51,6 +84,7 @@ async def main():
         await node.cast("echo", 1)
         await node.publish("numbers", 1)
         found["messages"] = sorted(sys.modules.keys() - before)
+    found["stop"] = sorted(sys.modules.keys() - before)
     print(json.dumps(found))
 
 def is_compiled(cls):
@@ -90,6 +124,23 @@ def test_a_start_pauses_the_collector_and_restores_its_threshold(costs):
 
 def test_the_first_call_cast_and_event_import_nothing(costs):
     assert costs["messages"] == []
+
+
+def test_a_stop_imports_nothing(costs):
+    assert costs["stop"] == []
+
+
+def test_the_first_lock_of_a_member_without_a_log_imports_only_the_requester(tmp_path):
+    async def lock_beside_a_voter():
+        async with fdn.Node(bind="tcp://127.0.0.1:0", data_dir=tmp_path, expect=1) as voter:
+            await voter.kv.put("ready", "yes", timeout=60)
+            command = [sys.executable, "-c", LOCK_PROGRAM, voter.endpoint]
+            return json.loads(await asyncio.to_thread(subprocess.check_output, command, timeout=120))
+
+    imported = asyncio.run(lock_beside_a_voter())
+    assert "fdn.coordination.requests.requester" in imported
+    assert not set(imported) & set(ONLY_ON_LOG_REPLICAS)
+    assert len(imported) <= LOCK_MODULES_MAX
 
 
 def test_a_forked_node_inherits_all_modules_of_its_start():

@@ -71,7 +71,6 @@ __all__ = ("AckedDelivery", "AckedDeliveryStats")
 
 _log = logging.getLogger("fdn.messaging.delivery.courier")
 _EVENTS, _DATA = Channel.EVENTS.value, Channel.DATA.value
-_SEQUENCE_BITS: Final = 62
 _HAND_OVER_S: Final = 1.0  # how long a draining node waits for the ACKs of the messages that it passes on
 _LIVING: Final = ("alive", "suspect")
 
@@ -97,6 +96,8 @@ class AckedDelivery:
         publish_fact: Publishes a `DeliveryGivenUp` fact when copies are given up.
         here: This node, as the origin of its own casts.
         allowances: The send limits that full services on other nodes have set.
+        first_sequence: A random number of `SEQUENCE_BITS` bits, from which this node counts its message ids.
+        is_stopping: Whether the node has already ended the drain of its stop.
 
     Attributes:
         intake: The receiving side.
@@ -115,6 +116,9 @@ class AckedDelivery:
         publish_fact: Callable[[Fact], None],
         here: Origin,
         allowances: NodeAllowances,
+        *,
+        first_sequence: int,
+        is_stopping: bool,
     ) -> None:
         bounds = settings.delivery
         self._node = node
@@ -150,7 +154,7 @@ class AckedDelivery:
         self._living: dict[str, int] = {}  # the boot generation of each alive or suspect member, by node id
         self._view = EMPTY_VIEW
         # The sequence number of the last `MessageId` that this node has generated.
-        self._sequence = rng.getrandbits(_SEQUENCE_BITS)
+        self._sequence = first_sequence
         self._timer: asyncio.TimerHandle | None = None
         self._redelivery = Redelivery(
             node,
@@ -174,7 +178,8 @@ class AckedDelivery:
         self._drain_waiters: list[asyncio.Future[None]] = []
         self._n_malformed = 0  # malformed ACK and HANDLED messages
         # `_stopping`: this node takes no rerouted copies any more. `_closed`: no message can be submitted.
-        self._closed = self._stopping = False
+        self._stopping = is_stopping
+        self._closed = False
 
     # -- sending
 

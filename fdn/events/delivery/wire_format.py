@@ -16,6 +16,7 @@ __all__ = (
     "DEPENDENCIES_MAX",
     "HANDLED",
     "QUERY",
+    "SEQUENCE_BITS",
     "DeliveryAck",
     "Dependency",
     "MessageId",
@@ -39,6 +40,7 @@ _NODE_CHARACTERS_MAX: Final = 256
 _NUMBER_MAX: Final = 2**63 - 1
 HANDLED: Final = "handled"  # the feature of peers that send and understand HANDLED
 QUERY: Final = "query"  # the `to` of a HANDLED that requests a report
+SEQUENCE_BITS: Final = 62  # of the random number from which a node counts its message ids
 _HANDLED_MAX: Final = 2048  # numbers in one array of a HANDLED
 _Numbers = Annotated[list[int], msgspec.Meta(max_length=_HANDLED_MAX)]
 # The body of a report is (handled numbers, returned numbers).

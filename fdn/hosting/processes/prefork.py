@@ -18,20 +18,16 @@ from fdn.values.collector_pause import collector_paused
 
 __all__ = ("MODULES",)
 
-# With their imports, these are all modules that a plain member loads at its start.
+# With their imports, these are all modules that a plain member loads at its start, or for its `Lazy` components.
 MODULES: Final = (
     "fdn.assembly.builder",
-    "fdn.assembly.kernel",
-    "fdn.calls.client_services",
-    "fdn.calls.gateway",
-    "fdn.calls.late_subscribers",
+    "fdn.assembly.client_gateways",
     "fdn.cli.log_setup",
     "fdn.cli.node",
     "fdn.cli.root",
     "fdn.cli.run",
     "fdn.consensus.storage.files",
     "fdn.events.delivery.acked_delivery",
-    "fdn.events.gateway",
     "fdn.events.receiver_counts",
     "fdn.hosting.app_loader",
     "fdn.hosting.node_main",

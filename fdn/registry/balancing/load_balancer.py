@@ -9,12 +9,9 @@ import asyncio
 import functools
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
-from fdn.errors import DeadlineExceeded, RemoteError, Unreachable, WorkerDied
 from fdn.messages.route_directory import BalancingPolicy
-from fdn.registry.balancing.backend import Backend
-from fdn.registry.balancing.pool import BackendPool, BackendTraits, InstancePicker
 from fdn.registry.index import Change
 from fdn.registry.instance import Instance
 from fdn.registry.routing_table import RegistryDirectory
@@ -22,12 +19,14 @@ from fdn.runtime.diagnostics.facts import Fact, InstanceEjected, InstanceReturne
 from fdn.runtime.membership.view import EMPTY_VIEW, View
 from fdn.settings.policy import Policy
 
+# Round robin needs no pool, so the first policy or weight imports the pools.
+if TYPE_CHECKING:
+    from fdn.registry.balancing.backend import Backend
+    from fdn.registry.balancing.pool import BackendPool, BackendTraits, InstancePicker
+
 __all__ = ("LoadBalancer",)
 
 _NO_POLICY: Final = Policy()
-# These errors count against an instance. `Overloaded` and an early refusal eject no instance, because the other
-# instances would have to do its work as well.
-_FAILURES: Final = (DeadlineExceeded, RemoteError, Unreachable, WorkerDied)
 
 
 class LoadBalancer:
@@ -102,8 +101,10 @@ class LoadBalancer:
         is_watched = policy is not None or service in self._watched
         if not is_watched and len({instance.weight for instance in offered}) == 1:
             return None
+        from fdn.registry.balancing.pool import InstancePicker, ObservingPicker
+
         return self._make_picker(
-            _ObservingPicker if is_watched else InstancePicker, offered, nodes, policy or _NO_POLICY
+            ObservingPicker if is_watched else InstancePicker, offered, nodes, policy or _NO_POLICY
         )
 
     def _policy_for(self, target: str, service: str) -> Policy | None:
@@ -117,6 +118,8 @@ class LoadBalancer:
         policy = self._policies.get(group) or self._policies.get("*")
         if policy is None:
             return None
+        from fdn.registry.balancing.pool import BackendPool, BackendTraits, InstancePicker
+
         now = self._now()
         pool = self._groups.setdefault(group, BackendPool(policy, now))
         members = self._view.members
@@ -127,12 +130,14 @@ class LoadBalancer:
         ]
         return InstancePicker(pool, backends, policy, self._local_tags, self._now, self._rng)
 
-    def picker_for_policy(self, target: str, nodes: Sequence[str], policy: Policy) -> InstancePicker:
+    def picker_for_policy(self, target: str, nodes: Sequence[str], policy: Policy) -> "InstancePicker":
         """Return the picker for a policy that was given for single calls.
 
         All calls to a service share its ejections and slow start. Without a policy in the settings, these follow the
         last policy given here.
         """
+        from fdn.registry.balancing.pool import InstancePicker
+
         offered = self._directory.index.serving(target)
         service = offered[0].service
         if service not in self._watched:
@@ -144,8 +149,10 @@ class LoadBalancer:
         return choice
 
     def _make_picker(
-        self, kind: type[InstancePicker], offered: Sequence[Instance], nodes: Sequence[str], policy: Policy
-    ) -> InstancePicker:
+        self, kind: "type[InstancePicker]", offered: Sequence[Instance], nodes: Sequence[str], policy: Policy
+    ) -> "InstancePicker":
+        from fdn.registry.balancing.pool import BackendPool
+
         service, now = offered[0].service, self._now()
         pool = self.pools.get(service)
         if pool is None:
@@ -155,12 +162,14 @@ class LoadBalancer:
         backends = [pool.backend(one.node, self._traits(one), now) for one in offered if one.node in candidates]
         return kind(pool, backends, policy, self._local_tags, self._now, self._rng)
 
-    def _traits(self, instance: Instance) -> BackendTraits:
+    def _traits(self, instance: Instance) -> "BackendTraits":
         """Return an instance's weight and tags. Its own labels override its node's tags."""
+        from fdn.registry.balancing.pool import BackendTraits
+
         member = self._view.members.get(instance.node)
         return BackendTraits(instance.weight, {**({} if member is None else member.tags), **instance.labels})
 
-    def _on_ejected(self, service: str, backend: Backend, seconds: float) -> None:
+    def _on_ejected(self, service: str, backend: "Backend", seconds: float) -> None:
         """Publish the fact of an ejection for `seconds`, or of a recovery if `seconds` is 0."""
         member = self._view.members.get(backend.node)
         name = backend.node if member is None else member.name
@@ -168,25 +177,3 @@ class LoadBalancer:
             self._publish(InstanceEjected(self._now(), service, backend.node, name, backend.failures, seconds))
         else:
             self._publish(InstanceReturned(self._now(), service, backend.node, name))
-
-
-class _ObservingPicker(InstancePicker):
-    """A picker that also reports the outcome of each call to its pool."""
-
-    @property
-    def watch(self) -> "Callable[[str, asyncio.Future[Any]], None]":
-        """The callback that observes each call; see `BalancingPolicy`."""
-        return self._on_call
-
-    def _on_call(self, node: str, reply: "asyncio.Future[Any]") -> None:
-        backend = self._pool.begin(node)
-        if backend is not None:
-            reply.add_done_callback(functools.partial(self._on_reply, backend, self._clock()))
-
-    def _on_reply(self, backend: Backend, began_at: float, reply: "asyncio.Future[Any]") -> None:
-        now = self._clock()
-        failed = None
-        # `failed` stays None (no outcome) for a cancelled call, and for an error whose `facts` mark an early refusal.
-        if not reply.cancelled() and "refused_early" not in getattr(reply.exception(), "facts", ()):
-            failed = isinstance(reply.exception(), _FAILURES)
-        self._pool.end(backend, now - began_at, now, failed)

@@ -13,13 +13,16 @@ No timer runs. Each choice first advances the pool if `next_change_at` has passe
 instances, so every change of state must call `_changed`.
 """
 
+import asyncio
 import dataclasses
+import functools
 import math
 import random
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
 from fdn._dataclass import dataclass
+from fdn.errors import DeadlineExceeded, RemoteError, Unreachable, WorkerDied
 from fdn.registry.balancing.backend import Backend, Backends
 from fdn.registry.balancing.consistent_hashing import backend_of_key
 from fdn.registry.balancing.outliers import ejected_s
@@ -27,8 +30,11 @@ from fdn.registry.balancing.strategies import STRATEGIES
 from fdn.runtime.data.send_options import Key
 from fdn.settings.policy import Policy
 
-__all__ = ("SHOWN_MAX", "BackendPool", "BackendTraits", "InstancePicker", "InstanceStats")
+__all__ = ("SHOWN_MAX", "BackendPool", "BackendTraits", "InstancePicker", "InstanceStats", "ObservingPicker")
 
+# These errors count against an instance. `Overloaded` and an early refusal eject no instance, because the other
+# instances would have to do its work as well.
+_FAILURES: Final = (DeadlineExceeded, RemoteError, Unreachable, WorkerDied)
 SHOWN_MAX: Final = 64  # most instances of one service in the statistics
 
 
@@ -258,3 +264,25 @@ class InstancePicker:
         if value is None:
             return healthy
         return [backend for backend in healthy if backend.tags.get(self._prefer) == value] or healthy
+
+
+class ObservingPicker(InstancePicker):
+    """A picker that also reports the outcome of each call to its pool."""
+
+    @property
+    def watch(self) -> "Callable[[str, asyncio.Future[Any]], None]":
+        """The callback that observes each call; see `BalancingPolicy`."""
+        return self._on_call
+
+    def _on_call(self, node: str, reply: "asyncio.Future[Any]") -> None:
+        backend = self._pool.begin(node)
+        if backend is not None:
+            reply.add_done_callback(functools.partial(self._on_reply, backend, self._clock()))
+
+    def _on_reply(self, backend: Backend, began_at: float, reply: "asyncio.Future[Any]") -> None:
+        now = self._clock()
+        failed = None
+        # `failed` stays None (no outcome) for a cancelled call, and for an error whose `facts` mark an early refusal.
+        if not reply.cancelled() and "refused_early" not in getattr(reply.exception(), "facts", ()):
+            failed = isinstance(reply.exception(), _FAILURES)
+        self._pool.end(backend, now - began_at, now, failed)

@@ -141,7 +141,6 @@ class ResilientCaller:
     def on_view(self, view: View) -> None:
         """Take a new view of the cluster, and drop the cached targets if the registry has changed."""
         self._view = view
-        self._caller.attempts.on_view(view)
         self._members = 0
         if self._directory.index.revision != self._revision:
             self._revision = self._directory.index.revision

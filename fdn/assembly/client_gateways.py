@@ -1,0 +1,141 @@
+"""Builds the components with which a node serves thin clients. A node imports them when its first client connects."""
+
+import functools
+from collections.abc import Awaitable, Callable, Collection
+from typing import TYPE_CHECKING
+
+from fdn.assembly.kernel import Kernel
+from fdn.calls.client_handover import ClientHandover
+from fdn.calls.client_probe import ClientProbe
+from fdn.calls.client_services import ClientServices
+from fdn.calls.flow_queues import FlowQueues
+from fdn.calls.frame_router import by_channel
+from fdn.calls.gateway import Gateway
+from fdn.calls.late_subscribers import LateSubscribers
+from fdn.calls.stall_fence import StallFence
+from fdn.events.gateway import EventGateway
+from fdn.handlers.holdup_watch import HoldupWatch
+from fdn.messages.holdups import HOLDUP, MARK
+from fdn.runtime.links.sessions import Session
+from fdn.transports.wire.envelope import Envelope
+
+if TYPE_CHECKING:
+    from fdn.calls.client_workers import ClientWorkers
+    from fdn.events.delivery.acked_delivery import AckedDelivery
+
+__all__ = ("ClientGateways",)
+
+
+class ClientGateways:
+    """The components that serve a node's clients. Building them attaches them to the kernel.
+
+    Args:
+        acked_delivery: Returns the node's acknowledged delivery, for the events that clients publish with guarantees.
+        announce: Publishes the node's offers, and waits at most the given seconds for the members' confirmations.
+        has_successor: Returns whether this node is draining, and another member could take over its clients.
+
+    Attributes:
+        calls: Forwards the calls, casts and streams of clients.
+        services: Passes calls to the clients that serve them.
+        events: Publishes the events of clients, and serves their subscriptions.
+    """
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        holdups: HoldupWatch,
+        acked_delivery: Callable[[], "AckedDelivery"],
+        announce: Callable[[float], Awaitable[tuple[str, ...]]],
+        has_successor: Callable[[], bool],
+    ) -> None:
+        self._kernel = kernel
+        node = kernel.identity.node
+        settings = kernel.settings
+        loop = kernel.loop
+        self.probe = ClientProbe(kernel.data.give_up, loop)
+        self.fence = StallFence(lambda: len(kernel.view().members) > 1, loop)
+        self.queues = FlowQueues(self.fence, kernel.recorder, settings.links.sessions_max, loop)
+        self.handover = ClientHandover(node, kernel.caller, kernel.data.links, self.queues)
+        self.calls = Gateway(
+            kernel.caller,
+            kernel.streams,
+            self.queues,
+            self.handover,
+            self.probe,
+            node,
+            settings,
+            loop,
+            kernel.parts.load,
+        )
+        self.services = ClientServices(
+            kernel.dispatcher,
+            kernel.streams,
+            self.probe,
+            node,
+            settings,
+            loop,
+            announce,
+            kernel.data.give_up,
+            self._is_offered_elsewhere,
+            self._make_workers,
+        )
+        self.events = EventGateway(kernel.events, acked_delivery, self.queues, self.probe, node, settings, loop)
+        self.late_subscribers = LateSubscribers(
+            by_channel(self.services.on_subscribe, self.events.on_subscribe),
+            by_channel(self.services.on_unsubscribe, self.events.on_unsubscribe),
+            has_successor,
+            functools.partial(kernel.host.post, kernel.control.notify_clients_of_drain),
+            loop,
+        )
+        kernel.dispatcher.client_forwarder = self.calls
+        kernel.events.for_clients = self.events
+        holdups.sources += (self.services.holdups, self.events.subscriptions.holdups)
+        on_notice = by_channel(self.services.on_notice, self.events.subscriptions.on_notice)
+        kernel.data.protocols |= dict.fromkeys((MARK, HOLDUP), on_notice)
+
+    @property
+    def unfinished(self) -> int:
+        """The number of the clients' requests and events that this node has yet to pass on or finish."""
+        return self.calls.count + self.events.publishing + self.queues.count
+
+    async def drain(self) -> None:
+        """Wait until nothing is unfinished."""
+        while self.unfinished:  # an event may still enter a flow after its stream has stored it
+            await self.calls.drain()
+            await self.events.drain()
+            await self.queues.drain()
+
+    def session_closed(self, session: Session) -> None:
+        """Notify every component that a client's session has ended."""
+        self.queues.session_closed(session)
+        self.late_subscribers.session_closed(session)
+        self.calls.session_closed(session)
+        self.events.session_closed(session)
+        self.services.session_closed(session)
+
+    async def close_flows(self) -> None:
+        """Close the clients' queues, and wait until the members have read the forwarded messages."""
+        has_clients = bool(self.fence.sessions)
+        await self.queues.close()
+        await self.handover.close()
+        if has_clients:  # the goodbye that follows makes the clients move to other nodes
+            await self.handover.arrived()
+
+    async def close_probe(self) -> None:
+        """Stop probing the clients."""
+        self.probe.close()
+
+    def _is_offered_elsewhere(self, name: str) -> bool:
+        return any(it.node != self._kernel.identity.node for it in self._kernel.directory.index.serving(name))
+
+    def _make_workers(self) -> "ClientWorkers":
+        from fdn.calls.client_workers import ClientWorkers
+
+        kernel = self._kernel
+
+        def connected(clients: Collection[str], probe: Envelope) -> Awaitable[set[str]]:
+            return kernel.host.call(lambda: kernel.control.links.probe_clients(clients, probe))
+
+        return ClientWorkers(
+            kernel.streams, kernel.identity.node, kernel.settings, kernel.parts.load, connected, kernel.data.give_up
+        )
