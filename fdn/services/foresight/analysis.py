@@ -21,6 +21,7 @@ __all__ = ("COARSE_STEP_S", "DETAIL_SPAN_S", "anomaly_of", "forecast_of", "perio
 
 DETAIL_SPAN_S: Final = 3600.0  # the history keeps steps of 10 s for this long
 COARSE_STEP_S: Final = 1800.0  # step of the older history
+_RECENT_S: Final = 90.0  # the siblings' minute, widened to whole steps of the history
 
 _FUTURE_POINTS: Final = 8
 _PAST_POINTS: Final = 60
@@ -110,23 +111,29 @@ def anomaly_of(series: SignalSeries, step_s: float, since: float) -> Anomaly | N
 def sibling_anomalies(by_signal: Iterable[Sequence[SignalSeries]], now: float) -> Iterator[Anomaly]:
     """Yield the outliers among each service's instances, and among the nodes that run the same services.
 
-    Each series has exactly one value.
+    Each series has exactly one value. A node without a data directory begins its history at the first query, so its
+    value can be a mean over its whole run. Such means are compared only with each other, and not with recent ones.
     """
     found = [series for tracks in by_signal for series in tracks]
     services = collections.defaultdict(set)
     for series in found:
         if "service" in series.labels:
             services[series.labels["node"]].add(series.labels["service"])
-    groups: dict[object, dict[str, SignalSeries]] = collections.defaultdict(dict)
+    without_history = {it.labels["node"] for it in found if it.history_s > _RECENT_S}
+    groups: dict[tuple[object, object, bool], dict[str, SignalSeries]] = collections.defaultdict(dict)
     for series in found:
         node = series.labels["node"]
         # an instance's siblings have the same service, and a node's siblings the same set of services
         if family := series.labels.get("service") or frozenset(services[node]):
-            groups[series.signal, family][node] = series
-    for members in groups.values():
+            groups[series.signal, family, node in without_history and not series.is_gauge][node] = series
+    for (_, _, is_whole_run), members in groups.items():
         first = next(iter(members.values()))
         # for `errors`, an instance without a series counts as 0
-        values = {node: 0.0 for node, handled in services.items() if first.labels.get("service") in handled}
+        values = {
+            node: 0.0
+            for node, handled in services.items()
+            if first.labels.get("service") in handled and (node in without_history) == is_whole_run
+        }
         values = (values if first.signal.name == "errors" else {}) | {
             node: it.values[0] for node, it in members.items()
         }

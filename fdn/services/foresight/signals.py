@@ -67,7 +67,10 @@ _LABELS: Final = ("direction", "service", "queue", "stream", "group", "task", "s
 
 
 class SignalSeries(NamedTuple):
-    """The history of one series of a signal: the end time and the value of each step, oldest first."""
+    """The history of one series of a signal: the end time and the value of each step, oldest first.
+
+    The values of a gauge are readings, and all others are means over their step.
+    """
 
     signal: SignalSource
     subject: str
@@ -76,6 +79,7 @@ class SignalSeries(NamedTuple):
     values: list[float]
     history_s: float
     limit: float | None
+    is_gauge: bool = False
 
 
 def query_of(signals: Iterable[SignalSource], last_s: float, step_s: float | None, *, by_node: bool) -> MetricsQuery:
@@ -127,5 +131,12 @@ def _to_signal_series(
             values.append((limit or 0) - value if signal.name == "disk" else value)
     history_s = now - max(series.at, points[0].at)  # a gauge may be younger than the history
     return SignalSeries(
-        signal, signal.subject.format_map(series.labels), series.labels, times, values, history_s, limit
+        signal=signal,
+        subject=signal.subject.format_map(series.labels),
+        labels=series.labels,
+        times=times,
+        values=values,
+        history_s=history_s,
+        limit=limit,
+        is_gauge=series.kind == "gauge",
     )

@@ -63,6 +63,25 @@ async def test_a_slow_instance_stands_out_beside_its_siblings():
 
 
 @virtual
+async def test_an_equal_load_of_long_ago_does_not_single_out_the_instance_without_a_history():
+    async with Cluster(0) as cluster:
+        server = await cluster.start("server", shop())
+        await server.metrics.query()  # starts its history, as a `data_dir` would
+        worker = await cluster.start("worker", shop())
+        await cluster.settle()
+        for node in (server, worker):
+            await node.cast_many(f"mail.send@{node.name}", [None] * 500)
+        await cluster.advance(150)
+        assert not [it for it in await rows(server, ListAnomalies(("load",))) if it.detector == "siblings"]
+        # The first query has started the worker's history, so a minute later the two are compared.
+        await cluster.advance(70)
+        await worker.cast_many("mail.send@worker", [None] * 500)
+        await cluster.advance(1)
+        found = await rows(server, ListAnomalies(("load",)))
+        assert [it.subject for it in found if it.detector == "siblings"] == ["mail@worker"]
+
+
+@virtual
 async def test_waiting_calls_and_a_hot_actor_get_advice():
     app = shop()
 
