@@ -120,6 +120,10 @@ class MemoryListener:
         self._gone = outcome is SendOutcome.GONE
         return outcome is SendOutcome.SENT
 
+    def flush(self, source: bytes) -> None:
+        """See `Listener.flush`."""
+        self._sender.flush(source)
+
     @property
     def gone(self) -> bool:
         """See `Listener.gone`."""

@@ -125,6 +125,11 @@ class ListenerSender:
             self._flush(source, buffer)
         return _SENT
 
+    def flush(self, source: bytes) -> None:
+        """Send a dialler's pending batch before the end of the loop pass."""
+        if (buffer := self._buffers.get(source)) is not None:
+            self._flush(source, buffer)
+
     def close(self) -> None:
         """Send the envelopes that wait for the end of the pass, without retries. Idempotent."""
         if not self._closed:

@@ -161,6 +161,9 @@ class Listener(Protocol):
             gone or its queue is full, as `gone` tells; the envelope is then counted and dropped.
         """
 
+    def flush(self, source: bytes) -> None:
+        """Send the envelopes that are batched for `source` at once, without waiting for the end of the loop pass."""
+
     @property
     def gone(self) -> bool:
         """Whether the last `send` that was refused found no such connection, rather than a full queue."""

@@ -8,6 +8,10 @@ service.
 A call that this node's own gateway has switched needs no job of the dispatcher, because the gateway holds its deadline
 and its reply route. It gets a job when either side promotes it, so the task-based path never sees a call without a job.
 
+While calls wait, the slots that replies free are *refilled* together, in the next loop iteration. A client with many
+slots is also refilled as soon as half are free. It then handles one half of its calls while the node forwards the
+replies to the other half. With a single batch, each of the two processes would be idle while the other works.
+
 A *run* is consecutive casts in one envelope. While nothing waits here, a run goes on to a name's only client as a run,
 and its casts get no jobs. Otherwise each cast becomes a job, so the order and the limits have one implementation.
 
@@ -141,6 +145,7 @@ class ClientJobs(WorkerTasks):
         # mailbox, and `_running` holds the jobs that have begun.
         self._unsent: collections.OrderedDict[_ForwardedJob, None] = collections.OrderedDict()
         self._is_deferred = False
+        self._is_refill_scheduled = False
         # Set between two rounds, while sending pauses.
         self._pacing_task: asyncio.Task[None] | None = None
         # casts per round; it shrinks to the shortest ping round trip divided by `_CAST_INTERVAL_S`
@@ -236,9 +241,17 @@ class ClientJobs(WorkerTasks):
                 meter.done(forwarded.began, forwarded.scope, forwarded.origin.peer)
         else:
             self._finish(forwarded, body, None)
-        if self._unsent and not self._is_deferred:
-            self._defer_sends()  # so that all slots that a batch of replies frees are refilled together
-        self._clients.release(provider)
+        if self._unsent and not self._is_refill_scheduled:
+            self._is_refill_scheduled = True
+            self._loop.call_soon(self._refill)
+        if not self._unsent or self._clients.waiters:
+            self._clients.release(provider)
+            return
+        # Unlike `release`, this sends no single call into the free slot.
+        provider.running -= 1
+        if provider.running == provider.refill_at:
+            self._wake_one()
+            provider.session.listener.flush(provider.session.source)
 
     def promote(self, forwarded: _ForwardedJob) -> "asyncio.Task[object]":
         """Continue a job in a task. The switch keeps watching its deadline."""
@@ -311,6 +324,10 @@ class ClientJobs(WorkerTasks):
         """Let a large cast exceed the mailbox limit, because its sender's credit bounds such casts."""
         is_large_cast = not job.is_call and len(job.envelope.body) > SMALL_JOB_BYTES_MAX
         return is_large_cast and not self._closing and len(self._jobs) < self._large_casts_max
+
+    def _refill(self) -> None:
+        self._is_refill_scheduled = False
+        self._wake_one()
 
     def _defer_sends(self) -> None:
         """Send nothing until the next loop iteration."""

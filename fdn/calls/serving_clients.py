@@ -36,6 +36,7 @@ __all__ = ("ServingClient", "ServingClients")
 _YEAR_S: Final = 86_400.0 * 365
 _QUIET_S: Final = 0.1  # after this silence, a client must reply to a ping before it gets a call that another could take
 _PING_TIMEOUT_S: Final = 0.25  # for that ping
+_REFILL_CALLS_MIN: Final = 32  # a smaller batch costs both processes more than its head start gains
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 
 
@@ -48,6 +49,7 @@ class ServingClient:
         running: The number of its open calls, plus the jobs that are being sent to it.
         calls: The calls that await its reply, except the switched ones.
         is_full: Whether a cast waits for capacity on its connection. No later job may overtake that cast.
+        refill_at: The value of `running` at which waiting jobs are sent at once, or None. See `fdn.calls.client_jobs`.
     """
 
     session: Session
@@ -58,6 +60,11 @@ class ServingClient:
     running: int = 0
     calls: set[OpenCall] = dataclasses.field(default_factory=set)
     is_full: bool = False
+    refill_at: int | None = None
+
+    def __post_init__(self) -> None:
+        if self.concurrency >= 2 * _REFILL_CALLS_MIN:
+            self.refill_at = self.concurrency // 2
 
     @property
     def is_blocked(self) -> bool:
@@ -77,6 +84,7 @@ class ServingClients:
 
     Attributes:
         on_capacity: Called when a provider may have capacity that no task waits for.
+        waiters: The futures of the tasks that wait until a provider has capacity, oldest first.
     """
 
     # `ClientServices` sets this right after construction, because the service refers to `relay`.
@@ -92,13 +100,12 @@ class ServingClients:
         self._drops = drops
         self._end_session = end_session
         self._loop = asyncio.get_running_loop()
-        # tasks that wait until a provider has capacity
-        self._waiting: collections.deque[asyncio.Future[None]] = collections.deque()
+        self.waiters: collections.deque[asyncio.Future[None]] = collections.deque()
 
     @property
     def waiting(self) -> int:
         """The number of tasks that wait for a client with capacity."""
-        return sum(not waiter.done() for waiter in self._waiting)
+        return sum(not waiter.done() for waiter in self.waiters)
 
     def acquire(self) -> ServingClient | None:
         """Choose the least loaded client, and count a job for it until `release`. Return None if none has capacity."""
@@ -123,7 +130,7 @@ class ServingClients:
 
     def wake_all(self) -> None:
         """Let all waiting jobs choose again."""
-        while self._waiting:
+        while self.waiters:
             self._wake_one()
         self._loop.call_soon(self.on_capacity)  # after the woken tasks, whose jobs are older
 
@@ -166,7 +173,7 @@ class ServingClients:
         """Return the result of `acquire` once a client has capacity, or None if no client is left."""
         while (provider := self.acquire()) is None and self.providers:
             freed = self._loop.create_future()
-            self._waiting.append(freed)
+            self.waiters.append(freed)
             try:
                 await freed
             except asyncio.CancelledError:
@@ -176,8 +183,8 @@ class ServingClients:
         return provider
 
     def _wake_one(self) -> None:
-        while self._waiting:
-            waiter = self._waiting.popleft()
+        while self.waiters:
+            waiter = self.waiters.popleft()
             if not waiter.done():
                 waiter.set_result(None)
                 return

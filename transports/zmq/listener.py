@@ -148,6 +148,10 @@ class ZmqListener:
         self._gone = outcome is _GONE
         return outcome is _SENT
 
+    def flush(self, source: bytes) -> None:
+        """See `Listener.flush`."""
+        self._sender.flush(source)
+
     @property
     def gone(self) -> bool:
         """See `Listener.gone`."""

@@ -269,6 +269,9 @@ class RelayedListener:
         self._refused_sends += not sent
         return sent
 
+    def flush(self, source: bytes) -> None:
+        """See `Listener.flush`; `send` batches nothing here."""
+
     def admit(self, source: bytes) -> None:
         """See `Listener.admit`; a connection costs nothing here."""
 

@@ -51,6 +51,19 @@ async def test_the_first_leaves_at_once_and_the_rest_with_the_pass():
 
 
 @virtual
+async def test_a_flush_sends_the_batch_of_one_dialler_before_the_end_of_the_pass():
+    wire = Wire()
+    wire.answers.flush(b"a")
+    for number in range(6):
+        wire.send(number, b"ab"[number % 2 :][:1])
+    wire.answers.flush(b"a")
+    wire.send(6)
+    assert wire.frames == [(b"a", [0]), (b"b", [1]), (b"a", [2, 4])]
+    await passes()
+    assert wire.frames[3:] == [(b"a", [6]), (b"b", [3, 5])]
+
+
+@virtual
 async def test_a_steady_stream_is_one_batch_for_each_pass():
     wire = Wire()
     for number in range(0, 30, 3):

@@ -10,6 +10,7 @@ import pytest
 
 import fdn
 from fdn.client import connection
+from fdn.client.codec import Kind
 from fdn.scopes.context import current_scope
 from fdn.testing import Cluster, virtual
 from tests.unit.fdn.calls.streaming import no_streams_left
@@ -70,6 +71,22 @@ async def test_plain_messages_cost_no_task_and_are_counted(place):
         for node, way in ((cluster[0], "out"), (server, "in")):
             counts = {it.activity: it.read().count for it in node._dispatcher.recorder.meters() if it.target == "job"}
             assert (counts[f"call.{way}"], counts[f"cast.{way}"]) == (502, 500)
+
+
+@pytest.mark.parametrize("place", PLACES[2:])
+@virtual
+async def test_a_serving_client_gets_new_calls_when_half_of_its_slots_are_free(place, monkeypatch):
+    batches, decode = [], connection.decode
+
+    def counting(*arguments: Any) -> Any:
+        envelopes = decode(*arguments)
+        batches.append(sum(it.kind == Kind.CALL for it in envelopes))
+        return envelopes
+
+    async with scene(place, echo) as (client, _, _):
+        monkeypatch.setattr(connection, "decode", counting)
+        assert await asyncio.gather(*(client.call("job", it) for it in range(500))) == list(range(500))
+    assert max(batches[3:]) == 32  # the first three batches fill the 64 slots
 
 
 @everywhere

@@ -92,6 +92,9 @@ class FakeListener:
             self.sent.append((source, envelope))
         return not refused
 
+    def flush(self, source: bytes) -> None:
+        """See `Listener.flush`; `send` batches nothing here."""
+
     def admit(self, source: bytes) -> None:
         """See `Listener.admit`; a connection costs nothing here."""
 
