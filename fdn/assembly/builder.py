@@ -106,6 +106,12 @@ __all__ = ("Assembly", "TransportFactory")
 
 _log = logging.getLogger("fdn.assembly")
 _HAS_TRACES: Final = any(part.name == "traces" for part in PARTS)
+# With its imports, this is the code of the components that are built at their first use.
+_LAZY_CODE: Final = (
+    "fdn.assembly.client_gateways:ClientGateways",
+    "fdn.events.delivery.acked_delivery:AckedDelivery",
+    "fdn.registry.resilience.resilient_caller:ResilientCaller",
+)
 TransportFactory = Callable[[asyncio.AbstractEventLoop, Limits, Keys | None], Transport]
 
 
@@ -628,6 +634,7 @@ class Assembly:
         self._clock.start(self._control, self._loop.time if self._inline else _boottime)
         self._consensus.start()
         self._control.layers.append(self._parts)
+        self._parts.preload_later(_LAZY_CODE)
 
     def _is_ready(self) -> bool:
         return self._state == "running" and not self._draining

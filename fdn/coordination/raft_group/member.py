@@ -97,7 +97,7 @@ if TYPE_CHECKING:
     from fdn.coordination.requests.responder import Responder
     from fdn.runtime.loops.storage_thread import StorageThread
 
-__all__ = ("ConsensusMember",)
+__all__ = ("REPLICA_CODE", "ConsensusMember")
 
 _log = logging.getLogger("fdn.coordination.seat")
 _LEASE_HEARTBEATS: Final = 2  # the leader's lease in heartbeat intervals; it must last until the next heartbeat's reply
@@ -112,7 +112,7 @@ _DIRECT: Final = "\0"  # a prefix of a requester's id: the replies go over its d
 _UNUSED: Final = "it has not begun: consensus starts at its first use, such as `fdn kv put KEY VALUE`"
 _VOLATILE: Final = "; if they have ended without a data_dir, stop all nodes and start them again"
 # With its imports, this is the code that only a log replica runs.
-_REPLICA_CODE: Final = (
+REPLICA_CODE: Final = (
     "fdn.coordination.raft_group.autopilot_driver:AutopilotDriver",
     "fdn.coordination.raft_group.log_opening:open_log",
     "fdn.coordination.raft_group.rollback_guard:RollbackGuard",
@@ -231,7 +231,8 @@ class ConsensusMember:
         folder = self._identity.folder
         self._has_former_log = folder is not None and (folder / FORMER_LOG / UNCOMPARED).exists()
         if not (self._identity.cluster_id or self._settings.stateless):
-            await self._import_replica()  # this node may bootstrap, and must not wait between that decision and `_open`
+            # This node may bootstrap, and must not wait between that decision and the opening of the log.
+            await self._preload(REPLICA_CODE)
         if self._identity.has_log:
             await self._open((), self._identity.cluster_id)
 
@@ -562,11 +563,6 @@ class ConsensusMember:
 
     # -- the log
 
-    async def _import_replica(self) -> None:
-        """Import `_REPLICA_CODE` on another thread, so that the control plane's own loop keeps sending heartbeats."""
-        if isinstance(self._loop, PlaneLoop):
-            await self._preload(_REPLICA_CODE)
-
     def _open_soon(self) -> None:
         if self._opening is None and not self._closed:
             voters = self._consensus.first_voters if self._me in self._consensus.first_voters else ()
@@ -581,7 +577,7 @@ class ConsensusMember:
 
     async def _open(self, voters: Sequence[str], cluster_id: str, facts: "LogReplicaFacts | None" = None) -> None:
         """Open the log, and start the Raft member and the components that need a log. `voters` configures a new log."""
-        await self._import_replica()
+        await self._preload(REPLICA_CODE)
         from fdn.consensus.raft import RaftSettings
         from fdn.coordination.key_value.change_feed import ChangeBroadcaster
         from fdn.coordination.raft_group.autopilot_driver import AutopilotDriver

@@ -34,7 +34,7 @@ from fdn.runtime.loops.loop_call import run_there
 from fdn.runtime.membership.view import NodeState, View
 from fdn.runtime.parts.hand_over import PendingMove
 from fdn.runtime.parts.part import Part
-from fdn.scopes.background import start_task, stop_task
+from fdn.scopes.background import TaskSet, start_task, stop_task
 from fdn.settings.path_checks import PathCheck, path_checks
 from fdn.topologies.errors import RemoteProtocolError
 from fdn.transports.offload import offload
@@ -52,6 +52,7 @@ _log = logging.getLogger("fdn.runtime.part_host")
 _EARLY_MAX: Final = 256
 # Between two attempts to import a part while the process lacks file descriptors.
 _DESCRIPTORS_S: Final = 0.5
+_PRELOAD_AFTER_S: Final = 600.0  # a script has ended by then, and a large cluster has formed
 _T = TypeVar("_T")
 
 
@@ -78,6 +79,7 @@ class PartHost:
         self._early: dict[str, list[tuple[str, str, bytes]]] = {}
         self._closed: set[str] = set()
         self._importing = asyncio.Lock()
+        self._preloads = TaskSet("fdn-preload")
         self._paths: PathWatch | None = None
         # the parts whose `on_ready` was called; None until the node is ready. Belongs to the user's loop.
         self._notified_ready: set[str] | None = None
@@ -131,13 +133,6 @@ class PartHost:
         # On the user's loop, a part of that plane is imported right here. With None, `_make` imports it on a thread.
         is_here = declared.plane == "data" and asyncio.get_running_loop() is self._kernel.loop
         return await self._run("control", self._load(name, resolve(declared.module) if is_here else None))
-
-    async def preload(self, references: Iterable[str]) -> None:
-        """Import the modules of `module:name` references on a thread. Runs on the control plane's loop."""
-        for reference in references:
-            if reference.partition(":")[0] not in sys.modules:
-                async with self._importing:
-                    await _imported(reference)
 
     async def respond(self, name: str, request: "Request[_T]", timeout_s: float | None = None) -> _T:
         """Let a part handle a typed request, on the loop of its plane."""
@@ -353,6 +348,28 @@ class PartHost:
             task.add_done_callback(functools.partial(self._on_loaded, name))
             self._loading[name] = task
         return self._loading[name]
+
+    async def preload(self, references: Iterable[str]) -> None:
+        """Import the modules of `module:name` references on a thread, so that heartbeats go on.
+
+        An inline control plane imports nothing here, so that a simulation does not depend on earlier imports.
+        """
+        for reference in references:
+            if self._has_own_thread() and reference.partition(":")[0] not in sys.modules:
+                async with self._importing:
+                    await _imported(reference)
+
+    def preload_later(self, references: Iterable[str]) -> None:
+        """Run `preload` long after the start, for code that the node may need at any time.
+
+        An upgrade replaces fdn's files under the running nodes, and then moves clients and votes to those nodes. A
+        first use at that moment would mix the modules of two versions.
+        """
+        if self._has_own_thread():  # the end of that thread drops the timer, and cancels the task
+            self._kernel.host.loop.call_later(_PRELOAD_AFTER_S, lambda: self._preloads.spawn(self.preload(references)))
+
+    def _has_own_thread(self) -> bool:
+        return self._kernel.host.loop is not self._kernel.loop
 
     async def _make(self, name: str, kind: type[Part] | None) -> Part:
         """Import, construct and start a part. Then deliver the current view and the buffered messages."""
