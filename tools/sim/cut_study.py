@@ -17,11 +17,12 @@ from tools.runs import announce, table
 from tools.sim.membership import Member
 from tools.sim.network import Path, Rule
 from tools.sim.partition_study import settings_for
+from tools.sim.process import Process
 from tools.sim.simulation import Simulation
 from tools.sim.study import Study, StudyRequest
 from tools.sim.swim_scenarios import member
 
-__all__ = ("CUTS", "LOOK_ALIKES", "CutCluster")
+__all__ = ("CUTS", "DELAYS", "LOOK_ALIKES", "CutCluster")
 
 _MESH_MAX: Final = 32  # the default of `overlay.mesh_members_max`
 _SETTLES_S: Final = 10.0
@@ -29,6 +30,7 @@ _GIVES_UP_S: Final = 120.0
 _POLL_S: Final = 0.1
 _FAULT_S: Final = 12.0  # longer than a cut's detection, and shorter than that of a large group's stall
 _RECOVERS_S: Final = 15.0
+_DELAY_S: Final = 1.0
 
 
 class _PlainSwim(Swim):
@@ -93,7 +95,15 @@ class CutCluster:
         healed_at = self.simulation.world.now
         while not self._is_whole() and self.simulation.world.now < healed_at + _GIVES_UP_S:
             self.simulation.run(_POLL_S)
-        return took | {"whole_s": round(self.simulation.world.now - healed_at, 1)}
+        return took | {
+            "dead_s_max": max(took["dead_s"], took["minority_dead_s"]),
+            "whole_s": round(self.simulation.world.now - healed_at, 1),
+        }
+
+    def delay(self, delay: Callable[[Process], None], after_s: float) -> None:
+        """Schedule one of `DELAYS` for all members."""
+        for process in self.simulation.processes.values():
+            self.simulation.world.after(after_s, delay, process)
 
     def impose(self, one: Sequence[str], other: Sequence[str], path: Path | None) -> list[Rule]:
         """Set the path between two groups in both directions. None drops all packets."""
@@ -117,6 +127,21 @@ class CutCluster:
 
     def _is_whole(self) -> bool:
         return all(each.swim.stats().members == len(self._members) - 1 for each in self._members.values())
+
+
+def _starve(process: Process) -> None:
+    """Report twice that the process's machine is overloaded, as its driver would."""
+    for after_s in (0.0, _DELAY_S):
+        process.after(after_s, member(process).on_starved)
+
+
+def _stop_briefly(process: Process) -> None:
+    process.stop()
+    process.world.after(_DELAY_S, process.resume)
+
+
+# Delays of one second. Each hits a member while a cut is being detected.
+DELAYS: Final[Mapping[str, Callable[[Process], None]]] = {"starved": _starve, "stopped": _stop_briefly}
 
 
 def _stall(cluster: CutCluster) -> None:
@@ -157,6 +182,12 @@ LOOK_ALIKES: Final[Mapping[str, Callable[[CutCluster], None]]] = {
 }
 
 
+def _medians(runs: Sequence[Mapping[str, float]]) -> dict[str, float]:
+    """Return the median of each figure of `time_cut`, and the longest time until a side was dead."""
+    medians = {figure: statistics.median(run[figure] for run in runs) for figure in runs[0]}
+    return medians | {"dead_s_max": max(run["dead_s_max"] for run in runs)}
+
+
 def _measure(request: StudyRequest) -> Mapping[str, Any]:
     count, seeds = request.nodes, range(request.seed, request.seed + request.seeds)
     cuts: dict[str, Any] = {}
@@ -165,11 +196,16 @@ def _measure(request: StudyRequest) -> Mapping[str, Any]:
     for side in sorted({count // 2, max(1, count // 3), 1}, reverse=True):
         for variant, is_swept in variants.items():
             runs = [CutCluster(seed, count, side, is_swept=is_swept).time_cut() for seed in seeds]
-            row = {figure: statistics.median(run[figure] for run in runs) for figure in runs[0]}
             title = f"{side} of {count}, {variant}"
-            cuts[title] = announce(
-                title, row | {"dead_s_max": max(run[it] for run in runs for it in ("dead_s", "minority_dead_s"))}
-            )
+            cuts[title] = announce(title, _medians(runs))
+    for name, delay in DELAYS.items():
+        for after_s in (0.0, 3.0):  # before the sweep starts, and while it runs
+            runs = []
+            for seed in seeds:
+                (cluster := CutCluster(seed, count, count // 2)).delay(delay, after_s)
+                runs.append(cluster.time_cut())
+            title = f"{count // 2} of {count}, {name} after {after_s:g} s"
+            cuts[title] = announce(title, _medians(runs))
     for name, fault in LOOK_ALIKES.items():
         for variant, is_swept in variants.items():
             counts = {"suspected": 0, "declared_dead": 0}

@@ -27,6 +27,7 @@ from fdn.topologies.overlay import (
 )
 from fdn.topologies.partition_healer import Dial, HealerInput, HealerSettings, PartitionHealer, SeedReplied
 from fdn.topologies.swim import (
+    CpuStarved,
     Effect,
     EvidenceKind,
     Input,
@@ -200,6 +201,10 @@ class Member:
         link = self._links.get(NodeId(peer))
         if link is not None and link.opened:
             self._lost(NodeId(peer), link, EvidenceKind.CLOSED)
+
+    def on_starved(self) -> None:
+        """Report to SWIM that the machine is short of processor time."""
+        self._feed(CpuStarved())
 
     def on_tick(self) -> None:
         self._notice_lag()

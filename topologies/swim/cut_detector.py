@@ -18,15 +18,20 @@ Step 4 omits the factor log n of the suspicion timeout. That factor pays for gos
 directly. The following rules keep a sweep from causing false deaths:
 
 - A sweep accuses no member whose host responds.
-- Step 3 needs a quarter of the cluster on this node's side. A smaller group is probably itself the fault.
+- Step 3 needs a quarter of the cluster on this node's side. A smaller group is probably itself the fault. While
+  enough hosts respond, the sweep waits for the replies of their members.
 - Step 4 needs a quarter of the cluster on the other side. A smaller group keeps the ordinary suspicion timeout.
 - If a member proves alive while its host is still silent, some path joins the sides. The sweep then accuses no further.
-- `Swim` cancels a sweep when this node stalls, or all members may be slow.
+- `Swim` pauses a sweep when this node stalls, or all members may be slow just now. The interrupted interval does not
+  count. It begins again afterwards, with new Pings.
+
+A sweep waits out a delay instead of ending, because no other member would repeat it: they have learned of it, and its
+suspects are already accused.
 """
 
 import itertools
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 import msgspec
@@ -43,6 +48,8 @@ CUT_OFF: Final = "cut off"  # prefix of the reason of a sweep's accusations
 _SIDE_MEMBERS_MIN: Final = 2
 _SIDE_SHARE_MIN: Final = 0.25
 _COOLDOWN_INTERVALS: Final = 10.0  # least time from any member's sweep to this node's next
+# how long a delayed sweep may last, and how long a former neighbour's failed probe may still start one
+_DELAY_INTERVALS_MAX: Final = 30.0
 # TCP retransmits within this time, and a dial lasts longer. So the state of a connection is most telling then.
 _HOST_CHECK_S: Final = 1.0
 
@@ -64,13 +71,34 @@ class _Sweep:
         self.replied: list[NodeId] = []
         self.is_bridged = False  # whether a member behind a silent host has proved alive
         self.intervals = 0  # completed probe intervals
-        self.helpers_at = now + settings.ack_timeout_s
+        self.expires_at = now + (settings.suspicion_multiplier + _DELAY_INTERVALS_MAX) * settings.probe_interval_s
+        self.begin_interval(settings, now)
+
+    def begin_interval(self, settings: SwimSettings, now: float) -> None:
+        """Schedule the steps that follow the first Pings, or the first Pings after a pause."""
+        self.resumes_at = math.inf
+        self.helpers_at = math.inf if self.intervals else now + settings.ack_timeout_s
         self.check_at = now + _HOST_CHECK_S
         self.interval_ends_at = now + settings.probe_interval_s
+
+    def pause(self, until: float) -> None:
+        self.resumes_at = until
+        self.helpers_at = self.check_at = self.interval_ends_at = math.inf
+
+    def pings(self) -> list[PingPeer]:
+        """Return a Ping for each silent member. It carries any suspicion, which is refuted once the cut ends."""
+        return [PingPeer(peer, seq) for peer, seq in self.silent.items()]
 
     def is_side(self, count: int) -> bool:
         """Return whether this many members are enough for one side of a cut."""
         return count >= max(_SIDE_MEMBERS_MIN, _SIDE_SHARE_MIN * (len(self.members) + 1))
+
+    def awaits_replies(self) -> bool:
+        """Return whether step 3 lacks only the replies of slow members, whose hosts respond."""
+        if self.is_bridged or len(self.silent) < _SIDE_MEMBERS_MIN:
+            return False
+        responding = len(self.members) - len(self.silent)
+        return self.is_side(responding + 1) and not self.is_side(len(self.replied) + 1)
 
 
 class CutDetector:
@@ -87,6 +115,16 @@ class CutDetector:
         self._sweep: _Sweep | None = None
         self._targets: dict[int, NodeId] = {}  # the members of the latest sweep, by sequence number
         self._cooldown_until = -math.inf
+        self._neighbour_until: dict[NodeId, float] = {}  # former neighbours, and until when they count as neighbours
+
+    def on_neighbours_lost(self, peers: Iterable[NodeId], now: float) -> None:
+        """Remember former neighbours. During a delay, the overlay may replace all neighbours behind a cut."""
+        self._neighbour_until = {peer: until for peer, until in self._neighbour_until.items() if now < until}
+        self._neighbour_until |= dict.fromkeys(peers, now + _DELAY_INTERVALS_MAX * self._settings.probe_interval_s)
+
+    def was_neighbour(self, peer: NodeId, now: float) -> bool:
+        """Return whether a member has recently stopped being a neighbour."""
+        return now < self._neighbour_until.get(peer, -math.inf)
 
     def is_sweep_due(self, peer: NodeId, now: float) -> bool:
         """Return whether the failed probe of this neighbour calls for a sweep."""
@@ -97,9 +135,12 @@ class CutDetector:
         self._sweep = _Sweep(seqs, self._settings, now)
         self._targets = {seq: peer for peer, seq in seqs.items()}
 
-    def cancel(self) -> None:
-        """End the sweep, if there is one. Its suspects keep their ordinary suspicion timeouts."""
-        self._sweep = None
+    def pause(self, now: float) -> None:
+        """Interrupt the sweep, if there is one, for one acknowledgement timeout. The caller may extend the pause."""
+        if self._sweep is not None:
+            self._sweep.pause(until=now + self._settings.ack_timeout_s)
+        if self._sweep is not None and now >= self._sweep.expires_at:
+            self._sweep = None  # its suspects keep their ordinary suspicion timeouts
 
     def on_announced(self, now: float) -> None:
         """Record that some member, which may be this node, has started a sweep."""
@@ -126,14 +167,18 @@ class CutDetector:
 
     def next_deadline(self) -> float:
         """Return when `tick` is due; infinite without a sweep."""
-        sweep = self._sweep
-        return math.inf if sweep is None else min(sweep.helpers_at, sweep.check_at, sweep.interval_ends_at)
+        if (sweep := self._sweep) is None:
+            return math.inf
+        return min(sweep.resumes_at, sweep.helpers_at, sweep.check_at, sweep.interval_ends_at)
 
     def tick(self, now: float) -> list[PingPeer | SendPingReqs | CutFound]:
         """Return the events of the steps that are due."""
         if (sweep := self._sweep) is None:
             return []
         events: list[PingPeer | SendPingReqs | CutFound] = []
+        if now >= sweep.resumes_at:
+            sweep.begin_interval(self._settings, now)
+            events += sweep.pings()
         if now >= sweep.helpers_at:
             sweep.helpers_at = math.inf
             count = min(self._settings.indirect_count, len(sweep.replied))
@@ -144,14 +189,17 @@ class CutDetector:
             sweep.check_at = math.inf
             sweep.silent = {peer: seq for peer, seq in sweep.silent.items() if self._is_host_silent(peer)}
         if now >= sweep.interval_ends_at:
-            events += self._end_interval(sweep)
+            events += self._end_interval(sweep, now)
         return events
 
     def _acquit(self, sweep: _Sweep, peer: NodeId) -> None:
         if sweep.silent.pop(peer, None) is not None and self._is_host_silent(peer):
             sweep.is_bridged = True
 
-    def _end_interval(self, sweep: _Sweep) -> list[PingPeer | CutFound]:
+    def _end_interval(self, sweep: _Sweep, now: float) -> list[PingPeer | CutFound]:
+        if not sweep.intervals and sweep.awaits_replies():
+            self.pause(now)
+            return []
         sweep.intervals += 1
         sweep.interval_ends_at += self._settings.probe_interval_s
         silent = tuple(sweep.silent)
@@ -159,13 +207,12 @@ class CutDetector:
         events: list[PingPeer | CutFound] = []
         if sweep.intervals == 1:
             if sweep.is_bridged or len(silent) < _SIDE_MEMBERS_MIN or not sweep.is_side(len(sweep.replied) + 1):
-                self.cancel()
+                self._sweep = None
                 return []
             events.append(CutFound(Status.SUSPECT, silent, others))
         elif sweep.intervals >= self._settings.suspicion_multiplier:
-            self.cancel()
+            self._sweep = None
             return (
                 [CutFound(Status.DEAD, silent, others)] if sweep.is_side(len(silent)) and not sweep.is_bridged else []
             )
-        # Each Ping carries the suspicion, so that a suspect refutes as soon as the cut ends.
-        return events + [PingPeer(peer, seq) for peer, seq in sweep.silent.items()]
+        return [*events, *sweep.pings()]

@@ -81,10 +81,13 @@ class JoinStormDetector:
 
         `members` is the number of other live members.
         """
+        return self.has_arrivals(members, now) or (members >= self._members_min and self.is_starved(now))
+
+    def has_arrivals(self, members: int, now: float) -> bool:
+        """Return whether joiners or arrivals show a join storm. Unlike `is_active`, it disregards starvation."""
         if now < self.announced_until or self.admission.claims:
             return True
-        has_many_arrivals = self._calm_at - now > _CALM_INTERVALS * self._interval_s
-        return members >= self._members_min and (has_many_arrivals or self.is_starved(now))
+        return members >= self._members_min and self._calm_at - now > _CALM_INTERVALS * self._interval_s
 
     def is_starved(self, now: float) -> bool:
         """Return whether this machine has been short of processor time recently."""

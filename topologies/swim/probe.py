@@ -24,6 +24,7 @@ that gossip.
 import collections
 import math
 import random
+from collections.abc import Callable
 
 import msgspec
 
@@ -386,11 +387,14 @@ class Prober:
             for seq, relay in self._relays.items()
         }
 
-    def extend(self, now: float, latest_s: float) -> None:
-        """Give each overdue probe another interval, until it is `latest_s` old. No helper is asked meanwhile."""
+    def extend(self, now: float, latest_s: float, is_exempt: Callable[[NodeId], bool] = lambda peer: False) -> None:
+        """Give each overdue probe another interval, until it is `latest_s` old or its peer `is_exempt`.
+
+        No helper is asked meanwhile.
+        """
         for probe in self._probes.values():
             overdue_s = now - min(probe.ask_at, probe.fail_at)
-            if overdue_s >= 0.0 and now - probe.started < latest_s and not probe.asked:
+            if overdue_s >= 0.0 and now - probe.started < latest_s and not probe.asked and not is_exempt(probe.peer):
                 probe.ask_at += overdue_s + self._settings.probe_interval_s
                 probe.fail_at += overdue_s + self._settings.probe_interval_s
                 probe.is_extended = True

@@ -131,6 +131,7 @@ _DOUBTED_INTERVALS = 10.0  # how long a returned member's verdicts are doubted, 
 _BUSY = Gossip((), is_busy=True)
 _STARVED_TURNS_SKIPPED = 3
 _SWEEP_MEMBERS_MIN = 3  # other members; with fewer, no cut has two members on each side
+_RECOVERY_INTERVALS = 1.5  # without a report of starvation; the driver checks the load at least once per interval
 _BROADCAST_SENDER = NodeId("")  # the sender of a claim that came by broadcast
 
 
@@ -142,7 +143,7 @@ class Swim:
         settings: Intervals and limits.
         rng: Seeded by the driver; the only source of randomness.
         is_overloaded: Returns whether the machine is short of processor time right now. It is called after a stall,
-            which overload would explain, and when joiners are admitted.
+            which overload would explain, when joiners are admitted, and for a sweep soon after starvation.
         is_host_silent: Returns whether TCP gets no response from a member's host just now. It must be False for a
             process that is merely stopped or slow. Without it, a cut is detected one member at a time.
 
@@ -349,7 +350,7 @@ class Swim:
         if self.is_starved(last_now) or self._is_overloaded():
             self._admission.starved_at = now
         self._suspicions.postpone(lag_s)
-        self._cuts.cancel()
+        self._cuts.pause(now)
         if lag_s <= self._settings.probe_interval_s:
             self._prober.postpone(lag_s)
         elif not self._left:
@@ -380,9 +381,11 @@ class Swim:
                 self._announce_join_storm(now)
             if self.is_cluster_slow(now):
                 interval_s = self._settings.probe_interval_s
-                self._prober.extend(now, self._settings.crowd_intervals_max * interval_s)
-                self._suspicions.extend(now, interval_s, self._settings.crowd_intervals_max * interval_s)
-                self._cuts.cancel()
+                latest_s = self._settings.crowd_intervals_max * interval_s
+                self._prober.extend(now, latest_s, is_exempt=lambda peer: self._may_sweep(peer, now))
+                self._suspicions.extend(now, interval_s, latest_s)
+                if now >= self._cuts.next_deadline() and self._is_cluster_slow_now(now):
+                    self._cuts.pause(now)
             self._carry_out(self._cuts.tick(now), now)
             if self._has_preview or (
                 self.is_joining and (self.is_starved(now) or now < self._join_storm.announced_until)
@@ -568,6 +571,8 @@ class Swim:
                 assert_never(evidence.kind)
 
     def _on_neighbours(self, peers: frozenset[NodeId] | None, now: float) -> None:
+        if self._neighbours is not None and peers is not None:
+            self._cuts.on_neighbours_lost(self._neighbours - peers, now)
         self._neighbours = peers
         if peers is None:
             self._prober.share(False, now)
@@ -877,11 +882,21 @@ class Swim:
         """Return whether this peer's failed probe starts a sweep. In a huge cluster, it would dial too many members."""
         return (
             self._membership.table[peer].status is Status.ALIVE
-            and (self._neighbours is None or peer in self._neighbours)
+            and (self._neighbours is None or peer in self._neighbours or self._cuts.was_neighbour(peer, now))
             and _SWEEP_MEMBERS_MIN <= self._membership.live_count <= HUGE_MEMBERS
-            and not self.is_cluster_slow(now)
+            and not self._is_cluster_slow_now(now)
             and self._cuts.is_sweep_due(peer, now)
         )
+
+    def _is_cluster_slow_now(self, now: float) -> bool:
+        """Like `is_cluster_slow`, but False once a starved machine has recovered.
+
+        Slow members need longer to catch up, but their hosts respond at once. So a sweep need not wait for them.
+        """
+        if self.is_joining or self._join_storm.has_arrivals(self._membership.live_count, now):
+            return True
+        recovered_at = self._admission.starved_at + _RECOVERY_INTERVALS * self._settings.probe_interval_s
+        return self.is_starved(now) and (now < recovered_at or self._is_overloaded())
 
     def _on_cut_found(self, cut: CutFound, now: float) -> None:
         """Accuse the members behind a cut, and notify all other members directly.

@@ -9,7 +9,7 @@ import fdn
 from fdn.testing import Cluster, virtual
 from fdn.topologies.swim import Status, SwimSettings
 from fdn.topologies.swim.cut_detector import CUT_OFF, CutDetector, CutFound
-from tools.sim.cut_study import LOOK_ALIKES, CutCluster
+from tools.sim.cut_study import DELAYS, LOOK_ALIKES, CutCluster
 from tools.sim.swim_scenarios import member
 
 
@@ -33,6 +33,40 @@ def test_a_second_cut_is_detected_as_fast_as_the_first():
     for _ in range(2):
         assert cluster.time_cut()["dead_s"] <= 7
         cluster.simulation.run(15)
+
+
+@pytest.mark.parametrize("after_s", [0, 1.5, 3, 4.5])
+@pytest.mark.parametrize("delay", DELAYS)
+def test_a_brief_delay_postpones_the_verdicts_only_briefly(delay, after_s):
+    (cluster := CutCluster(1, 6, 3)).delay(DELAYS[delay], after_s)
+    assert 6 <= cluster.time_cut()["dead_s_max"] <= 10
+
+
+def starve(cluster: CutCluster, seconds: range) -> None:
+    for after_s in seconds:
+        cluster.delay(DELAYS["starved"], after_s)
+
+
+def test_a_sweep_starts_even_if_the_overlay_has_replaced_the_lost_neighbours():
+    starve(cluster := CutCluster(1, 36, 18), range(10))
+    assert 14 <= cluster.time_cut()["dead_s_max"] <= 19
+
+
+@pytest.mark.parametrize("from_s", [0, 3])
+def test_a_sweep_declares_nobody_dead_while_the_machine_is_starved(from_s):
+    starve(cluster := CutCluster(1, 6, 3), range(from_s, 25))
+    cluster.impose(cluster.one, cluster.other, None)
+    cluster.simulation.run(25)
+    assert not cluster.accused(Status.DEAD)
+
+
+def test_a_sweep_waits_for_the_slow_members_of_its_own_side():
+    cluster = CutCluster(1, 6, 3)
+    for name in cluster.one[1:]:
+        process = cluster.simulation.processes[name]
+        process.stop()
+        process.world.after(4, process.resume)
+    assert cluster.time_cut()["dead_s_max"] <= 10
 
 
 @pytest.mark.parametrize("fault", ["stall", "slow"])
@@ -96,6 +130,14 @@ def sweep(replying: int, silent: int, at_two_s=lambda detector, silent_hosts: No
 )
 def test_a_sweep_declares_nobody_dead_unless_each_side_has_a_quarter_of_the_members(replying, silent, accused):
     assert sweep(replying, silent) == accused
+
+
+def test_a_sweep_that_never_gets_enough_replies_ends():
+    detector = CutDetector(SwimSettings(), {"n2", "n3"}.__contains__)
+    detector.start({f"n{number}": number for number in range(4)}, 0.0)
+    while (now := detector.next_deadline()) < 40:
+        assert not [it for it in detector.tick(now) if isinstance(it, CutFound)]
+    assert now == math.inf
 
 
 def test_a_suspect_whose_host_responds_again_is_spared():
