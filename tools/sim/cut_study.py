@@ -73,7 +73,8 @@ class CutCluster:
     def time_cut(self) -> dict[str, float]:
         """Cut the sides apart. Return the seconds until each suspects the other and declares it dead, and to heal.
 
-        The figures that begin with `minority` are those of the side `one`.
+        The figures that begin with `minority` are those of the side `one`. Those that begin with `rejoin` count the
+        changes of all member tables during the healing, and the suspicions among these changes.
         """
         began = self.simulation.world.now
         rules = self.impose(self.one, self.other, None)
@@ -93,11 +94,15 @@ class CutCluster:
         self.simulation.run(5.0)
         self.lift(rules)
         healed_at = self.simulation.world.now
+        earlier = {each: len(each.changes) for each in self._members.values()}
         while not self._is_whole() and self.simulation.world.now < healed_at + _GIVES_UP_S:
             self.simulation.run(_POLL_S)
+        claims = [change.after for each, count in earlier.items() for change in each.changes[count:]]
         return took | {
             "dead_s_max": max(took["dead_s"], took["minority_dead_s"]),
             "whole_s": round(self.simulation.world.now - healed_at, 1),
+            "rejoin_changes": len(claims),
+            "rejoin_suspicions": sum(claim is not None and claim.status is Status.SUSPECT for claim in claims),
         }
 
     def delay(self, delay: Callable[[Process], None], after_s: float) -> None:

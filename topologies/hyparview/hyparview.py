@@ -28,7 +28,8 @@ Where we depart from the paper, and why:
 - If `optimise_interval_s` is finite, far neighbours are traded for near ones, after X-BOT (`distances`). Unlike X-BOT,
   it does not check whether the two dropped nodes are near each other. That is simpler, and costs a few more trades.
 - During a join storm, every node gets the whole member list, and sends its requests directly to random members. Walks
-  and trades for each joiner would replace each link many times.
+  and trades for each joiner would replace each link many times. Members that return from a partition still cause
+  trades, but those are spread over time.
 - In a large cluster, a node that keeps most of its neighbours replaces a lost one only after `refill_s`.
 - Membership (SWIM) decides which members are dead or have left. Such a peer is removed from both views, and a shuffle
   that mentions that incarnation does not bring it back.
@@ -85,6 +86,7 @@ __all__ = ("HyParView",)
 _LIVE = (Status.ALIVE, Status.SUSPECT)
 # multiplies `request_timeout_s` in a join storm, where a retry would cost two more connections
 _JOIN_STORM_TIMEOUT_FACTOR = 6
+_STORM_TRADE_GAP_S = 0.05  # least mean time between two trades of the whole cluster in a join storm
 _CONNECTED_MIN = 3  # with this many neighbours per node, a random graph is almost surely connected
 
 
@@ -450,6 +452,17 @@ class HyParView:
             self._on_member_gone(node, after)
         elif change.before is None or not was_live or change.before.incarnation < after.incarnation:  # not a suspicion
             self._on_member_alive(Peer(node, after.incarnation, after.endpoints), is_back=not was_live)
+            # the same process was held dead, so a partition may have healed
+            if change.before is not None and not was_live and change.before.incarnation[0] == after.incarnation[0]:
+                self._mix_after_partition()
+
+    def _mix_after_partition(self) -> None:
+        """Schedule the trade for a returned member that a join storm has ruled out. It links the two sides."""
+        live_count = max(1, self._roster.live_count)
+        spread_s = _STORM_TRADE_GAP_S * live_count
+        is_wanted = self._is_join_storm() and self._mix_at > self._now + spread_s
+        if is_wanted and self._rng.random() < self._settings.mix_fan / live_count:
+            self._mix_at = self._now + self._rng.uniform(0.0, spread_s)
 
     def _on_member_gone(self, node: NodeId, claim: MemberClaim | None) -> None:
         """Remove a dead, departed or forgotten member from both views, and release its link."""

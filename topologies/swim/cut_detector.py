@@ -27,6 +27,10 @@ directly. The following rules keep a sweep from causing false deaths:
 
 A sweep waits out a delay instead of ending, because no other member would repeat it: they have learned of it, and its
 suspects are already accused.
+
+Each member that gets a sweep's verdicts expects that the other side declares it dead too. It refutes that verdict *in
+advance*, by raising its incarnation during the cut. When the cut ends, one push-pull then revives all members of a
+side. Otherwise each side would first suspect its own members, and wait for each of their refutations.
 """
 
 import itertools
@@ -41,7 +45,7 @@ from fdn.topologies.swim.messages import Status
 from fdn.topologies.swim.probe import PingPeer, SendPingReqs
 from fdn.topologies.swim.settings import SwimSettings
 
-__all__ = ("CUT_OFF", "SWEEPING", "CutDetector", "CutFound")
+__all__ = ("CUT_OFF", "SWEEPING", "AdvanceRefutation", "CutDetector", "CutFound")
 
 SWEEPING: Final = "; its host is silent"  # suffix of the reason of the accusation that starts a sweep
 CUT_OFF: Final = "cut off"  # prefix of the reason of a sweep's accusations
@@ -50,6 +54,7 @@ _SIDE_SHARE_MIN: Final = 0.25
 _COOLDOWN_INTERVALS: Final = 10.0  # least time from any member's sweep to this node's next
 # how long a delayed sweep may last, and how long a former neighbour's failed probe may still start one
 _DELAY_INTERVALS_MAX: Final = 30.0
+_REFUTATION_INTERVALS: Final = 2.0  # from the verdicts to the refutation in advance; the members are busy until then
 # TCP retransmits within this time, and a dial lasts longer. So the state of a connection is most telling then.
 _HOST_CHECK_S: Final = 1.0
 
@@ -91,7 +96,7 @@ class _Sweep:
 
     def is_side(self, count: int) -> bool:
         """Return whether this many members are enough for one side of a cut."""
-        return count >= max(_SIDE_MEMBERS_MIN, _SIDE_SHARE_MIN * (len(self.members) + 1))
+        return _is_side(count, len(self.members) + 1)
 
     def awaits_replies(self) -> bool:
         """Return whether step 3 lacks only the replies of slow members, whose hosts respond."""
@@ -216,3 +221,43 @@ class CutDetector:
                 [CutFound(Status.DEAD, silent, others)] if sweep.is_side(len(silent)) and not sweep.is_bridged else []
             )
         return [*events, *sweep.pings()]
+
+
+class AdvanceRefutation:
+    """Decides when this node refutes in advance: shortly after a cut has cost its side a quarter of the cluster.
+
+    A smaller lost group runs no sweep of its own, and so declares nobody dead for a long time. In all methods, `size`
+    is the current number of live members, including this node.
+
+    Attributes:
+        due_at: When to call `take`; infinite while no refutation is pending.
+        arrive_until: Until when the refutations of this side's other members are expected.
+    """
+
+    def __init__(self, settings: SwimSettings) -> None:
+        self._delay_s = _REFUTATION_INTERVALS * settings.probe_interval_s
+        self._size_before = 0
+        self.due_at = math.inf
+        self.arrive_until = -math.inf
+
+    def on_suspicion(self, size: int) -> None:
+        """Remember the cluster's size. A cut's first suspects may die by their own timers, before a sweep's verdict."""
+        if self.due_at == math.inf:
+            self._size_before = size
+
+    def on_verdict(self, size: int, now: float) -> None:
+        """Record that a member behind a cut has just been declared dead."""
+        if self.due_at == math.inf:
+            self._size_before = max(self._size_before, size + 1)
+            self.due_at = now + self._delay_s
+            self.arrive_until = self.due_at + self._delay_s
+
+    def take(self, size: int) -> bool:
+        """End the wait, and return whether enough members are still lost for a refutation."""
+        size_before, self._size_before = self._size_before, size
+        self.due_at = math.inf
+        return _is_side(size_before - size, size_before)
+
+
+def _is_side(count: int, cluster_size: int) -> bool:
+    return count >= max(_SIDE_MEMBERS_MIN, _SIDE_SHARE_MIN * cluster_size)

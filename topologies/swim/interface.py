@@ -127,11 +127,15 @@ class Refuted(msgspec.Struct, frozen=True):
 
     `sender` delivered the claim, and `heard.by` is the accuser. An empty `sender` means a broadcast. If `sender` is
     this node, no claim has arrived yet, but the node was stalled long enough to be suspected.
+
+    With `is_in_advance`, no claim has arrived either: the other side of a cut probably holds this node dead. All
+    members of this side refute at the same time, so the driver leaves the new claim to gossip.
     """
 
     me: MemberClaim
     heard: MemberClaim
     sender: NodeId
+    is_in_advance: bool = False
 
 
 class JoinersAdmitted(msgspec.Struct, frozen=True):

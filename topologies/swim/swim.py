@@ -32,7 +32,7 @@ Where we depart, and why:
   non-neighbour (`fdn.topologies.swim.non_neighbour_probes`). In a large cluster two neighbours take turns to probe each
   other, and mass failures have their own rules (`fdn.topologies.swim.mass_failure`).
 - When many hosts stop acknowledging packets together, one member probes all members at once, and reports the silent
-  ones (`fdn.topologies.swim.cut_detector`).
+  ones. The members of each side then refute the other side's verdicts in advance (`fdn.topologies.swim.cut_detector`).
 - A stall of this node (a stopped process, a paused host) counts against no peer: all timers that would accuse a peer
   are delayed by as much. After more than a probe interval, the probes restart. The peers have closed the links that
   carried them, and would otherwise be accused of not replying.
@@ -71,7 +71,7 @@ from fdn.topologies.cluster_sizes import HUGE_MEMBERS
 from fdn.topologies.identity import NodeId
 from fdn.topologies.swim.awareness import LocalHealth
 from fdn.topologies.swim.claim_history import ClaimHistory, ClaimHistoryEntry
-from fdn.topologies.swim.cut_detector import CUT_OFF, SWEEPING, CutDetector, CutFound
+from fdn.topologies.swim.cut_detector import CUT_OFF, SWEEPING, AdvanceRefutation, CutDetector, CutFound
 from fdn.topologies.swim.gossiper import Gossiper
 from fdn.topologies.swim.interface import (
     ClaimsBroadcast,
@@ -174,6 +174,7 @@ class Swim:
         self._non_neighbours = NonNeighbourProbes(self._membership, settings, rng)
         self._mass_failure = MassFailureDetector(settings)
         self._cuts = CutDetector(settings, is_host_silent)
+        self._advance = AdvanceRefutation(settings)
         self._exchange = PushPullExchange(self._membership, settings, rng)
         self.is_joining = False
         self._neighbours: frozenset[NodeId] | None = None  # None under a full mesh
@@ -323,6 +324,7 @@ class Swim:
                 due, self._non_neighbours.due_at, self._cuts.next_deadline(), due if probe_at is None else probe_at
             )
             due = min(due, self._admission.due_at, self._join_storm.announce_at if self.waiting else due)
+            due = min(due, self._advance.due_at)
         return None if due == math.inf else due
 
     @property
@@ -387,6 +389,8 @@ class Swim:
                 if now >= self._cuts.next_deadline() and self._is_cluster_slow_now(now):
                     self._cuts.pause(now)
             self._carry_out(self._cuts.tick(now), now)
+            if now >= self._advance.due_at and self._advance.take(self._membership.live_count + 1):
+                self._refute_in_advance(now)
             if self._has_preview or (
                 self.is_joining and (self.is_starved(now) or now < self._join_storm.announced_until)
             ):
@@ -783,9 +787,11 @@ class Swim:
             return
         if before is not None or after.status is not Status.ALIVE:  # a plain join is not worth a history entry
             self._history.add(after, sender, now)
-        self._note_cut(after, now)
+        self._note_cut(before, after, now)
         is_arrival = after.status in _LIVE and (before is None or before.status not in _LIVE)
-        if is_arrival or after.status is Status.ALIVE:
+        # refutations in advance are cheap, and must not pass for a join storm
+        is_in_advance = before is not None and before.status is Status.ALIVE and now < self._advance.arrive_until
+        if is_arrival or (after.status is Status.ALIVE and not is_in_advance):
             self._on_arrival(now)
         # the arriving member has delivered its own claim
         is_met = is_arrival and peer == sender and after.status is Status.ALIVE
@@ -916,14 +922,27 @@ class Swim:
             self._out += [Send(peer, notice) for peer in filter(self._is_live, cut.others)]
             self._on_broadcast(claims, now, self.me.subject)
 
-    def _note_cut(self, claim: MemberClaim, now: float) -> None:
+    def _note_cut(self, before: MemberClaim | None, claim: MemberClaim, now: float) -> None:
         """Process what an accepted claim reveals about a cut."""
+        if claim.status is Status.SUSPECT:
+            self._advance.on_suspicion(self._membership.live_count + 1)
         if claim.status is Status.ALIVE:
             self._cuts.on_alive(claim.subject)
         elif claim.reason.endswith(SWEEPING):
             self._cuts.on_announced(now)
-        elif claim.reason.startswith(CUT_OFF) and not self._mass_failure.is_late(now):
-            self._awareness.on_cut()
+        elif claim.reason.startswith(CUT_OFF):
+            if not self._mass_failure.is_late(now):
+                self._awareness.on_cut()
+            if claim.status is Status.DEAD and before is not None and before.status in _LIVE:
+                self._advance.on_verdict(self._membership.live_count + 1, now)
+
+    def _refute_in_advance(self, now: float) -> None:
+        """Outrank the verdict that the other side of a cut has probably issued about this node."""
+        former = self.me
+        if self._membership.raise_incarnation(former.incarnation):
+            verdict = msgspec.structs.replace(former, status=Status.DEAD, reason=CUT_OFF)
+            self._out.append(Refuted(self.me, verdict, former.subject, is_in_advance=True))
+            self._spread(self.me, now)
 
     # -- sending
 

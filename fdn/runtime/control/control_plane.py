@@ -717,12 +717,13 @@ class ControlPlane:
                 self._on_admitted(effect)
             case swim.MemberChanged():
                 self._on_member_changed(effect)
-            case swim.Refuted(me, accusation, sender):
+            case swim.Refuted(me, accusation, sender, is_in_advance):
                 self._identity = msgspec.structs.replace(self._identity, incarnation=me.incarnation)
                 self._greeter.set_identity(self._identity)
                 self._views.is_stale = True
-                log_refutation(accusation, sender, me.subject, self.name_of)
-                if not self.is_join_storm():  # otherwise gossip carries many refutations in one message
+                if not is_in_advance:
+                    log_refutation(accusation, sender, me.subject, self.name_of)
+                if not (is_in_advance or self.is_join_storm()):  # otherwise one gossip message carries many refutations
                     self._broadcast_claim(me)
             case _:
                 assert_never(effect)

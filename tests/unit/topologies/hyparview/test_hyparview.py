@@ -534,6 +534,15 @@ def test_members_that_come_back_are_traded_with_by_a_few():
     assert 15 <= asked <= 45  # 2 / 21 of 300
 
 
+@pytest.mark.parametrize(("before", "trades"), [(Status.DEAD, 1), (None, 0)])
+def test_a_join_storm_delays_the_trade_for_members_that_return_and_omits_it_for_new_ones(before, trades):
+    driver = Driver(*FULL, mix_fan=100.0)
+    driver.core._is_join_storm = lambda: True
+    for index in range(20):
+        assert not told(driver.member(f"m{index}", before=before), Neighbor)
+    assert [it.priority for it in said(driver.tick(1.0), Neighbor)] == [Priority.TRADE] * trades
+
+
 # -- any input
 
 

@@ -26,6 +26,18 @@ def test_each_side_of_a_cut_suspects_the_other_and_then_declares_it_dead(count, 
     assert max(took["suspect_s"], took["minority_suspect_s"]) <= 5
     assert 5 <= took["dead_s"] <= 8
     assert 5 <= took["minority_dead_s"] <= 8
+    # the refutations in advance leave one change for each pair of members that the cut has separated
+    assert (took["rejoin_changes"], took["rejoin_suspicions"]) == (2 * side * (count - side), 0)
+
+
+@pytest.mark.parametrize(("side", "refutations"), [(3, 0), (8, 1)])
+def test_members_refute_in_advance_once_and_only_if_they_have_lost_a_quarter_of_the_cluster(side, refutations):
+    cluster = CutCluster(1, 26, side)
+    cluster.impose(cluster.one, cluster.other, None)
+    processes = [cluster.simulation.processes[name] for name in cluster.other]
+    assert not cluster.simulation.run(40, until=lambda: member(processes[0]).swim.is_join_storm(processes[0].now))
+    assert swept(cluster, Status.DEAD)
+    assert {member(process).swim.me.incarnation[1] for process in processes} == {refutations}
 
 
 def test_a_second_cut_is_detected_as_fast_as_the_first():
