@@ -22,8 +22,9 @@ directly. The following rules keep a sweep from causing false deaths:
   enough hosts respond, the sweep waits for the replies of their members.
 - Step 4 needs a quarter of the cluster on the other side. A smaller group keeps the ordinary suspicion timeout.
 - If a member proves alive while its host is still silent, some path joins the sides. The sweep then accuses no further.
-- `Swim` pauses a sweep when this node stalls, or all members may be slow just now. The interrupted interval does not
-  count. It begins again afterwards, with new Pings.
+- `Swim` cancels a sweep when many members join or refute.
+- `Swim` pauses a sweep when this node stalls, or its machine is starved. The interrupted interval does not count. It
+  begins again afterwards, with new Pings.
 
 A sweep waits out a delay instead of ending, because no other member would repeat it: they have learned of it, and its
 suspects are already accused.
@@ -123,12 +124,12 @@ class CutDetector:
         self._neighbour_until: dict[NodeId, float] = {}  # former neighbours, and until when they count as neighbours
 
     def on_neighbours_lost(self, peers: Iterable[NodeId], now: float) -> None:
-        """Remember former neighbours. During a delay, the overlay may replace all neighbours behind a cut."""
+        """Remember neighbours lost during starvation. The overlay may replace them all before a sweep can start."""
         self._neighbour_until = {peer: until for peer, until in self._neighbour_until.items() if now < until}
         self._neighbour_until |= dict.fromkeys(peers, now + _DELAY_INTERVALS_MAX * self._settings.probe_interval_s)
 
     def was_neighbour(self, peer: NodeId, now: float) -> bool:
-        """Return whether a member has recently stopped being a neighbour."""
+        """Return whether a member has recently been passed to `on_neighbours_lost`."""
         return now < self._neighbour_until.get(peer, -math.inf)
 
     def is_sweep_due(self, peer: NodeId, now: float) -> bool:
@@ -140,12 +141,16 @@ class CutDetector:
         self._sweep = _Sweep(seqs, self._settings, now)
         self._targets = {seq: peer for peer, seq in seqs.items()}
 
+    def cancel(self) -> None:
+        """End the sweep, if there is one. Its suspects keep their ordinary suspicion timeouts."""
+        self._sweep = None
+
     def pause(self, now: float) -> None:
         """Interrupt the sweep, if there is one, for one acknowledgement timeout. The caller may extend the pause."""
         if self._sweep is not None:
             self._sweep.pause(until=now + self._settings.ack_timeout_s)
         if self._sweep is not None and now >= self._sweep.expires_at:
-            self._sweep = None  # its suspects keep their ordinary suspicion timeouts
+            self.cancel()
 
     def on_announced(self, now: float) -> None:
         """Record that some member, which may be this node, has started a sweep."""
@@ -212,11 +217,11 @@ class CutDetector:
         events: list[PingPeer | CutFound] = []
         if sweep.intervals == 1:
             if sweep.is_bridged or len(silent) < _SIDE_MEMBERS_MIN or not sweep.is_side(len(sweep.replied) + 1):
-                self._sweep = None
+                self.cancel()
                 return []
             events.append(CutFound(Status.SUSPECT, silent, others))
         elif sweep.intervals >= self._settings.suspicion_multiplier:
-            self._sweep = None
+            self.cancel()
             return (
                 [CutFound(Status.DEAD, silent, others)] if sweep.is_side(len(silent)) and not sweep.is_bridged else []
             )

@@ -386,7 +386,9 @@ class Swim:
                 latest_s = self._settings.crowd_intervals_max * interval_s
                 self._prober.extend(now, latest_s, is_exempt=lambda peer: self._may_sweep(peer, now))
                 self._suspicions.extend(now, interval_s, latest_s)
-                if now >= self._cuts.next_deadline() and self._is_cluster_slow_now(now):
+                if self._has_arrivals(now):  # they may be refutations, which come over a bridge between the sides
+                    self._cuts.cancel()
+                elif now >= self._cuts.next_deadline() and self._is_starved_now(now):
                     self._cuts.pause(now)
             self._carry_out(self._cuts.tick(now), now)
             if now >= self._advance.due_at and self._advance.take(self._membership.live_count + 1):
@@ -575,7 +577,7 @@ class Swim:
                 assert_never(evidence.kind)
 
     def _on_neighbours(self, peers: frozenset[NodeId] | None, now: float) -> None:
-        if self._neighbours is not None and peers is not None:
+        if self._neighbours is not None and peers is not None and self.is_starved(now):
             self._cuts.on_neighbours_lost(self._neighbours - peers, now)
         self._neighbours = peers
         if peers is None:
@@ -873,7 +875,7 @@ class Swim:
     def _on_probe_failed(self, failure: ProbeFailed, now: float) -> None:
         """Suspect the probed member. If it is the first sign of a cut, start a sweep."""
         peer = failure.peer
-        through = f", nor through {len(failure.helpers)} others" if failure.helpers else ""
+        through = f", nor through {_others(len(failure.helpers))}" if failure.helpers else ""
         reason = f"no answer in {failure.waited_s:.2f} s{through}"
         if not self._may_sweep(peer, now):
             self._suspect(peer, reason, now)
@@ -890,17 +892,19 @@ class Swim:
             self._membership.table[peer].status is Status.ALIVE
             and (self._neighbours is None or peer in self._neighbours or self._cuts.was_neighbour(peer, now))
             and _SWEEP_MEMBERS_MIN <= self._membership.live_count <= HUGE_MEMBERS
-            and not self._is_cluster_slow_now(now)
+            and not (self._has_arrivals(now) or self._is_starved_now(now))
             and self._cuts.is_sweep_due(peer, now)
         )
 
-    def _is_cluster_slow_now(self, now: float) -> bool:
-        """Like `is_cluster_slow`, but False once a starved machine has recovered.
+    def _has_arrivals(self, now: float) -> bool:
+        """Return whether the cluster is slow because this node or many members are joining."""
+        return self.is_joining or self._join_storm.has_arrivals(self._membership.live_count, now)
+
+    def _is_starved_now(self, now: float) -> bool:
+        """Like `is_starved`, but False as soon as the machine has recovered.
 
         Slow members need longer to catch up, but their hosts respond at once. So a sweep need not wait for them.
         """
-        if self.is_joining or self._join_storm.has_arrivals(self._membership.live_count, now):
-            return True
         recovered_at = self._admission.starved_at + _RECOVERY_INTERVALS * self._settings.probe_interval_s
         return self.is_starved(now) and (now < recovered_at or self._is_overloaded())
 
@@ -910,7 +914,7 @@ class Swim:
         The accusations are not gossiped. The cut may have split this side of the overlay, and queued verdicts would
         reach the other side when the cut ends.
         """
-        reason = f"{CUT_OFF} together with {len(cut.silent) - 1} others"
+        reason = f"{CUT_OFF} together with {_others(len(cut.silent) - 1)}"
         if cut.status is Status.DEAD:
             reason += "; not refuted"
         claims = tuple(
@@ -1001,6 +1005,10 @@ class Swim:
 
     def _send(self, peer: NodeId, message: Message) -> None:
         self._out.append(Send(peer, message))
+
+
+def _others(count: int) -> str:
+    return "1 other" if count == 1 else f"{count} others"
 
 
 def _is_incarnation_jump(claim: MemberClaim, held: MemberClaim | None) -> bool:
