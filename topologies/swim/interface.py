@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import msgspec
 
 from fdn.topologies.identity import NodeId
-from fdn.topologies.swim.messages import MemberClaim, Message
+from fdn.topologies.swim.messages import MemberClaim, Message, Status
 
 __all__ = (
     "ClaimsBroadcast",
@@ -126,16 +126,20 @@ class Refuted(msgspec.Struct, frozen=True):
     """This node has refuted an accusation, or a claim about another of its incarnations: `me` outranks `heard`.
 
     `sender` delivered the claim, and `heard.by` is the accuser. An empty `sender` means a broadcast. If `sender` is
-    this node, no claim has arrived yet, but the node was stalled long enough to be suspected.
-
-    With `is_in_advance`, no claim has arrived either: the other side of a cut probably holds this node dead. All
-    members of this side refute at the same time, so the driver leaves the new claim to gossip.
+    this node, no claim has arrived yet, but the node was stalled long enough to be suspected, or `is_in_advance`.
     """
 
     me: MemberClaim
     heard: MemberClaim
     sender: NodeId
-    is_in_advance: bool = False
+
+    @property
+    def is_in_advance(self) -> bool:
+        """Whether `heard` is the verdict that the other side of a cut has probably issued.
+
+        All members of this side refute at the same time, so the driver leaves the new claim to gossip.
+        """
+        return self.sender == self.me.subject and self.heard.status is Status.DEAD
 
 
 class JoinersAdmitted(msgspec.Struct, frozen=True):

@@ -945,7 +945,7 @@ class Swim:
         former = self.me
         if self._membership.raise_incarnation(former.incarnation):
             verdict = msgspec.structs.replace(former, status=Status.DEAD, reason=CUT_OFF)
-            self._out.append(Refuted(self.me, verdict, former.subject, is_in_advance=True))
+            self._out.append(Refuted(self.me, verdict, former.subject))
             self._spread(self.me, now)
 
     # -- sending

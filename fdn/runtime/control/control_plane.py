@@ -717,14 +717,14 @@ class ControlPlane:
                 self._on_admitted(effect)
             case swim.MemberChanged():
                 self._on_member_changed(effect)
-            case swim.Refuted(me, accusation, sender, is_in_advance):
+            case swim.Refuted(me, accusation, sender):
                 self._identity = msgspec.structs.replace(self._identity, incarnation=me.incarnation)
                 self._greeter.set_identity(self._identity)
                 self._views.is_stale = True
-                if not is_in_advance:
+                if not effect.is_in_advance:
                     log_refutation(accusation, sender, me.subject, self.name_of)
-                if not (is_in_advance or self.is_join_storm()):  # otherwise one gossip message carries many refutations
-                    self._broadcast_claim(me)
+                    if not self.is_join_storm():  # otherwise gossip carries many refutations in one message
+                        self._broadcast_claim(me)
             case _:
                 assert_never(effect)
 
