@@ -60,6 +60,10 @@ class AutopilotDriver:
         self._autopilot = Autopilot(_settings_of(consensus.settings.consensus))
         self._changes = TaskSet()
         self._visitors = frozenset[str]()
+        # The candidates, and the state from which they were derived. A view's table of members never changes.
+        self._known: dict[NodeId, Candidate] = {}
+        self._known_members: Mapping[str, Member] | None = None
+        self._known_state: tuple[Configuration, set[str]] | None = None
         self._timer: asyncio.Handle = loop.call_later(_DECISION_INTERVAL_S, self._decide)
 
     async def close(self) -> None:
@@ -82,15 +86,22 @@ class AutopilotDriver:
         self._timer = self._loop.call_later(_DECISION_INTERVAL_S, self._decide)
         self._before_decision()
         status = self._group.status()
-        members = self._consensus.members
-        # A dead member's Raft status is dropped, so remember which dead members were visitors.
-        dead = {node for node in self._visitors if node in members and members[node].status == "dead"}
-        self._visitors = visitors(members) | dead.intersection(status.configuration.members)
-        known = _lasting_candidates(self._consensus, status.configuration, self._visitors)
-        plan = self._autopilot.decide(status, known, self._loop.time())
+        plan = self._autopilot.decide(status, self._candidates(status.configuration), self._loop.time())
         if plan is not None:
             _log.info("consensus: %s", plan.reason)
             self._changes.keep(start_task(self._change(plan), self._loop))
+
+    def _candidates(self, configuration: Configuration) -> Mapping[NodeId, Candidate]:
+        """Return the autopilot's candidates. Deriving them scans all members, so it is done only after a change."""
+        members, foreign = self._consensus.members, self._consensus.foreign
+        if members is not self._known_members or (configuration, foreign) != self._known_state:
+            self._known_members = members
+            self._known_state = configuration, set(foreign)
+            # A dead member's Raft status is dropped, so remember which dead members were visitors.
+            dead = {node for node in self._visitors if node in members and members[node].status == "dead"}
+            self._visitors = visitors(members) | dead.intersection(configuration.members)
+            self._known = _lasting_candidates(self._consensus, configuration, self._visitors)
+        return self._known
 
     async def _change(self, plan: MembershipPlan) -> None:
         try:

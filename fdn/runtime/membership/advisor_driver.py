@@ -63,6 +63,7 @@ class AdvisorDriver:
         self._is_automatic = settings.automatic
         self._prices = AdvisorSettings(active_max=settings.active_max, homes=settings.homes)
         self._server_tag = settings.server_tag
+        self._servers: int | None = None  # the other members with that tag; None until counted after an update
         self._rtt_s = rtt_s
         self._publish = publish
         self._core = OverlayAdvisor(self._prices, self._loop.time())
@@ -70,6 +71,7 @@ class AdvisorDriver:
 
     def on_update(self) -> None:
         """Count one membership or record update, which every member receives."""
+        self._servers = None
         self._driven.feed(BroadcastSeen())
 
     def plan(self) -> dict[str, Any]:
@@ -91,9 +93,12 @@ class AdvisorDriver:
 
     def _measure(self) -> ClusterMeasurements:
         """Measure the advisor's inputs. The caller or the core fills in the rate of updates."""
-        members = self._overlays.members
-        round_trips = [rtt_s for node in members if (rtt_s := self._rtt_s(node)) is not None]
-        servers = sum(self._server_tag in claim.tags for claim in members.values()) + self._overlays.is_server
+        members, neighbours = self._overlays.members, self._overlays.neighbours
+        probed = members if neighbours is None else neighbours  # only their round trips are measured
+        round_trips = [rtt_s for node in probed if (rtt_s := self._rtt_s(node)) is not None]
+        if self._servers is None:
+            self._servers = sum(self._server_tag in claim.tags for claim in members.values())
+        servers = self._servers + self._overlays.is_server
         return ClusterMeasurements(len(members) + 1, servers, median(round_trips) if round_trips else 0.0, 0.0)
 
     def _carry_out(self, effect: MeasureCluster | Recommend) -> None:

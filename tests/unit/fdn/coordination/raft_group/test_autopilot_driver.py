@@ -6,6 +6,7 @@ from fdn.consensus.autopilot import Candidate
 from fdn.consensus.identity import NodeId
 from fdn.coordination.raft_group.autopilot_driver import candidates
 from fdn.runtime.membership.view import Member, Standing
+from fdn.testing import Cluster, virtual
 
 
 def member(node: str, status: str = "alive", standing: Standing | None = None, **given: Any) -> Member:
@@ -34,3 +35,22 @@ def test_a_dead_member_is_a_candidate_only_if_it_holds_the_log():
 def test_a_member_that_returned_under_a_new_id_never_returns_under_the_old_one():
     before, after = member("a", "dead", name="n1"), member("b", name="n1", standing=Standing())
     assert known(before, after, holders="a") == {"b": Candidate(alive=True)}
+
+
+@virtual
+async def test_idle_voters_scan_the_members_only_after_a_change(monkeypatch):
+    scans = []
+
+    def count_scan(*arguments):
+        scans.append(None)
+        return candidates(*arguments)
+
+    async with Cluster(3) as cluster:
+        await cluster[0].kv.put("key", "value")
+        await cluster.advance(20)
+        monkeypatch.setattr("fdn.coordination.raft_group.autopilot_driver.candidates", count_scan)
+        await cluster.advance(5)
+        assert not scans
+        cluster.kill("n3")
+        await cluster.advance(3)
+        assert scans
