@@ -9,6 +9,7 @@ import contextlib
 import functools
 import gc
 import logging
+import math
 import operator
 import os
 import resource
@@ -16,13 +17,14 @@ import selectors
 import sys
 import threading
 import time
+from collections.abc import Callable, Iterable
 from types import FrameType
 from typing import Any, Final
 
 from fdn.metrics.histogram import HistogramMetric
 from fdn.metrics.thread_frames import current_frames, frame_attribute
 
-__all__ = ("GC", "GIL", "GcWatch", "GilWatch", "WatchingSelector")
+__all__ = ("GC", "GIL", "GcWatch", "GilWatch", "WatchingSelector", "thread_times")
 
 _log = logging.getLogger("fdn.metrics.interpreter")
 _PAUSES_MAX: Final = 8192  # between two calls of `drain`
@@ -31,6 +33,9 @@ _LATE_S: Final = 0.05  # ten switch intervals: Python code yields the lock soone
 _CALLBACKS_S: Final = 0.25  # allowed for one pass of the loop, which competes for the lock after each system call
 # The shortest interval between two checks of `WatchingSelector`.
 _BASELINE_S: Final = 0.02
+# The process's processor seconds after which `WatchingSelector` renews its baselines. They allow far fewer wake-ups
+# than the sign of a freeze needs.
+_BASELINE_CPU_S: Final = 0.003
 # The process's processor seconds between two readings of each thread's time.
 _THREAD_BASELINE_S: Final = 0.1
 _FEW_THREADS: Final = 16  # with more threads than this, their times are read less often
@@ -155,10 +160,16 @@ class GilWatch:
 
 
 class WatchingSelector(selectors.DefaultSelector):
-    """The selector of a control plane's loop. It reports delays during which other threads used the processor."""
+    """The selector of a control plane's loop. It reports delays during which other threads used the processor.
+
+    Attributes:
+        on_wake: Called with the monotonic time when `select` returns, at most once in `_BASELINE_S`.
+    """
 
     def __init__(self) -> None:
         super().__init__()
+        self.on_wake: Callable[[float], None] = lambda now: None
+        self._process_s = -math.inf  # the process's processor time at the last baseline
         self._woke_at = time.monotonic()
         # This thread's voluntary context switches at the last check.
         self._wakes = 0
@@ -172,6 +183,7 @@ class WatchingSelector(selectors.DefaultSelector):
         now = self._woke_at = time.monotonic()
         if now > self._check_at:
             self._check(now, now - began, now - began if timeout is None else timeout)
+            self.on_wake(now)
         return ready
 
     def _check(self, now: float, elapsed_s: float, allowed_s: float) -> None:
@@ -184,10 +196,14 @@ class WatchingSelector(selectors.DefaultSelector):
           holder that blocks without computing, as in a C library's network request.
         - The other threads have used more processor time (`others_s`) than the step was allowed.
 
-        Each call also refreshes the baselines.
+        The call also renews the baselines, unless the process has hardly run since the last ones.
         """
         frames = current_frames() if elapsed_s > allowed_s + _LATE_S else None
         process_s = time.process_time()
+        self._check_at: float = now + _BASELINE_S
+        if frames is None and process_s - self._process_s < _BASELINE_CPU_S:
+            return
+        self._process_s = process_s
         others_s = process_s - time.thread_time()
         wakes = resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw if sys.platform == "linux" else 0
         late_s = elapsed_s - allowed_s
@@ -199,13 +215,16 @@ class WatchingSelector(selectors.DefaultSelector):
         GIL.mark(process_s)
         self._others_s: float = others_s
         self._wakes = wakes
-        self._check_at = now + _BASELINE_S
 
 
 def _thread_times() -> dict[int, float]:
-    """Return each thread's processor seconds; empty except on Linux."""
+    return thread_times(threading.enumerate())
+
+
+def thread_times(threads: Iterable[threading.Thread]) -> dict[int, float]:
+    """Return the processor seconds of these threads, by their id; empty except on Linux."""
     times = {}
-    for thread in threading.enumerate() if sys.platform == "linux" else ():
+    for thread in threads if sys.platform == "linux" else ():
         if thread.ident and thread.native_id:
             with contextlib.suppress(OSError):
                 # The kernel's id of the clock: `pthread_getcpuclockid` can crash on a thread that has ended.

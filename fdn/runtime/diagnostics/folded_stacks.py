@@ -6,7 +6,7 @@ import itertools
 import os
 import threading
 import types
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final, TypeAlias
 
 import msgspec
@@ -66,13 +66,15 @@ def is_idle(locations: StackLocations) -> bool:
     return is_background and (function == "_worker" or file.startswith(_PACKAGE) or function.endswith(".wait"))
 
 
-def folded_stacks(loop: asyncio.AbstractEventLoop, tasks_max: int, requester_thread: int = 0) -> list[FoldedStack]:
+def folded_stacks(
+    loop: asyncio.AbstractEventLoop, tasks_max: int, skipped_threads: Collection[int | None] = ()
+) -> list[FoldedStack]:
     """Group the equal stacks of the threads and of at most `tasks_max` tasks of `loop`. Busy stacks come first.
 
-    The current thread and the thread `requester_thread` are left out.
+    The current thread and the threads with the ids `skipped_threads` are left out.
     """
     counts: collections.Counter[tuple[str, StackLocations]] = collections.Counter()
-    own = threading.get_ident(), requester_thread
+    own = {threading.get_ident(), *skipped_threads}
     counts.update(("thread", locations_of(frame)) for ident, frame in current_frames().items() if ident not in own)
     for task in itertools.islice(asyncio.all_tasks(loop), tasks_max):
         counts["task", _places(frame for frame, _ in await_chain(coroutine_of(task)) if frame)[-FRAMES_MAX:]] += 1

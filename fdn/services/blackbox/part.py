@@ -11,15 +11,18 @@ import math
 import os
 import resource
 import sys
+import threading
 import weakref
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from fdn.messages.spans import trace_id_of
+from fdn.metrics.interpreter_pauses import thread_times
 from fdn.runtime.control.cluster_query import ClusterQuery, gather
 from fdn.runtime.control.request_fields import read
 from fdn.runtime.diagnostics.folded_stacks import FoldedStack, folded_stacks
+from fdn.runtime.loops.loose_timer import LooseTimer
 from fdn.runtime.parts.part import Part
 from fdn.scopes.background import cancel
 from fdn.topologies.identity import NodeId
@@ -35,8 +38,19 @@ _MEMORY_POINTS: Final = 30
 _TASKS_MAX: Final = 200
 _STACKS_MAX: Final = 16
 _FRAMES_MAX: Final = 8
-# by user's loop: the loop time of the latest `_busy_stacks`, and its result
-_recent_stacks: Final = weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, tuple[float, list[FoldedStack]]]()
+_OWN_THREADS: Final = ("fdn-control-", "zmq-watch")  # by name: the threads that wake often, and run no user code
+
+
+class _StackSample(NamedTuple):
+    """A result of `_busy_stacks`, with its loop time and the processor seconds of each thread just before it."""
+
+    at: float
+    thread_times: dict[int, float]
+    stacks: list[FoldedStack]
+
+
+_NO_SAMPLE: Final = _StackSample(-math.inf, {}, [])
+_recent_stacks: Final = weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _StackSample]()  # by user's loop
 
 
 class _NotableSpan(msgspec.Struct):
@@ -76,7 +90,7 @@ class BlackBoxPart(Part):
         self._sent: object = None
         self._view: object = None  # the view from which the recipients were chosen
         self._recipients: list[str] = []
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: LooseTimer | None = None
         self._ticks = 0
         self._due_at = math.inf  # of the next tick
 
@@ -146,7 +160,7 @@ class BlackBoxPart(Part):
         finally:
             self._ticks += 1
             slack_s = _SLACK_SHARE * interval_s if self._sent is sent else 0.0
-            self._timer = loop.call_at(self._due_at + slack_s, self._tick)
+            self._timer = LooseTimer(loop, self._due_at, self._tick, late_s=slack_s)
 
     def _update(self, count: int) -> None:
         """Send a box if it differs from the last one. `count` is the number of this tick."""
@@ -201,14 +215,21 @@ class BlackBoxPart(Part):
 def _busy_stacks(loop: asyncio.AbstractEventLoop, age_s_max: float) -> list[FoldedStack]:
     """Return the busy stacks of this process's threads and of the tasks of `loop`.
 
-    The nodes of one loop share a recent result. Otherwise each of n nodes would walk the threads of all n.
+    The nodes of one loop share a recent result. Otherwise each of n nodes would walk the threads of all n. A thread
+    that has used no processor time has not moved, so a result stands until some thread has run.
     """
-    taken_at, stacks = _recent_stacks.get(loop, (-math.inf, []))
-    if loop.time() - taken_at >= age_s_max:
-        stacks = [stack for stack in folded_stacks(loop, _TASKS_MAX) if not stack.idle][:_STACKS_MAX]
+    recent = _recent_stacks.get(loop, _NO_SAMPLE)
+    if loop.time() - recent.at < age_s_max:
+        return recent.stacks
+    threads = threading.enumerate()
+    own = {it.ident for it in threads if it.name.startswith(_OWN_THREADS)}
+    times = thread_times(it for it in threads if it.ident not in own)
+    stacks = recent.stacks
+    if not times or times != recent.thread_times:
+        stacks = [stack for stack in folded_stacks(loop, _TASKS_MAX, own) if not stack.idle][:_STACKS_MAX]
         for stack in stacks:
             del stack.frames[:-_FRAMES_MAX]
-        _recent_stacks[loop] = loop.time(), stacks
+    _recent_stacks[loop] = _StackSample(loop.time(), times, stacks)
     return stacks
 
 

@@ -244,7 +244,7 @@ def _redacted_rows(rows: list[tuple[int, _LogRow]]) -> dict[int, _LogRow]:
 
 
 def _stacks_with_code(loop: asyncio.AbstractEventLoop, control_thread: int) -> list[FoldedStack]:
-    stacks = folded_stacks(loop, _TASKS_MAX, control_thread)[:_STACKS_MAX]
+    stacks = folded_stacks(loop, _TASKS_MAX, [control_thread])[:_STACKS_MAX]
     for stack in stacks:
         codes = (clipped(redacted_source(linecache.getline(it.file, it.line).strip()), 200) for it in stack.frames)
         stack.frames = [msgspec.structs.replace(it, code=code) for it, code in zip(stack.frames, codes, strict=True)]
