@@ -437,6 +437,7 @@ class ConsensusMember:
         if (leader, term) != (self._leader, self._term):
             self._leader, self._term = leader, term
             self.requester.on_leader()
+            self._leave_former_leaders()
         if self.group is not None and self._rollback is not None:
             self._rollback.request_facts()
         if self._autopilot is not None:
@@ -445,6 +446,16 @@ class ConsensusMember:
             self._bootstrap_if_due()
         elif self._is_witness():
             self._update_status_soon()  # a witness's log does not name the voters; the leader's gossip does
+
+    def _leave_former_leaders(self) -> None:
+        """Move this node's watches to the new leader, because the former one may be frozen or cut off.
+
+        In a huge cluster, they wait for that member's death or their poll's end, which spares the new leader a burst.
+        """
+        if self._leader and not self._control.is_huge():
+            for node in self._voters:
+                if node not in (self._leader, self._me):
+                    self.requester.retry_sent_to(node)
 
     # -- `LeaderRoutes`, for the requester
 

@@ -1,4 +1,4 @@
-"""The watches of a worker and of a client outlive all voters."""
+"""The watches of a worker and of a client outlive their leader, and all voters."""
 
 import asyncio
 
@@ -8,6 +8,7 @@ import fdn
 from fdn.testing import Cluster, virtual
 from tests.unit.fdn.coordination.raft_group.test_histories import put, take_snapshots
 from tests.unit.fdn.coordination.raft_group.test_rollback import crash, restore
+from tests.unit.fdn.coordination.voters import in_role
 
 
 @pytest.mark.parametrize(("is_restored", "idle_s", "new"), [(True, 1, 1), (True, 35, 60), (False, 35, 1)])
@@ -42,3 +43,23 @@ async def test_a_watch_misses_no_change_in_silence(tmp_path, is_restored, idle_s
             assert [it.key for it in found] == ["new/0"] * 2
             await put(worker, "future", 100)
             assert [it.revision for it in await of_future] == [revision + 100] * 2
+
+
+@pytest.mark.parametrize(("fault", "idle_s"), [("pause", 3), ("partition", 45)])
+@virtual
+async def test_a_watch_leaves_a_replaced_leader_before_that_is_declared_dead(fault, idle_s):
+    async with Cluster(3, expect=3, preset="lan") as cluster:
+        voters = list(cluster.nodes)
+        worker = await cluster.start("w1", stateless=True)
+        revision = await worker.kv.put("k", "before", timeout=30)
+        watches = [it.kv.watch("k", since=revision + 1) for it in (worker, cluster.client(worker))]
+        waiting = asyncio.gather(*map(anext, watches))
+        await cluster.advance(idle_s)
+        [leader] = in_role(cluster, "leader")
+        if fault == "pause":
+            cluster.pause(leader)
+        else:
+            cluster.partition([leader], [worker, *(it for it in voters if it is not leader)])
+        await worker.kv.put("k", "after")
+        assert [it.now.value for it in await asyncio.wait_for(waiting, 0.5)] == [b"after"] * 2
+        await cluster.recover()
