@@ -47,6 +47,7 @@ __all__ = ("DATA_CHANNELS", "DataLinks")
 
 DATA_CHANNELS = (Channel.DATA, Channel.EVENTS)
 _FAST_SWEEP_S = 1.0  # between two sweeps for idle links while more than `links.open_max` are open
+_SLOW_DIALS_MAX = 12  # about a minute, for which replies wait for a caller whose loop is blocked
 _RETRANSMIT_CHECKS = 4  # checks of a retransmitting connection, spread over more than one retransmission
 _STALL_CHECK_S = 1.0  # between two checks for connections in a long TCP retransmission backoff
 
@@ -325,6 +326,7 @@ class DataLinks:
         """Make a link to an endpoint, over the route in use to its node."""
         link = self._new_link(node, channel, endpoint, lane, self._transport_to(node))
         link.is_relayed = lambda: node in self._routes
+        link.slow_dials_max = _SLOW_DIALS_MAX
         if not lane:
             self.first[node, channel] = link
         return link

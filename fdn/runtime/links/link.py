@@ -6,6 +6,8 @@ connection ends, the link notifies its owner. A *kept* link then redials by itse
 backoff.
 
 - The queue of an ended connection is dropped with it, so that no stale queue outlives a peer.
+- Buffered envelopes survive a few dials that reach the peer's listener but get no WELCOME (`slow_dials_max`). Such a
+  peer's loop is blocked, and it may still wait for these replies.
 - A link has one connection at a time, because the peer stops reading an older connection once a newer one is used.
 - To change its route without loss, the link sends a second HELLO behind its last message. The WELCOME confirms that the
   peer has read everything, and only then does the link dial the new route.
@@ -100,6 +102,7 @@ class Link:
         handshake_s: The seconds from the dial to the last WELCOME; 0 before the first.
         credit: The (messages, bytes) that the peer allows in flight; (0, 0) means no limit.
         retransmitted: The number of messages that were sent again. `CongestionController` reads and resets it.
+        slow_dials_max: How many unanswered dials the buffered envelopes survive.
         timeout_factor: Returns the factor by which a handshake may exceed `links.handshake_timeout_s`.
         is_relayed: Returns whether the link leads over relays.
         was_connected: Whether the newest attempt has reached a listener.
@@ -132,7 +135,7 @@ class Link:
         self.first: Link | None = None
         self.handshake_s = 0.0
         self.credit = (0, 0)
-        self.retransmitted = 0
+        self.retransmitted = self.slow_dials_max = 0
         self.timeout_factor: Callable[[], float] = lambda: 1
         # The default `bool`, called without an argument, returns False.
         self.is_relayed: Callable[[], bool] = bool
@@ -486,14 +489,17 @@ class Link:
         was_open = self.state is LinkState.OPEN
         # A cut ends an open connection by a heartbeat timeout. The redial shows at once if the cause was another.
         self._ended_silent = was_open or (kind is EventKind.UNREACHABLE and self.is_host_silent)
-        dropped = self._end_attempt(f"{kind.value}{': ' if detail else ''}{detail}")
+        is_peer_slow = self.was_connected and not was_open and kind in (EventKind.UNREACHABLE, EventKind.CLOSED)
+        keeps_pending = is_peer_slow and self._attempts < self.slow_dials_max
+        dropped = self._end_attempt(f"{kind.value}{': ' if detail else ''}{detail}", keeps_pending=keeps_pending)
         self._owner.on_link_lost(self, ConnectionEvent(kind, self.endpoint, detail), was_open, dropped)
 
-    def _end_attempt(self, failure: str) -> int:
+    def _end_attempt(self, failure: str, *, keeps_pending: bool = False) -> int:
         """Close the connection, fail the waiters, and begin the backoff. Return how many messages were dropped."""
-        dropped = len(self._pending)
-        self._pending.clear()
-        self._pending_bytes = 0
+        dropped = 0
+        if not keeps_pending:
+            dropped, self._pending_bytes = len(self._pending), 0
+            self._pending.clear()
         self.losses += 1
         self.last_failure = failure
         if self.state is LinkState.OPEN and self._dialled is not None:
@@ -504,7 +510,7 @@ class Link:
         self._is_second_try = False
         backoff = Backoff(self._settings.redial_min_s, self._settings.redial_max_s, jitter=0.5)
         backoff_s = backoff.delay_s(self._attempts, self._rng.random())
-        if self.kept or self._retries_until_open:
+        if self.kept or self._retries_until_open or self._pending:
             self.state = LinkState.WAITING
             self._timer = self._loop.call_later(backoff_s, self._dial)
         else:

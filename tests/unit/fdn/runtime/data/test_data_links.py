@@ -210,3 +210,18 @@ async def test_a_connection_that_stalls_alone_is_replaced(reachable, backoff_s, 
     monkeypatch.setattr(type(await link.wait_open()), "backoff_s", backoff_s)
     rig.plane.links.in_use()
     assert link.losses == losses
+
+
+@pytest.mark.parametrize(("blocked_s", "arrives"), [(7.0, True), (300.0, False)])
+@virtual
+async def test_a_reply_waits_a_while_for_a_caller_that_answers_no_handshake(blocked_s, arrives):
+    network = MemoryNetwork()
+    rig, peer = Rig(network), Peer(network)
+    rig.show(member(peer.who))
+    answer, peer.answer = peer.answer, lambda hello: None
+    link = rig.plane.links.link(peer.node, DATA)
+    assert link.send_exempt(Envelope(Kind.REPLY, "", 1))
+    await asyncio.sleep(blocked_s)
+    peer.answer = answer
+    await asyncio.sleep(10)
+    assert (len(peer.heard), link.held) == (int(arrives), 0)
