@@ -88,8 +88,12 @@ class JoinAttempt:
 
         The member may have dialled us before our dial reached it. Then its `endpoints` identify it as a seed.
         """
-        if not self.done.done() and (by in self.reached or not self._outcome_texts.keys().isdisjoint(endpoints)):
+        if not self.done.done() and (by in self.reached or self.has_seed_at(endpoints)):
             self.done.set_result(None)
+
+    def has_seed_at(self, endpoints: Collection[str]) -> bool:
+        """Return whether one of a member's endpoints is a seed of this attempt."""
+        return not self._outcome_texts.keys().isdisjoint(endpoints)
 
     @property
     def summary(self) -> str:

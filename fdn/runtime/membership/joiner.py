@@ -174,7 +174,7 @@ class Joiner:
         began, timeout_s = self._loop.time(), self._settings.join_timeout_s
         try:
             await asyncio.wait([attempt.done], timeout=timeout_s)
-            while not attempt.done.done() and attempt.reached and self._is_seed_slow():
+            while not attempt.done.done() and self._has_met_seed(attempt) and self._is_seed_slow():
                 if self._loop.time() - began >= _SLOW_SEED_S_MAX:
                     break
                 await asyncio.wait([attempt.done], timeout=1.0)
@@ -183,6 +183,11 @@ class Joiner:
             attempt.done.result()
         finally:
             attempt.done.cancel()
+
+    def _has_met_seed(self, attempt: JoinAttempt) -> bool:
+        """Whether a seed has completed a handshake. A slow seed may read a HELLO too late, and only dial back."""
+        live = filter(is_live, self._claims.values())
+        return bool(attempt.reached) or any(attempt.has_seed_at(claim.endpoints.values()) for claim in live)
 
     def set_discovered(self, seeds: Sequence[str]) -> None:
         """Replace the discovered seeds with these base addresses.

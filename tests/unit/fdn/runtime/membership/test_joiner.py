@@ -10,6 +10,7 @@ from fdn.transports.wire.handshake import RefusedCode
 from tests.unit.fdn.harness import until, virtual
 from tests.unit.fdn.runtime.control.test_control_plane import (
     COORDINATION,
+    GOSSIP,
     OFFERS,
     Plane,
     pair,
@@ -153,3 +154,17 @@ async def test_closing_ends_a_join_in_progress():
     with pytest.raises(Unreachable):
         await asking
     assert asyncio.get_running_loop().time() == began
+
+
+@virtual
+async def test_a_joiner_waits_for_a_slow_seed_that_has_only_dialled_back():
+    network = MemoryNetwork()
+    plane, seed = Plane(network, join_timeout_s=2.0).start(), Peer(network, COORDINATION, answer=lambda hello: None)
+    Peer(network, GOSSIP)
+    plane.control._joiner._is_seed_slow = lambda: True
+    joining = asyncio.ensure_future(plane.control.join([seed.endpoint]))
+    await asyncio.sleep(1)
+    await plane.heard_from(seed.who)
+    await asyncio.sleep(1.5)
+    assert not joining.done()
+    joining.cancel()
