@@ -46,6 +46,7 @@ class ElectionTimer:
         deadline: When to start an election, or to retry it.
         heard_at: When a leader was last heard; minus infinity once the leader is forgotten.
         is_quiescent: Whether the deadline ends this follower's quiescence, instead of starting an election.
+        has_voted: Whether the deadline gives up an election in which this node has voted, for itself or another.
         rank: This node's position in the campaign order, from the leader's heartbeats; -1 if it has none.
         yields_until: This node does not campaign before this time.
         stale_messages_until: Until this time, messages from the lost leader may predate the loss of its connection.
@@ -56,7 +57,7 @@ class ElectionTimer:
         self._rng = rng
         self._retries = 0
         self.heard_at = -math.inf
-        self.is_quiescent = False
+        self.is_quiescent = self.has_voted = False
         self.rank = -1
         self.yields_until = -math.inf
         self.stale_messages_until = -math.inf
@@ -70,7 +71,7 @@ class ElectionTimer:
     def on_leader(self, now: float, voters_count: int) -> None:
         """Record contact from a leader, and set the deadline within the slot of this node's rank."""
         self.heard_at = now
-        self.is_quiescent = False
+        self.is_quiescent = self.has_voted = False
         self._retries = 0
         timeout = self._settings.election_timeout_s
         if self.rank < 0 or voters_count <= 1:
@@ -114,19 +115,21 @@ class ElectionTimer:
         else:
             self.deadline = max(self.deadline, turn)
 
-    def restart(self, now: float) -> None:
+    def restart(self, now: float, *, has_voted: bool = False) -> None:
         """Set the deadline to a random time between T and 2T from now."""
-        self.is_quiescent = False
+        self.is_quiescent, self.has_voted = False, has_voted
         self.deadline = now + self._settings.election_timeout_s * (1 + self._rng.random())
 
     def on_split(self, now: float, took_s: float) -> None:
         """Schedule a retry after a lost election, at a random time within several times its duration `took_s`."""
+        self.has_voted = False
         spread = max(self._settings.stagger_s * 2.0**self._retries, _SPREAD * took_s)
         self._retries = min(self._retries + 1, _RETRY_DOUBLINGS_MAX)
         self.deadline = now + min(spread, 2 * self._settings.election_timeout_s) * self._rng.random()
 
     def retry(self, now: float) -> None:
         """Schedule the next PreVote, with exponential backoff and jitter."""
+        self.has_voted = False
         wait = self._settings.stagger_s * 2.0**self._retries
         self._retries = min(self._retries + 1, _RETRY_DOUBLINGS_MAX)
         self.deadline = now + min(wait, self._settings.election_timeout_s) * (1 + self._rng.random())

@@ -207,7 +207,7 @@ class Raft:
         self._timer.deadline = now
 
     def extend_timeouts(self, extra_s: float) -> None:
-        """Add `extra_s` to the timeouts for a silent leader, majority or disk. Votes and leases do not change."""
+        """Add `extra_s` to the timeouts for an election, or a silent leader, majority or disk. Leases do not change."""
         self._state.extra_timeout_s = extra_s
 
     def next_deadline(self) -> float | None:
@@ -357,7 +357,7 @@ class Raft:
             self._tally_votes()
 
     def _election_at(self) -> float:
-        is_extended = self._state.leader is not None and not self._timer.is_quiescent
+        is_extended = (self._state.leader is not None or self._timer.has_voted) and not self._timer.is_quiescent
         return self._timer.deadline + (self._state.extra_timeout_s if is_extended else 0.0)
 
     def _unquiesce(self) -> None:
@@ -522,7 +522,7 @@ class Raft:
         if granted:
             if state.voted_for is None:
                 state.set_term(state.term, sender)
-            self._timer.restart(state.now)
+            self._timer.restart(state.now, has_voted=True)
         state.send(sender, RequestVoteReply(state.term, granted))
 
     def _on_election_timeout(self) -> None:
@@ -560,7 +560,7 @@ class Raft:
         state.durability.drop_candidacy()  # requests of an earlier campaign may still wait for the disk
         state.set_term(Term(state.term + 1), state.me)
         self._votes = {}  # our own vote counts once it is on disk
-        self._timer.restart(state.now)
+        self._timer.restart(state.now, has_voted=True)
         self._become(RaftRole.CANDIDATE, cause, by)
         transfer = cause is Cause.TRANSFER
         request_vote = RequestVote(state.term, state.log.last_index, state.log.last_term, transfer)

@@ -42,7 +42,7 @@ class RaftState:
 
     Attributes:
         now: The time of the current input, in monotonic seconds.
-        extra_timeout_s: Extra time on the timeouts for a silent leader, majority or disk.
+        extra_timeout_s: Extra time on the timeouts for an election, and for a silent leader, majority or disk.
         blocks_election: Whether a candidate with an older log has sent us a PreVote since the leader last changed.
         commit_index: The highest index that is known to be committed.
         applied_index: The last index that was emitted in an `Apply`.

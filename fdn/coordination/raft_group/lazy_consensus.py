@@ -47,6 +47,8 @@ __all__ = ("ACKNOWLEDGED", "RAFT", "LazyConsensus")
 _log = logging.getLogger("fdn.coordination.place")
 _PROBLEM_CHARS_MAX: Final = 600  # problems travel in the gossiped record
 _ADOPTED: Final = ("cluster_id", "first_voters", "confirmed", "restored_at")  # the fields of an echo
+_STARVED_GRACE_S_MIN: Final = 5.0
+_STARVED_GRACE_PER_MEMBER_S: Final = 0.03
 RAFT: Final = "fdn.raft"
 ACKNOWLEDGED: Final = "fdn.acknowledged"  # the protocol of `fdn.coordination.raft_group.rollback_guard`
 
@@ -105,6 +107,14 @@ class LazyConsensus:
         self._holds_echo_back = False
         self.started_member: ConsensusMember | None = None
         self._tasks = TaskSet()
+
+    @property
+    def starved_grace_s(self) -> float:
+        """The extra time on Raft's timeouts on a machine that is short of CPU, where an election only adds to the load.
+
+        It grows with the cluster, because a voter may read a request of each member between two of Raft's messages.
+        """
+        return max(_STARVED_GRACE_S_MIN, _STARVED_GRACE_PER_MEMBER_S * len(self.members))
 
     def note_purpose(self, *, has_app: bool, is_command: bool) -> None:
         """Record, before `start`, whether the node runs an app, and whether `fdn run` has started it.

@@ -627,7 +627,7 @@ class ConsensusMember:
             disk_wait_s=self._settings.consensus.disk_wait_s if isinstance(self._loop, PlaneLoop) else 0.0,
             changes_max=self._settings.consensus.log_entries // 10,
             boottime=self._boottime,
-            is_starved=self._control.is_starved,
+            grace_s=lambda: self._consensus.starved_grace_s if self._control.saves_work() else 0.0,
             on_changed=self._on_changed,
             on_applied=self._on_applied,
             on_members=self._update_status_soon,

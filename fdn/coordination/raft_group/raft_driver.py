@@ -84,12 +84,9 @@ from fdn.coordination.requests.errors import error_of, stopping_error, unknown_o
 from fdn.errors import DeadlineExceeded, Error, NoQuorum, NotLeader
 from fdn.scopes.background import cancel, settle
 
-__all__ = ("STARVED_GRACE_S", "GroupStorage", "RaftDriver", "read_snapshot_state")
+__all__ = ("GroupStorage", "RaftDriver", "read_snapshot_state")
 
 _log = logging.getLogger("fdn.coordination.group")
-# The leader's silence that a member tolerates on a machine that is short of CPU, where each election would only add to
-# the load.
-STARVED_GRACE_S: Final = 5.0
 _LATE_S: Final = 0.02  # a timer that fires this much too late means that the loop was blocked
 # A larger jump between the clocks means that the machine slept or was paused. A lease allows for more drift than this.
 _JUMP_S: Final = 0.005
@@ -113,7 +110,7 @@ class RaftDriver:
         on_changed: Called with each change of role, term or leader.
         on_applied: Called when the state machine has changed.
         on_members: Called when a change of members was committed.
-        is_starved: Whether the machine is short of CPU.
+        grace_s: Returns the extra time on Raft's timeouts, for a machine that is short of CPU.
         new_stamp: Returns the data that identifies a new leadership.
 
     Attributes:
@@ -146,10 +143,10 @@ class RaftDriver:
         on_changed: Callable[[RoleChanged], None] = lambda changed: None,
         on_applied: Callable[[], None] = lambda: None,
         on_members: Callable[[], None] = lambda: None,
-        is_starved: Callable[[], bool] = bool,
+        grace_s: Callable[[], float] = float,
         new_stamp: Callable[[], bytes] = bytes,
     ) -> None:
-        self._is_starved = is_starved
+        self._grace_s = grace_s
         self._loop = loop
         self._on_changed = on_changed
         self._on_applied = on_applied
@@ -679,7 +676,7 @@ class RaftDriver:
             self._requests += 1
             self._expiring[self._requests] = expired
             self._feed(Propose((Proposal(self._requests, encode_command(ExpireSessions(expired))),)))
-        self._raft.extend_timeouts(STARVED_GRACE_S if self._is_starved() else 0.0)
+        self._raft.extend_timeouts(self._grace_s())
         due = self._raft.next_deadline()
         if due is not None and due <= now:
             late_s = now - due

@@ -47,7 +47,7 @@ from fdn.consensus.raft.lineage import Tenure, identity_of
 from fdn.consensus.raft.messages import Message, PreVote, RequestVote
 from fdn.coordination.raft_group.incidents import LogIncident, LogIncidents, write_incident
 from fdn.coordination.raft_group.lazy_consensus import ACKNOWLEDGED, LazyConsensus
-from fdn.coordination.raft_group.raft_driver import STARVED_GRACE_S, RaftDriver
+from fdn.coordination.raft_group.raft_driver import RaftDriver
 from fdn.coordination.raft_group.rollback_evidence import (
     LogProgress,
     LogReplicaFacts,
@@ -287,7 +287,7 @@ class RollbackGuard:
         if self._lead[:2] != (theirs.node, theirs.term):
             self._lead = (theirs.node, theirs.term, now)
         grace_s = _GRACE_ELECTIONS * self._consensus.settings.consensus.election_timeout_s
-        return now - self._lead[2] > grace_s + STARVED_GRACE_S
+        return now - self._lead[2] > grace_s + self._consensus.starved_grace_s
 
     def _send_summary_first(self, peer: str) -> None:
         """Send this log's summary ahead of a Raft message, unless the peer has a current one."""

@@ -215,12 +215,12 @@ class ControlPlane:
         self._ack_timeout_s = swim_settings.ack_timeout_s
         me = claim_of(identity)
         node, pump = NodeId(identity.node), self._pump
-        self._own.start(pump.on_other_timer, self._may_defer_beats, self._saves_work, self.is_join_storm)
+        self._own.start(pump.on_other_timer, self._may_defer_beats, self.saves_work, self.is_join_storm)
         pump.on_wake = self._on_wake
         self._swim = swim.Swim(me, swim_settings, self._rng, self._is_overloaded, self.links.is_host_silent)
         sync = records.RecordsSettings.local() if self._settings.pace == "local" else records.RecordsSettings()
         # `incarnation[0]` is the boot generation, which rises at each restart of the node.
-        self._records = records.Records(node, identity.incarnation[0], sync, self._rng, self._saves_work)
+        self._records = records.Records(node, identity.incarnation[0], sync, self._rng, self.saves_work)
         self._driven = {
             SWIM: pump.drive(self._swim, self._on_swim, on_late=self._on_late),
             RECORDS: pump.drive(self._records, self._on_records, self._set_records_slack),
@@ -295,7 +295,7 @@ class ControlPlane:
     def _is_huge_and_starved(self) -> bool:
         return len(self._claims) > HUGE_MEMBERS and self.is_starved()
 
-    def _saves_work(self) -> bool:
+    def saves_work(self) -> bool:
         """Whether optional background work is reduced, on a starved machine or in a huge cluster's join storm."""
         return self.is_starved() or self._is_huge_join_storm()
 

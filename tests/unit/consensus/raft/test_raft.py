@@ -484,6 +484,21 @@ def test_members_with_an_extended_timeout_tolerate_a_silence_and_then_elect_as_u
     assert cluster.leader() in ("b", "c")
 
 
+def test_an_extended_timeout_lets_a_slow_election_finish():
+    cluster = Cluster("abc")
+    cluster.elect("a")
+    term = cluster["a"].status().term
+    cluster.crash("a")
+    for name in "bc":
+        cluster[name].extend_timeouts(5.0)
+    while cluster["b"].status().term == term:
+        cluster.elapse(0.1, drop=lambda letter: isinstance(letter.message, RequestVoteReply))
+    cluster.elapse(4.0, drop=lambda letter: isinstance(letter.message, RequestVoteReply))
+    assert [cluster[name].status().term for name in "bc"] == [term + 1] * 2
+    cluster.elapse(3.0)
+    assert cluster.leader() in ("b", "c")
+
+
 def test_with_one_it_does_not():
     cluster = Cluster("abc")
     cluster.elect("a")
