@@ -53,6 +53,7 @@ _log = logging.getLogger("fdn.runtime.cluster_clock")
 _RECORD: Final = "clock"
 _REQUEST_TIMEOUT_S: Final = 2.0
 _RETRY_S: Final = 2.0
+_CLOCK_READS: Final = 3
 _SYNC_INTERVAL_S: Final = 60.0
 _SKEW_S_MAX: Final = 5.0  # a larger difference from the cluster's time is reported as a problem
 
@@ -140,7 +141,7 @@ class ClusterClock:
         """Begin to follow the clocks of the reference nodes."""
         self._control = control
         self._loop = asyncio.get_running_loop()
-        self._offsets = self.machine() - monotonic(), 0.0
+        self._offsets = self._own_offset(monotonic), 0.0
         self._monotonic = monotonic
         control.layers.append(self)
         control.on_tick.append(self._check_for_step)
@@ -202,7 +203,9 @@ class ClusterClock:
                 self._is_due = False
                 self._stale_at = math.inf
                 is_complete = await self._sync(monotonic)
-                self._stale_at = monotonic() + (_SYNC_INTERVAL_S if is_complete else _RETRY_S)
+                # In a huge cluster, most members have no link to a majority, and their retries would swamp one voter.
+                may_wait = is_complete or self._control.is_huge()
+                self._stale_at = monotonic() + (_SYNC_INTERVAL_S if may_wait else _RETRY_S)
         finally:
             self._sync_task = None
 
@@ -211,7 +214,7 @@ class ClusterClock:
         # `known_s` is the cluster's time and `own_s` the wall clock, both as offsets from the monotonic clock, without
         # skips.
         known_s = sum(self._offsets) - self._skipped_s
-        own_s = self.machine() - monotonic() - self._skipped_s
+        own_s = self._own_offset(monotonic) - self._skipped_s
         if self._is_alone:
             self._adopt_offset(own_s, monotonic)
             return True
@@ -257,9 +260,17 @@ class ClusterClock:
             return None
         return ClockReading(machine_s, offset_of(info.get("cluster_time")), offset_of(info.get("former_time")))
 
+    def _own_offset(self, monotonic: Callable[[], float]) -> float:
+        """Return the wall clock's offset. A thread that is preempted between the two clocks would see a step."""
+        for _ in range(_CLOCK_READS):
+            before, wall, after = monotonic(), self.machine(), monotonic()
+            if after - before < TOLERANCE_S / 4:
+                break
+        return wall - after
+
     def _adopt_offset(self, offset_s: float, monotonic: Callable[[], float]) -> None:
         """Set the cluster's time to the monotonic clock plus `offset_s`, and announce a step or a jump."""
-        own_s = self.machine() - monotonic()
+        own_s = self._own_offset(monotonic)
         correction_s = offset_s + self._skipped_s - own_s
         # A correction within the tolerance becomes 0.
         correction_s *= abs(correction_s) > TOLERANCE_S
@@ -268,7 +279,8 @@ class ClusterClock:
         has_jumped = abs(own_s + correction_s - sum(before)) > 2 * TOLERANCE_S
         if abs(correction_s) > _SKEW_S_MAX >= abs(before[1]):
             _log.warning("this machine's clock differs from the cluster's time by %+.0f s", -correction_s)
-        if has_stepped or has_jumped:
+        # Each record costs every member a view, and members follow only the references.
+        if (has_stepped or has_jumped) and any(it.me for it in self._references):
             self._changes += 1
             self._control.publish_part(_RECORD, b"%d" % self._changes)
         if has_jumped:

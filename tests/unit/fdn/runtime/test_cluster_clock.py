@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import fdn
+from fdn.runtime.clocks.cluster_clock import ClusterClock
 from fdn.runtime.clocks.cluster_time import offset_between
 from fdn.settings import ConsensusSettings
 from fdn.testing import Cluster, until, virtual
@@ -255,3 +256,14 @@ async def test_replies_alarms_and_retention_ignore_the_wrong_clock_of_any_node()
             driver = node._parts.get("streaming")._driver
             assert not driver.disk.store.base_index(driver.replicas["orders"].metadata.uid), "the event is gone"
             skew(cluster, node.name, 0)
+
+
+def test_a_thread_that_is_preempted_between_two_clocks_sees_no_step():
+    now, pauses = [0.0], [3.0]
+
+    def machine() -> float:
+        wall = 1000 + now[0]
+        now[0] += pauses.pop() if pauses else 0
+        return wall
+
+    assert ClusterClock(machine)._own_offset(lambda: now[0]) == 1000
