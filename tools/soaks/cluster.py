@@ -93,6 +93,10 @@ class _Host:
             return bool(self.process.status() != psutil.STATUS_ZOMBIE)
         return False
 
+    def check_runs(self) -> None:
+        """Raise `AssertionError` with the end of the log, if the process has ended."""
+        assert self.runs(), f"n{self.numbers[0]} has ended: {self.log.read_text()[-1000:]}"
+
     def report(self) -> dict[str, Any]:
         """Return what the nodes see; nothing until they have started."""
         lines = self._report.read_text().split("\n")[:-1]
@@ -104,7 +108,7 @@ class _Host:
         Raises:
             AssertionError: The process has ended.
         """
-        assert self.runs(), f"n{self.numbers[0]} has ended: {self.log.read_text()[-1000:]}"
+        self.check_runs()
         view = self.report()
         return bool(view) and view["whole"] and set(view["seen"]) == {count}
 
@@ -303,11 +307,15 @@ def _wait(what: str, is_done: Callable[[], bool], limit_s: float) -> None:
 
 def _wait_agreed(what: str, hosts: Sequence[_Host], limit_s: float) -> None:
     count = sum(len(host.numbers) for host in hosts)
-    try:
-        _wait(what, lambda: all(host.sees(count) for host in hosts), limit_s)
-    except TimeoutError as error:
+
+    def is_agreed() -> bool:
         for host in hosts:
-            host.sees(count)  # names a process that has ended
+            host.check_runs()
+        return all(host.sees(count) for host in hosts)
+
+    try:
+        _wait(what, is_agreed, limit_s)
+    except TimeoutError as error:
         seen = sorted(each for host in hosts for each in host.report().get("seen", [0]))
         raise TimeoutError(f"{error}: the nodes see {seen[0]} to {seen[-1]} of {count} members") from None
 

@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 import time
+import traceback
 from typing import Any, Final
 
 import fdn
@@ -70,7 +71,11 @@ async def _serve(plan: dict[str, Any]) -> None:
         if sys.platform == "linux":  # a thread that wakes would displace the one that holds the interpreter lock
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     nodes = [fdn.Node(*apps, **settings) for settings in plan["nodes"]]
-    await asyncio.gather(*(node.start() for node in nodes))
+    try:
+        await asyncio.gather(*(node.start() for node in nodes))
+    except fdn.Error:
+        traceback.print_exc()
+        os._exit(1)  # an orderly stop of the other nodes takes minutes on a starved machine
     if plan["serves"]:
         nodes[0].serve("echo", _echo)
     uses: list[asyncio.Task[dict[str, Any]]] = []
