@@ -252,7 +252,7 @@ class RelayRoutes:
                 self._on_received(sender, message, now)
             case Tick():
                 if self._targets and now >= self._tick_at:
-                    self._tick_at = now + self._settings.interval_s * self._rng.uniform(0.9, 1.1)
+                    self._tick_at = now + self._tick_interval_s() * self._rng.uniform(0.9, 1.1)
                     self._on_tick(now)
             case _:
                 assert_never(input)
@@ -383,6 +383,12 @@ class RelayRoutes:
             rtt_s = first_s + path.rtt_us / 1e6 if path.rtt_us else None
             target.offers[sender] = _Offer(relays, rtt_s)
         self._decide(path.target, target, now)
+
+    def _tick_interval_s(self) -> float:
+        """Return the time until the next tick. In a large, slow cluster, healthy direct routes need few."""
+        may_rest = self._is_large() and self._is_cluster_slow()
+        may_rest = may_rest and not any(it.route or self._is_cut(node) for node, it in self._targets.items())
+        return self._settings.interval_s * (_IDLE_PROBE_INTERVALS if may_rest else 1)
 
     def _on_tick(self, now: float) -> None:
         is_cluster_slow, is_large = self._is_cluster_slow(), self._is_large()

@@ -115,7 +115,8 @@ class Detours:
         self._silent_ticks.pop(peer, None)
         if self._timer is None or self._silent_ticks or self._relays:
             return
-        if self._timer.when() < self._loop.time() + self._consensus.settings.consensus.election_timeout_s / 2:
+        is_near = self._timer.when() < self._loop.time() + self._consensus.settings.consensus.election_timeout_s / 2
+        if is_near or self._is_outsider_of_huge_cluster():
             self._timer.cancel()  # the tick would find nothing; the next message sets a new timer
             self._timer = None
 
@@ -176,8 +177,11 @@ class Detours:
     def _tick_later(self) -> None:
         tick_s = self._consensus.settings.consensus.election_timeout_s
         # In a huge cluster, the probes of all members without a log would swamp a leader that is merely busy.
-        is_slow = self._control.is_starved() or (self._control.is_huge() and not self._holds_log(self._me))
+        is_slow = self._control.is_starved() or self._is_outsider_of_huge_cluster()
         self._timer = self._loop.call_later(tick_s * (_STARVED_FACTOR if is_slow else 1), self._tick)
+
+    def _is_outsider_of_huge_cluster(self) -> bool:
+        return self._control.is_huge() and not self._holds_log(self._me)
 
     def _tick(self) -> None:
         self._timer = None
@@ -188,7 +192,8 @@ class Detours:
                 self._silent_ticks.pop(peer, None)
                 self._use_direct_link(peer)
                 continue
-            if ticks >= _PROBE_DIRECTLY or peer in self._relays:
+            # Such a member's probe only waits behind its request. Its relays are probed in any case.
+            if (ticks >= _PROBE_DIRECTLY and not self._is_outsider_of_huge_cluster()) or peer in self._relays:
                 self._post(peer, _DetourStep.PROBE, peer)
             # In a join storm the peer is slow for every member, and each relay would cost it another connection.
             if ticks >= _PROBE_RELAYS and (peer in self._relays or not self._control.is_join_storm()):

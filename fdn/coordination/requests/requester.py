@@ -61,6 +61,8 @@ _WAIT_QUEUE_RETRY_S: Final = 12.0  # a wait queue request waits at the leader fo
 _RETRY_AFTER_LOSS_S: Final = 2.0  # after a lost connection, a long poll is sent once more after this time
 # a reply that takes longer triggers `on_overdue`
 _OVERDUE_S: Final = 0.2
+_UNSENT_S: Final = 0.4  # in a huge cluster, the interval of the check while a request has no route, or is about to fail
+_HUGE_CHECK_S_MAX: Final = 8.0
 # stretches the intervals while the machine is short of CPU
 _STARVED_FACTOR: Final = 8
 _HINTS_MAX: Final = 3  # the leader hints that one request follows without a backoff
@@ -250,11 +252,15 @@ class Requester:
         if self._closed or len(self._in_flight) >= self._max:
             self._loop.call_soon(done, self._refusal())
             return pending
+        if kind is ConsensusRequestKind.RENEW and self._is_cluster_huge():
+            # The next renewal replaces a retry. A busy leader's reply counts until the session's TTL has passed.
+            pending.ends_at += (_RENEWALS - 1) * (ends_at - self._loop.time())
+            pending.retry_after_s = math.inf
         self._in_flight[pending.request.id] = pending
         if not self._unsent and not self._is_corked:
             self._loop.call_soon(self._send_unsent)
         self._unsent.append(pending)
-        self._schedule_check()
+        self._schedule_check(self._next_check_at(pending) if self._is_cluster_huge() else 0.0)
         return pending
 
     def _refusal(self) -> Error:
@@ -509,14 +515,25 @@ class Requester:
         overdue = (it for it in self._in_flight.values() if it.is_overdue(now))
         if slowness == 1 and any(not is_huge or it.is_about_to_fail(now) for it in overdue):
             self.on_overdue()
-        not_before = 0.0
-        if is_huge:  # a thousand waiting members would keep the processors busy with their checks alone
-            deadlines = [*(it.ends_at for it in self._in_flight.values()), *(held[1] for held in self._backlog)]
-            not_before = min([now + _STARVED_FACTOR * _CHECK_S, *deadlines])
-        if self._backlog:
-            self._schedule_check(not_before)
+        if is_huge and (self._in_flight or self._backlog):
+            checks = map(self._next_check_at, self._in_flight.values())
+            self._schedule_check(min([*checks, *(held[1] for held in self._backlog), now + _HUGE_CHECK_S_MAX]))
+        elif self._backlog:
+            self._schedule_check()
         elif self._in_flight:
-            self._schedule_check(max(not_before, min(it.next_check_at() for it in self._in_flight.values())))
+            self._schedule_check(min(it.next_check_at() for it in self._in_flight.values()))
+
+    def _next_check_at(self, pending: _PendingConsensusRequest) -> float:
+        """Return when a request in a huge cluster next needs `_check`: for its retry, or shortly before its deadline.
+
+        A thousand waiting members would keep the processors busy with periodic checks alone.
+        """
+        now, slowness = self._loop.time(), self._slowness()
+        retry_at = (pending.sent_at if pending.sent_to else now) + (
+            pending.retry_after_s * max(slowness, pending.backoff_factor()) if pending.sent_to else _UNSENT_S * slowness
+        )
+        last_second_at = pending.ends_at - _RETRY_S
+        return min(retry_at, last_second_at if now < last_second_at else min(pending.ends_at, now + _UNSENT_S))
 
     def timeout_error(self, maybe_applied: bool) -> Error:
         """Return the error for a request that has timed out, and log a missing majority once per reason.

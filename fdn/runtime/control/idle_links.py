@@ -16,7 +16,7 @@ __all__ = ("REOPEN_TIMEOUT_FACTOR", "RestingLinks", "TransientLinks")
 
 _TRANSIENT_MAX = 4096  # transient links at a time; a seed or a leader may need two for each member
 _TRANSIENT_IDLE_S = 2.5  # a transient link is closed after this long without a message
-_RECURRING_SWEEPS = 4  # a recurring link is closed after this many sweeps without a message
+_RECURRING_SWEEPS = 4  # a recurring link is closed after this many intervals without a message
 _REST_AFTER_S = 10.0  # a kept `coordination` link rests after one to two times this long without a message
 # A resting link's dial outlasts the silence that an open link would: a pause by its timeout, and a cut by its redials.
 REOPEN_TIMEOUT_FACTOR = 3
@@ -32,7 +32,7 @@ class TransientLinks:
 
     Args:
         close_link: Closes an idle link.
-        is_cluster_slow: Returns whether peers are expected to be slow. Most sweeps are then skipped.
+        is_cluster_slow: Returns whether peers are expected to be slow. Sweeps are then rarer.
         has_joiners: Returns whether joiners wait for admission by this node. All sweeps are then skipped.
     """
 
@@ -49,10 +49,9 @@ class TransientLinks:
         self._is_cluster_slow = is_cluster_slow
         self._has_joiners = has_joiners
         self._sent_counts: dict[Link, int] = {}  # every transient link, with its sent messages at the last sweep
-        self._recurring: dict[Link, int] = {}  # recurring links, each with its consecutive sweeps without a message
+        self._recurring: dict[Link, int] = {}  # recurring links, each with its consecutive intervals without a message
         self._swept_at: dict[str, float] = {}  # when a sweep has lately closed the `coordination` link to a node
         self._timer: asyncio.TimerHandle | None = None
-        self._skipped_sweeps = 0
 
     @property
     def is_full(self) -> bool:
@@ -66,7 +65,7 @@ class TransientLinks:
         if may_recur and self._was_swept_lately(link.peer):
             self._recurring[link] = 0
         if self._timer is None:
-            self._timer = self._loop.call_later(_TRANSIENT_IDLE_S, self._sweep)
+            self._sweep_after(1)
 
     def discard(self, link: Link) -> None:
         """Forget a link that is closed, or is kept from now on."""
@@ -77,18 +76,22 @@ class TransientLinks:
         cancel(self._timer)
         self._sent_counts.clear()
 
-    def _sweep(self) -> None:
-        """Close the links that have sent nothing since the last sweep."""
+    def _sweep_after(self, intervals: int) -> None:
+        self._timer = self._loop.call_later(intervals * _TRANSIENT_IDLE_S, self._sweep, intervals)
+
+    def _sweep(self, intervals: int) -> None:
+        """Close the links that have sent nothing since the last sweep, which was `intervals` ago."""
         self._timer = None
-        # In a join storm, the links would be redialled. So only one sweep in `JOIN_STORM_TIMEOUT_FACTOR` runs.
-        self._skipped_sweeps = (self._skipped_sweeps + 1) % JOIN_STORM_TIMEOUT_FACTOR if self._is_cluster_slow() else 0
+        # In a join storm, the links would be redialled. So they may idle `JOIN_STORM_TIMEOUT_FACTOR` times as long.
+        is_slow = self._is_cluster_slow()
+        is_skipped = self._has_joiners() or (is_slow and intervals < JOIN_STORM_TIMEOUT_FACTOR)
         self._recurring = {link: sweeps for link, sweeps in self._recurring.items() if link in self._sent_counts}
         self._swept_at = {node: at for node, at in self._swept_at.items() if self._was_swept_lately(node)}
-        for link, sent_before in [] if self._skipped_sweeps or self._has_joiners() else list(self._sent_counts.items()):
+        for link, sent_before in [] if is_skipped else list(self._sent_counts.items()):
             sent = -1 if link.connection is None else link.connection.stats().messages_sent
             is_idle = link.connection is not None and sent == sent_before
             if link in self._recurring:
-                self._recurring[link] = self._recurring[link] + 1 if is_idle else 0
+                self._recurring[link] = self._recurring[link] + intervals if is_idle else 0
                 is_idle = self._recurring[link] >= _RECURRING_SWEEPS
             if not is_idle:
                 self._sent_counts[link] = sent
@@ -98,7 +101,9 @@ class TransientLinks:
             self.discard(link)
             self._close_link(link)
         if self._sent_counts:
-            self._timer = self._loop.call_later(_TRANSIENT_IDLE_S, self._sweep)
+            # The link that renews a session is in use for good, and needs few checks.
+            are_all_recurring = self._sent_counts.keys() <= self._recurring.keys()
+            self._sweep_after(JOIN_STORM_TIMEOUT_FACTOR if is_slow else _RECURRING_SWEEPS if are_all_recurring else 1)
 
     def _was_swept_lately(self, node: str) -> bool:
         swept_at = self._swept_at.get(node)

@@ -166,7 +166,10 @@ class TracesPart(Part):
         keys = {it.trace_id or mine[0].call_id for (_, it), mine in zip(batch, own, strict=True)} - {0}
         nodes = {self.kernel.identity.name, *(record.peer for mine in own for record in mine)}
         nodes |= {member.name for member in view.members.values() if is_small and member.reachable}
-        traces, _ = await self._fetch(keys, nodes, ClusterQuery(timeout_s=1.0), kept=False)
+        traces: dict[str, set[SpanRecord]] = {}
+        # In a huge cluster that is overloaded, every member has slow calls, and would add its fetch to their cause.
+        if not (self.kernel.control.is_huge() and self.kernel.control.saves_work()):
+            traces, _ = await self._fetch(keys, nodes, ClusterQuery(timeout_s=1.0), kept=False)
         begun = {record.call_id: trace_id for trace_id, records in traces.items() for record in _roots(records)}
         for (fetches, symptom), mine in zip(batch, own, strict=True):
             call_id = mine[0].call_id if mine else 0

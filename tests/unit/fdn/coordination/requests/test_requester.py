@@ -209,6 +209,17 @@ async def test_in_a_huge_cluster_retries_back_off_and_voters_are_pinged_only_bef
     await played.requester.close()
 
 
+@virtual
+async def test_in_a_huge_cluster_a_renewal_is_sent_once_and_its_late_reply_counts():
+    played = Played(is_huge=True)
+    played.requester.send_request(ConsensusRequestKind.RENEW, b"", 5.0, played.outcomes.append)
+    await asyncio.sleep(12)
+    ((_, request),) = played.asked
+    played.answer(request, LogIndex(1))
+    assert [outcome.result for outcome in played.outcomes] == [1]
+    await played.requester.close()
+
+
 def test_a_handle_is_long_and_new_each_time() -> None:
     drawn = {new_handle() for _ in range(100)}
     assert len(drawn) == 100
