@@ -10,7 +10,8 @@ When the probe of a neighbour fails and its host is silent, the prober starts a 
 
 1. It pings all members at once. Its accusation of that neighbour goes with each Ping, and ends in `SWEEPING`. Members
    that learn of such an accusation start no sweep for a while, so a cut costs only a few sweeps.
-2. After the acknowledgement timeout, members that have replied ping the remaining members for it.
+2. After the acknowledgement timeout, members that have replied ping the remaining members for it,
+   non-neighbours included.
 3. After one probe interval, it suspects all members that have not replied and whose hosts are silent.
 4. It keeps pinging them. After `suspicion_multiplier` intervals, it declares them dead.
 
@@ -134,7 +135,7 @@ class CutDetector:
 
     def is_sweep_due(self, peer: NodeId, now: float) -> bool:
         """Return whether the failed probe of this neighbour calls for a sweep."""
-        return self._sweep is None and now >= self._cooldown_until and self._is_host_silent(peer)
+        return self._sweep is None and not self.is_announced(now) and self._is_host_silent(peer)
 
     def start(self, seqs: Mapping[NodeId, int], now: float) -> None:
         """Start a sweep. The caller sends each member a Ping with its sequence number in `seqs`."""
@@ -155,6 +156,10 @@ class CutDetector:
     def on_announced(self, now: float) -> None:
         """Record that some member, which may be this node, has started a sweep."""
         self._cooldown_until = now + _COOLDOWN_INTERVALS * self._settings.probe_interval_s
+
+    def is_announced(self, now: float) -> bool:
+        """Return whether some member has started a sweep lately."""
+        return now < self._cooldown_until
 
     def owns(self, seq: int) -> bool:
         """Return whether a sequence number belongs to a sweep, and not to an ordinary probe."""

@@ -516,7 +516,8 @@ class Swim:
             return
         if self._left or not self._is_live(target):
             return
-        if self._neighbours is None or target in self._neighbours:
+        # A sweep's helper may be the only member that reaches both sides, and it gets few requests.
+        if self._neighbours is None or target in self._neighbours or self._cuts.is_announced(now):
             self._carry_out(self._prober.on_ping_req(sender, seq, target, now), now)
         else:  # not a neighbour: if many members fell silent, each helper would have to open a link
             self._send(sender, Nack(seq, self._claims_for(sender)))

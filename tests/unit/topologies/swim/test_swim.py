@@ -25,6 +25,7 @@ from fdn.topologies.swim import (
     SwimSettings,
     Tick,
 )
+from fdn.topologies.swim.cut_detector import SWEEPING
 from fdn.topologies.swim.messages import (
     COUNTER_JUMP_MAX,
     COUNTER_MAX,
@@ -702,6 +703,16 @@ def test_an_ack_names_our_neighbours_if_they_are_few(claim_about):
     driver.feed(Neighbours(None))
     (ack,) = [it.message for it in driver.feed(Received(N1, Ping(8))) if isinstance(it.message, Ack)]
     assert ack.neighbours == ()
+
+
+@pytest.mark.parametrize("is_swept", [False, True])
+def test_a_helper_pings_a_non_neighbour_only_for_a_sweep(claim_about, is_swept):
+    driver = Driver(*[claim_about(f"n{index}") for index in range(1, 30)])
+    driver.feed(Neighbours(frozenset({N2})))
+    accusation = claim_about("n3", status=Status.SUSPECT, by="n2", reason="no answer" + SWEEPING * is_swept)
+    effects = driver.feed(Received(N2, PingReq(7, N1, (accusation,))))
+    sends = [it for it in effects if isinstance(it, Send)]
+    assert any(it.peer == N1 and isinstance(it.message, Ping) for it in sends) is is_swept
 
 
 def test_under_a_partial_overlay_a_neighbour_is_queried_about_a_non_neighbour_suspect(claim_about):
