@@ -17,7 +17,7 @@ import selectors
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from types import FrameType
 from typing import Any, Final
 
@@ -160,15 +160,10 @@ class GilWatch:
 
 
 class WatchingSelector(selectors.DefaultSelector):
-    """The selector of a control plane's loop. It reports delays during which other threads used the processor.
-
-    Attributes:
-        on_wake: Called with the monotonic time when `select` returns, at most once in `_BASELINE_S`.
-    """
+    """The selector of a control plane's loop. It reports delays during which other threads used the processor."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.on_wake: Callable[[float], None] = lambda now: None
         self._process_s = -math.inf  # the process's processor time at the last baseline
         self._woke_at = time.monotonic()
         # This thread's voluntary context switches at the last check.
@@ -183,7 +178,6 @@ class WatchingSelector(selectors.DefaultSelector):
         now = self._woke_at = time.monotonic()
         if now > self._check_at:
             self._check(now, now - began, now - began if timeout is None else timeout)
-            self.on_wake(now)
         return ready
 
     def _check(self, now: float, elapsed_s: float, allowed_s: float) -> None:

@@ -61,25 +61,13 @@ class InlinePlane:
 
 
 class PlaneLoop(asyncio.SelectorEventLoop):
-    """The loop of a `PlaneThread`. It runs in real time, and runs no user code.
-
-    Attributes:
-        next_wake_up: Callbacks that wait for the loop to wake for other work, each with its earliest time.
-    """
+    """The loop of a `PlaneThread`. It runs in real time, and runs no user code."""
 
     def __init__(self, selector: WatchingSelector) -> None:
         # This saves several Python calls per message. It is bound here, because a test may have replaced the clock at
         # import time.
         vars(self)["time"] = time.monotonic
         super().__init__(selector)
-        self.next_wake_up: dict[Callable[[], None], float] = {}
-        selector.on_wake = self._on_wake
-
-    def _on_wake(self, now: float) -> None:
-        for callback, earliest in tuple(self.next_wake_up.items()):
-            if now >= earliest:
-                del self.next_wake_up[callback]
-                self.call_soon(callback)
 
 
 class PlaneThread:

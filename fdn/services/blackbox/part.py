@@ -22,7 +22,6 @@ from fdn.metrics.interpreter_pauses import thread_times
 from fdn.runtime.control.cluster_query import ClusterQuery, gather
 from fdn.runtime.control.request_fields import read
 from fdn.runtime.diagnostics.folded_stacks import FoldedStack, folded_stacks
-from fdn.runtime.loops.loose_timer import LooseTimer
 from fdn.runtime.parts.part import Part
 from fdn.scopes.background import cancel
 from fdn.topologies.identity import NodeId
@@ -90,7 +89,7 @@ class BlackBoxPart(Part):
         self._sent: object = None
         self._view: object = None  # the view from which the recipients were chosen
         self._recipients: list[str] = []
-        self._timer: LooseTimer | None = None
+        self._timer: asyncio.TimerHandle | None = None
         self._ticks = 0
         self._due_at = math.inf  # of the next tick
 
@@ -160,7 +159,7 @@ class BlackBoxPart(Part):
         finally:
             self._ticks += 1
             slack_s = _SLACK_SHARE * interval_s if self._sent is sent else 0.0
-            self._timer = LooseTimer(loop, self._due_at, self._tick, late_s=slack_s)
+            self._timer = loop.call_at(self._due_at + slack_s, self._tick)
 
     def _update(self, count: int) -> None:
         """Send a box if it differs from the last one. `count` is the number of this tick."""
