@@ -14,6 +14,7 @@ When the probe of a neighbour fails and its host is silent, the prober starts a 
    non-neighbours included.
 3. After one probe interval, it suspects all members that have not replied and whose hosts are silent.
 4. It keeps pinging them. After `suspicion_multiplier` intervals, it declares them dead.
+5. One interval later, it repeats its notice of the verdicts. The overlay's repair may have closed a link that held it.
 
 Step 4 omits the factor log n of the suspicion timeout. That factor pays for gossip, and a sweep reaches each member
 directly. The following rules keep a sweep from causing false deaths:
@@ -62,11 +63,12 @@ _HOST_CHECK_S: Final = 1.0
 
 
 class CutFound(msgspec.Struct, frozen=True):
-    """Accuse the `silent` members with this status, and notify the `others`."""
+    """Accuse the `silent` members with this status, and notify the `others`. A repeat only notifies them again."""
 
     status: Status
     silent: tuple[NodeId, ...]
     others: tuple[NodeId, ...]
+    is_repeat: bool = False
 
 
 class _Sweep:
@@ -122,6 +124,8 @@ class CutDetector:
         self._sweep: _Sweep | None = None
         self._targets: dict[int, NodeId] = {}  # the members of the latest sweep, by sequence number
         self._cooldown_until = -math.inf
+        self._repeat: list[CutFound] = []  # the latest verdicts, until `_repeat_at`
+        self._repeat_at = math.inf
         self._neighbour_until: dict[NodeId, float] = {}  # former neighbours, and until when they count as neighbours
 
     def on_neighbours_lost(self, peers: Iterable[NodeId], now: float) -> None:
@@ -181,16 +185,19 @@ class CutDetector:
             self._acquit(self._sweep, peer)
 
     def next_deadline(self) -> float:
-        """Return when `tick` is due; infinite without a sweep."""
+        """Return when `tick` is due; infinite without a sweep or a repeat."""
         if (sweep := self._sweep) is None:
-            return math.inf
+            return self._repeat_at
         return min(sweep.resumes_at, sweep.helpers_at, sweep.check_at, sweep.interval_ends_at)
 
     def tick(self, now: float) -> list[PingPeer | SendPingReqs | CutFound]:
         """Return the events of the steps that are due."""
-        if (sweep := self._sweep) is None:
-            return []
         events: list[PingPeer | SendPingReqs | CutFound] = []
+        if now >= self._repeat_at:
+            events += self._repeat
+            self._repeat, self._repeat_at = [], math.inf
+        if (sweep := self._sweep) is None:
+            return events
         if now >= sweep.resumes_at:
             sweep.begin_interval(self._settings, now)
             events += sweep.pings()
@@ -227,9 +234,11 @@ class CutDetector:
             events.append(CutFound(Status.SUSPECT, silent, others))
         elif sweep.intervals >= self._settings.suspicion_multiplier:
             self.cancel()
-            return (
-                [CutFound(Status.DEAD, silent, others)] if sweep.is_side(len(silent)) and not sweep.is_bridged else []
-            )
+            if sweep.is_bridged or not sweep.is_side(len(silent)):
+                return []
+            self._repeat = [CutFound(Status.DEAD, silent, others, is_repeat=True)]
+            self._repeat_at = now + self._settings.probe_interval_s
+            return [CutFound(Status.DEAD, silent, others)]
         return [*events, *sweep.pings()]
 
 

@@ -922,6 +922,8 @@ class Swim:
             msgspec.structs.replace(self._membership.table[peer], status=cut.status, by=self.me.subject, reason=reason)
             for peer in filter(self._is_live, cut.silent)
         )
+        if cut.is_repeat:  # without the members that have refuted meanwhile
+            claims = tuple(it for it in map(self._membership.get, cut.silent) if it and it.status is Status.DEAD)
         if claims:
             notice = Gossip(claims, is_told=True)
             self._out += [Send(peer, notice) for peer in filter(self._is_live, cut.others)]
