@@ -47,7 +47,7 @@ __all__ = ("DATA_CHANNELS", "DataLinks")
 
 DATA_CHANNELS = (Channel.DATA, Channel.EVENTS)
 _FAST_SWEEP_S = 1.0  # between two sweeps for idle links while more than `links.open_max` are open
-_SLOW_DIALS_MAX = 12  # about a minute, for which replies wait for a caller whose loop is blocked
+_SLOW_DIALS_MAX = 12  # about 40 s, for which replies wait for a caller whose loop is blocked
 _RETRANSMIT_CHECKS = 4  # checks of a retransmitting connection, spread over more than one retransmission
 _STALL_CHECK_S = 1.0  # between two checks for connections in a long TCP retransmission backoff
 
@@ -297,8 +297,9 @@ class DataLinks:
     def queued(self) -> int:
         """Return the number of messages that wait to be sent on all links, open or not."""
         return sum(
-            # `held` counts the messages that wait for the link to open.
-            link.held + (0 if link.connection is None else link.connection.stats().queued_messages)
+            # `held` counts the messages that wait for the link to open. A stop waits for only one dial.
+            (0 if link.slow_dials else link.held)
+            + (0 if link.connection is None else link.connection.stats().queued_messages)
             for link in self.all_links()
         )
 
@@ -540,7 +541,9 @@ class DataLinks:
             return  # the loss of a trial or claimed-address link proves nothing about the member
         self._publish(LinkDown(self._loop.time(), link.peer, link.channel.value, link.endpoint, reason, dropped))
         if link.peer not in self._routes:
-            if link.channel is Channel.DATA and not was_open and self.is_member(link.peer):
+            # On a starved machine a dial times out without a broken route, and a search for relays adds to the load.
+            is_only_slow = self.is_starved() and link.was_connected
+            if link.channel is Channel.DATA and not (was_open or is_only_slow) and self.is_member(link.peer):
                 self._routes.on_direct_dial(link.peer, False)
             self.relaying.on_hop_lost(link.peer, link.channel)
         if link.channel is not Channel.DATA:

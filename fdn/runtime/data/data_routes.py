@@ -84,6 +84,7 @@ class DataRoutes:
             self._failing.discard(node)
         else:
             self._failing.add(node)
+            self._used_at[node] = self._loop.time()
 
     def failing(self) -> list[str]:
         """Return the relayed members whose last direct dial has failed."""
@@ -104,7 +105,7 @@ class DataRoutes:
             del self._used_at[node]
         used = dict.fromkeys(self._used_at, True)
         for node in sorted(self._failing):
-            if node in self._routes and node not in used:
+            if node not in used:
                 self._failing.discard(node)  # long unused: the next sender tests the direct route again
             else:
                 used[node] = False

@@ -6,8 +6,8 @@ connection ends, the link notifies its owner. A *kept* link then redials by itse
 backoff.
 
 - The queue of an ended connection is dropped with it, so that no stale queue outlives a peer.
-- Buffered envelopes survive a few dials that reach the peer's listener but get no WELCOME (`slow_dials_max`). Such a
-  peer's loop is blocked, and it may still wait for these replies.
+- Buffered envelopes survive `slow_dials_max` dials that end without a refusal. The peer may only be slow, and
+  still wait for these replies.
 - A link has one connection at a time, because the peer stops reading an older connection once a newer one is used.
 - To change its route without loss, the link sends a second HELLO behind its last message. The WELCOME confirms that the
   peer has read everything, and only then does the link dial the new route.
@@ -103,6 +103,7 @@ class Link:
         credit: The (messages, bytes) that the peer allows in flight; (0, 0) means no limit.
         retransmitted: The number of messages that were sent again. `CongestionController` reads and resets it.
         slow_dials_max: How many unanswered dials the buffered envelopes survive.
+        slow_dials: How many they have survived so far.
         timeout_factor: Returns the factor by which a handshake may exceed `links.handshake_timeout_s`.
         is_relayed: Returns whether the link leads over relays.
         was_connected: Whether the newest attempt has reached a listener.
@@ -135,7 +136,9 @@ class Link:
         self.first: Link | None = None
         self.handshake_s = 0.0
         self.credit = (0, 0)
-        self.retransmitted = self.slow_dials_max = 0
+        self.retransmitted = 0
+        self.slow_dials_max = 0
+        self.slow_dials = 0
         self.timeout_factor: Callable[[], float] = lambda: 1
         # The default `bool`, called without an argument, returns False.
         self.is_relayed: Callable[[], bool] = bool
@@ -428,7 +431,7 @@ class Link:
         connection.grant(*welcome.credit)
         while self._pending:
             connection.send_exempt(self._pending.popleft())
-        self._pending_bytes = 0
+        self._pending_bytes = self.slow_dials = 0
         self._owner.on_link_open(self, welcome)
         waiters, self._waiters = self._waiters, []
         for waiter in waiters:
@@ -489,14 +492,14 @@ class Link:
         was_open = self.state is LinkState.OPEN
         # A cut ends an open connection by a heartbeat timeout. The redial shows at once if the cause was another.
         self._ended_silent = was_open or (kind is EventKind.UNREACHABLE and self.is_host_silent)
-        is_peer_slow = self.was_connected and not was_open and kind in (EventKind.UNREACHABLE, EventKind.CLOSED)
-        keeps_pending = is_peer_slow and self._attempts < self.slow_dials_max
+        is_peer_slow = not was_open and kind is not EventKind.REFUSED
+        keeps_pending = is_peer_slow and bool(self._pending) and self.slow_dials < self.slow_dials_max
         dropped = self._end_attempt(f"{kind.value}{': ' if detail else ''}{detail}", keeps_pending=keeps_pending)
         self._owner.on_link_lost(self, ConnectionEvent(kind, self.endpoint, detail), was_open, dropped)
 
     def _end_attempt(self, failure: str, *, keeps_pending: bool = False) -> int:
         """Close the connection, fail the waiters, and begin the backoff. Return how many messages were dropped."""
-        dropped = 0
+        dropped, self.slow_dials = 0, self.slow_dials + 1 if keeps_pending else 0
         if not keeps_pending:
             dropped, self._pending_bytes = len(self._pending), 0
             self._pending.clear()
@@ -510,7 +513,7 @@ class Link:
         self._is_second_try = False
         backoff = Backoff(self._settings.redial_min_s, self._settings.redial_max_s, jitter=0.5)
         backoff_s = backoff.delay_s(self._attempts, self._rng.random())
-        if self.kept or self._retries_until_open or self._pending:
+        if self.kept or self._retries_until_open or keeps_pending:
             self.state = LinkState.WAITING
             self._timer = self._loop.call_later(backoff_s, self._dial)
         else:

@@ -222,6 +222,19 @@ async def test_a_reply_waits_a_while_for_a_caller_that_answers_no_handshake(bloc
     link = rig.plane.links.link(peer.node, DATA)
     assert link.send_exempt(Envelope(Kind.REPLY, "", 1))
     await asyncio.sleep(blocked_s)
+    assert rig.plane.links.queued() == 0, "a stop does not wait for such a peer"
     peer.answer = answer
     await asyncio.sleep(10)
     assert (len(peer.heard), link.held) == (int(arrives), 0)
+
+
+@pytest.mark.parametrize("is_starved", [False, True])
+@virtual
+async def test_a_slow_handshake_on_a_starved_machine_starts_no_search_for_a_relay(is_starved):
+    network = MemoryNetwork()
+    rig, peer = Rig(network), Peer(network, answer=lambda hello: None)
+    rig.show(member(peer.who))
+    rig.plane.links.is_starved = lambda: is_starved
+    with pytest.raises(Unreachable):
+        await rig.plane.links.link(peer.node, DATA).wait_open()
+    assert (rig.plane.links.in_use() or {}).get(peer.node, True) is is_starved

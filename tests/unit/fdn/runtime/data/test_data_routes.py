@@ -77,6 +77,16 @@ async def test_an_unconnectable_peer_is_retried_while_it_is_reached_over_relays(
 
 
 @virtual
+async def test_a_failed_dial_is_forgotten_when_nothing_is_sent_to_that_member():
+    routes = make()
+    routes.on_direct_dial("c", opened=False)
+    assert routes.report([]) == {"c": False}
+    await asyncio.sleep(20.0)
+    assert routes.report([]) == {}
+    assert routes.is_empty()
+
+
+@virtual
 async def test_a_gone_member_is_forgotten():
     routes = make()
     routes.adopt("c", ("b",))
