@@ -116,7 +116,7 @@ class Detours:
         if self._timer is None or self._silent_ticks or self._relays:
             return
         is_near = self._timer.when() < self._loop.time() + self._consensus.settings.consensus.election_timeout_s / 2
-        if is_near or self._is_outsider_of_huge_cluster():
+        if is_near or self._is_one_of_many_requesters():
             self._timer.cancel()  # the tick would find nothing; the next message sets a new timer
             self._timer = None
 
@@ -177,10 +177,10 @@ class Detours:
     def _tick_later(self) -> None:
         tick_s = self._consensus.settings.consensus.election_timeout_s
         # In a huge cluster, the probes of all members without a log would swamp a leader that is merely busy.
-        is_slow = self._control.is_starved() or self._is_outsider_of_huge_cluster()
+        is_slow = self._control.is_starved() or self._is_one_of_many_requesters()
         self._timer = self._loop.call_later(tick_s * (_STARVED_FACTOR if is_slow else 1), self._tick)
 
-    def _is_outsider_of_huge_cluster(self) -> bool:
+    def _is_one_of_many_requesters(self) -> bool:
         return self._control.is_huge() and not self._holds_log(self._me)
 
     def _tick(self) -> None:
@@ -192,8 +192,8 @@ class Detours:
                 self._silent_ticks.pop(peer, None)
                 self._use_direct_link(peer)
                 continue
-            # Such a member's probe only waits behind its request. Its relays are probed in any case.
-            if (ticks >= _PROBE_DIRECTLY and not self._is_outsider_of_huge_cluster()) or peer in self._relays:
+            # At the busy leader of a huge cluster, a direct probe would only wait behind the request.
+            if (ticks >= _PROBE_DIRECTLY and not self._is_one_of_many_requesters()) or peer in self._relays:
                 self._post(peer, _DetourStep.PROBE, peer)
             # In a join storm the peer is slow for every member, and each relay would cost it another connection.
             if ticks >= _PROBE_RELAYS and (peer in self._relays or not self._control.is_join_storm()):

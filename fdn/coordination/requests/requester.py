@@ -143,6 +143,11 @@ class _PendingConsensusRequest:
         """Return the time before which a long poll that waits at its receiver needs no check; else 0."""
         return min(self.ends_at - _RETRY_S, self.sent_at + self.retry_after_s) if self._is_long_polling() else 0.0
 
+    @property
+    def is_renewal_sent_once(self) -> bool:
+        """Whether this is a renewal that silence does not repeat, as in a huge cluster."""
+        return self.request.about is ConsensusRequestKind.RENEW and self.retry_after_s == math.inf
+
     def _is_long_polling(self) -> bool:
         # Only watches and wait queue requests have a longer retry interval.
         return bool(self.sent_to) and self.retry_after_s > _RETRY_S
@@ -253,7 +258,7 @@ class Requester:
             self._loop.call_soon(done, self._refusal())
             return pending
         if kind is ConsensusRequestKind.RENEW and self._is_cluster_huge():
-            # The next renewal replaces a retry. A busy leader's reply counts until the session's TTL has passed.
+            # The next renewal replaces a retry. A busy leader's reply counts for three renewal intervals.
             pending.ends_at += (_RENEWALS - 1) * (ends_at - self._loop.time())
             pending.retry_after_s = math.inf
         self._in_flight[pending.request.id] = pending
@@ -401,6 +406,9 @@ class Requester:
         if leader:
             self._logged = ""
             moved = [it for it in self._in_flight.values() if it.sent_to != leader]
+            # Only a session's newest renewal moves. The older ones would triple a new leader's first burst.
+            newest = {it.request.body: it for it in moved if it.is_renewal_sent_once}
+            moved = [it for it in moved if not it.is_renewal_sent_once or newest[it.request.body] is it]
             # A request that any replica can serve stays where it waits.
             self._send([it for it in moved if not it.sent_to or it.request.about not in _ANY_REPLICA_KINDS])
 
@@ -469,7 +477,7 @@ class Requester:
         now = self._loop.time()
         for one in pending:  # before the send, because a request to this node may get its reply at once
             # A retry after silence restores the full interval, which `mark_unsent` may have capped.
-            if one.sent_to:
+            if one.sent_to and not one.is_renewal_sent_once:
                 one.retry_after_s = _RETRY_S_BY_KIND.get(one.request.about, _RETRY_S)
             one.sent_to, one.sent_at, one.is_direct = node, now, False
             one.attempts += 1
@@ -517,7 +525,9 @@ class Requester:
             self.on_overdue()
         if is_huge and (self._in_flight or self._backlog):
             checks = map(self._next_check_at, self._in_flight.values())
-            self._schedule_check(min([*checks, *(held[1] for held in self._backlog), now + _HUGE_CHECK_S_MAX]))
+            # The user's loop frees space in the session's window without waking this loop.
+            latest = now + (_UNSENT_S if self._backlog and self.session is not None else _HUGE_CHECK_S_MAX)
+            self._schedule_check(min([*checks, *(held[1] for held in self._backlog), latest]))
         elif self._backlog:
             self._schedule_check()
         elif self._in_flight:
@@ -529,9 +539,9 @@ class Requester:
         A thousand waiting members would keep the processors busy with periodic checks alone.
         """
         now, slowness = self._loop.time(), self._slowness()
-        retry_at = (pending.sent_at if pending.sent_to else now) + (
-            pending.retry_after_s * max(slowness, pending.backoff_factor()) if pending.sent_to else _UNSENT_S * slowness
-        )
+        retry_at = now + _UNSENT_S * slowness
+        if pending.sent_to:
+            retry_at = pending.sent_at + pending.retry_after_s * max(slowness, pending.backoff_factor())
         last_second_at = pending.ends_at - _RETRY_S
         return min(retry_at, last_second_at if now < last_second_at else min(pending.ends_at, now + _UNSENT_S))
 

@@ -220,6 +220,19 @@ async def test_in_a_huge_cluster_a_renewal_is_sent_once_and_its_late_reply_count
     await played.requester.close()
 
 
+@virtual
+async def test_in_a_huge_cluster_a_new_leader_gets_only_the_newest_renewal():
+    played = Played(is_huge=True)
+    for _ in range(2):
+        played.requester.send_request(ConsensusRequestKind.RENEW, b"", 5.0, played.outcomes.append)
+        await asyncio.sleep(5)
+    played.leads = "b"
+    played.requester.on_leader()
+    await asyncio.sleep(4)
+    assert played.asked[2:] == [("b", played.asked[1][1])]
+    await played.requester.close()
+
+
 def test_a_handle_is_long_and_new_each_time() -> None:
     drawn = {new_handle() for _ in range(100)}
     assert len(drawn) == 100
