@@ -139,7 +139,7 @@ class CutDetector:
 
     def is_sweep_due(self, peer: NodeId, now: float) -> bool:
         """Return whether the failed probe of this neighbour calls for a sweep."""
-        return self._sweep is None and not self.is_announced(now) and self._is_host_silent(peer)
+        return self._sweep is None and now >= self._cooldown_until and self._is_host_silent(peer)
 
     def start(self, seqs: Mapping[NodeId, int], now: float) -> None:
         """Start a sweep. The caller sends each member a Ping with its sequence number in `seqs`."""
@@ -162,8 +162,8 @@ class CutDetector:
         self._cooldown_until = now + _COOLDOWN_INTERVALS * self._settings.probe_interval_s
 
     def is_announced(self, now: float) -> bool:
-        """Return whether some member has started a sweep lately."""
-        return now < self._cooldown_until
+        """Return whether some member's sweep may still be running, even after its pauses."""
+        return now < self._cooldown_until + _DELAY_INTERVALS_MAX * self._settings.probe_interval_s
 
     def owns(self, seq: int) -> bool:
         """Return whether a sequence number belongs to a sweep, and not to an ordinary probe."""
