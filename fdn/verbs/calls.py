@@ -10,7 +10,7 @@ are bound to the shortest code path:
 - While the node is not running, all three raise (`_disable_calls`).
 - With interceptors, `_enable_calls` binds them to `_call_intercepted` and `_cast_intercepted`.
 - Otherwise they go straight to `_caller`, with an observer's wrapper around casts. If the settings have policies,
-  `_call` goes to `_resilient_caller`.
+  `_call` goes to the resilient caller.
 
 Streams, acknowledged casts, and calls with `headers`, `policy` or `items` bypass these attributes. Each of those paths
 must itself call `_check_running` and apply the interceptors.

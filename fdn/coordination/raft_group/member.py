@@ -117,6 +117,7 @@ REPLICA_CODE: Final = (
     "fdn.coordination.raft_group.log_opening:open_log",
     "fdn.coordination.raft_group.rollback_guard:RollbackGuard",
     "fdn.coordination.raft_group.stored_log:set_aside",
+    "fdn.coordination.requests.permissions:denial_of",
     "fdn.coordination.requests.responder:Responder",
 )
 
