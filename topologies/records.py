@@ -57,7 +57,7 @@ from fdn.topologies.anti_entropy import (
     decode,
     encode,
 )
-from fdn.topologies.cluster_sizes import LARGE_MEMBERS
+from fdn.topologies.cluster_sizes import HUGE_MEMBERS, LARGE_MEMBERS
 from fdn.topologies.identity import NodeId
 from fdn.topologies.range_check import check_positive
 from fdn.topologies.swim.interface import Tick
@@ -96,6 +96,7 @@ _WIDE_ROUND_EVERY = 6  # one round in this many may pick a non-neighbour, which 
 _BATCH_S: Final = 0.2  # time between two batches of forwarded records
 # replaces `_BATCH_S` while the machine is short of processor time
 _STARVED_BATCH_S: Final = 1.5
+_STARVED_ROUND_GAP_S: Final = 30.0
 _LISTED_MAX: Final = 128  # up to this cluster size, one listing finds all differences, at 60 bytes per node
 
 
@@ -343,6 +344,9 @@ class Records:
                 self._on_peer_alive(peer)
                 self._choose_partners()
                 if compares:
+                    # One round fetches what this node lacks. Each further one would list all records again.
+                    is_swamped = len(self._alive) > HUGE_MEMBERS and self._is_starved()
+                    self._replica.round_gap_s = _STARVED_ROUND_GAP_S if is_swamped else 0.0
                     self._feed(StartSync(peer))
                 elif (own := self.published()) is not None:
                     self._out.append(RecordSend(peer, own))

@@ -53,7 +53,7 @@ class Limits:
             reading, pongs too, while a receiver whose user code is wedged has a full queue. This must exceed the
             longest such stall that a connection should survive.
         gossip_slowness: Multiplies the ping interval and timeouts of a gossip dialler. The failure detector watches its
-            peer too.
+            peer too. It also multiplies the ping interval of data and events, whose timeout is long.
         connect_timeout_s: Seconds that a dial may wait for TCP to connect, name resolution included.
         handshake_timeout_s: Seconds that a peer may take for the ZMTP handshake once TCP is connected.
         introduction_s: Seconds that a peer connected to a listener may take to identify itself (see `Listener.admit`);

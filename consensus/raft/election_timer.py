@@ -57,7 +57,8 @@ class ElectionTimer:
         self._rng = rng
         self._retries = 0
         self.heard_at = -math.inf
-        self.is_quiescent = self.has_voted = False
+        self.is_quiescent = False
+        self.has_voted = False
         self.rank = -1
         self.yields_until = -math.inf
         self.stale_messages_until = -math.inf
@@ -71,7 +72,8 @@ class ElectionTimer:
     def on_leader(self, now: float, voters_count: int) -> None:
         """Record contact from a leader, and set the deadline within the slot of this node's rank."""
         self.heard_at = now
-        self.is_quiescent = self.has_voted = False
+        self.is_quiescent = False
+        self.has_voted = False
         self._retries = 0
         timeout = self._settings.election_timeout_s
         if self.rank < 0 or voters_count <= 1:

@@ -73,7 +73,7 @@ from fdn.runtime.links.sessions import Session
 from fdn.runtime.loops.fork import ForkGuard
 from fdn.runtime.loops.plane_thread import InlinePlane, PlaneHost, PlaneThread
 from fdn.runtime.membership.identity import NodeIdentity
-from fdn.runtime.membership.machine_load import is_overloaded
+from fdn.runtime.membership.machine_load import is_busy, is_overloaded
 from fdn.runtime.membership.view import EMPTY_VIEW, NodeState, View
 from fdn.runtime.parts.part_host import PartHost
 from fdn.scopes.background import settle
@@ -272,6 +272,7 @@ class Assembly:
                 data_side=data_side,
                 # With another transport, as in a simulation, the machine's load is ignored: `bool()` is False.
                 is_overloaded=is_overloaded if self._make_transport == self._zmq_transport else bool,
+                is_busy=is_busy if self._make_transport == self._zmq_transport else bool,
             )
             created.append(control)
             return control

@@ -23,6 +23,7 @@ The driver's duties, in order:
 4. Call `handle(Tick(), now)` when `next_deadline()` has come; query the deadline again after every input.
 """
 
+import math
 import random
 from collections.abc import Iterable, Mapping
 from typing import TypeVar, assert_never
@@ -69,6 +70,7 @@ class AntiEntropy:
 
     Attributes:
         interval_factor: Multiplies the interval between two rounds.
+        round_gap_s: `StartSync` within this time after a round only brings the next periodic round forward.
     """
 
     def __init__(self, settings: AntiEntropySettings, rng: random.Random) -> None:
@@ -82,6 +84,8 @@ class AntiEntropy:
         self._round_at: float | None = None
         self._follow_up_at: dict[NodeId, float] = {}  # when to follow up each round that hit a size limit
         self.interval_factor = 1.0
+        self.round_gap_s = 0.0
+        self._started_at = -math.inf  # of the latest round
         self._now = 0.0
         self._out: list[AntiEntropyEffect] = []
         # counters for `stats`; here and in the messages, a *part* is a subtree
@@ -106,6 +110,8 @@ class AntiEntropy:
                 self._follow_up_at = {peer: at for peer, at in self._follow_up_at.items() if peer in peers}
                 if self._round_at is None or not peers:
                     self._round_at = self._next_round() if peers else None
+            case StartSync() if self._round_at is not None and now < self._started_at + self.round_gap_s:
+                self._round_at = min(self._round_at, self._started_at + self.round_gap_s)
             case StartSync(peer):
                 self._start_round(peer)
             case Tick():
@@ -157,6 +163,7 @@ class AntiEntropy:
 
     def _start_round(self, peer: NodeId) -> None:
         self._rounds += 1
+        self._started_at = self._now
         self._follow_up_at.pop(peer, None)
         # a subtree is named by a hexadecimal prefix; "" is the whole tree
         self._send(peer, Compare((("", self.root()),)))

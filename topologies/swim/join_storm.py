@@ -100,13 +100,14 @@ class JoinBatcher:
     The first few joiners are admitted at once. Further joiners form a batch, which closes when no other joiner follows
     and the machine has processors to spare. A joiner is *ready* once it has requested the member list.
 
-    On a starved machine, the joiners of a huge batch first get a *preview*: the claims of that batch. They keep waiting
-    while they process it. Admitted joiners dial other members, and a joiner that had not processed its list yet would
-    fetch it again from each of them.
+    On a starved or busy machine, the joiners of a huge batch first get a *preview*: the claims of that batch. They keep
+    waiting while they process it. Admitted joiners dial other members, and a joiner that had not processed its list
+    yet would fetch it again from each of them.
 
     Attributes:
         claims: The waiting joiners, the earliest first.
         starved_at: When this machine was last short of processor time.
+        busy_count: How many joiners of this batch arrived while the machine had no free processor.
         previewed: The joiners of the batch that is being previewed. They get the preview a few at a time.
     """
 
@@ -120,6 +121,7 @@ class JoinBatcher:
         self._ready: set[NodeId] = set()
         # joiners in quick succession, and consecutive checks that found free processors
         self._streak = self._calm_checks = 0
+        self.busy_count = 0
         self.previewed: tuple[NodeId, ...] = ()
         # the joiners of `previewed` that have not got the preview yet
         self._unserved: tuple[NodeId, ...] = ()
@@ -181,8 +183,8 @@ class JoinBatcher:
 
     def preview(self, now: float, *, is_overloaded: bool) -> tuple[NodeId, ...]:
         """Return the next joiners to get the preview. If all processed it at once, their links would time out."""
-        # begin a preview for a huge batch, if the machine has been starved since that batch began
-        if not self.previewed and len(self.claims) > HUGE_MEMBERS and self.starved_at > self._first_at:
+        lacks_processors = self.starved_at > self._first_at or 2 * self.busy_count > len(self.claims)
+        if not self.previewed and len(self.claims) > HUGE_MEMBERS and lacks_processors:
             self.previewed = self._unserved = tuple(self.claims)
             self._read_by = now + _READING_S_MAX
         count = _READERS_OVERLOADED if is_overloaded else _READERS
@@ -209,5 +211,5 @@ class JoinBatcher:
         self.previewed, self._check_at = (), math.inf
         for claim in batch:
             self.forget(claim.subject)
-        self._first_at = now
+        self._first_at, self.busy_count = now, 0
         return batch

@@ -146,6 +146,7 @@ class Swim:
             which overload would explain, when joiners are admitted, and for a sweep soon after starvation.
         is_host_silent: Returns whether TCP gets no response from a member's host just now. It must be False for a
             process that is merely stopped or slow. Without it, a cut is detected one member at a time.
+        is_busy: Returns whether the machine has no free processor right now. It is called for each waiting joiner.
 
     Attributes:
         is_joining: Set by the driver while this node waits for its first member list; the seed may be busy.
@@ -158,9 +159,11 @@ class Swim:
         rng: random.Random,
         is_overloaded: Callable[[], bool] = bool,
         is_host_silent: Callable[[NodeId], bool] = lambda peer: False,
+        is_busy: Callable[[], bool] = bool,
     ) -> None:
         # the default, `bool`, returns False
         self._is_overloaded = is_overloaded
+        self._is_busy = is_busy
         self._settings = settings
         self._rng = rng
         self._membership = MemberTable(me, settings)
@@ -534,6 +537,7 @@ class Swim:
             return False
         if not self._admission.defer(claim, now, is_large=self._membership.live_count >= BATCHING_MEMBERS_MIN):
             return False
+        self._admission.busy_count += self._is_busy()
         if now < self._join_storm.announce_at:  # otherwise the next tick announces the storm to all joiners
             self._send(claim.subject, _BUSY)
         return True

@@ -62,7 +62,7 @@ def _heartbeats(kind: int, channel: Channel, limits: Limits) -> tuple[float, flo
     """
     interval_s, timeout_s = limits.heartbeat_interval_s, limits.heartbeat_timeout_s
     if channel.carries_payloads:
-        return interval_s, limits.heartbeat_stalled_s, limits.heartbeat_stalled_s
+        return limits.gossip_slowness * interval_s, limits.heartbeat_stalled_s, limits.heartbeat_stalled_s
     if kind == zmq.DEALER:
         factor = limits.gossip_slowness if channel is Channel.GOSSIP else 1.0
         return factor * 2 * interval_s, factor * (timeout_s - interval_s), factor * (timeout_s + interval_s)

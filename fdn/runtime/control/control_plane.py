@@ -77,6 +77,7 @@ _EVIDENCE = {
 }
 _RECORDS_SLACK_S = 1.0  # an anti-entropy round may wait this long, to share a wake-up with a probe
 _BACKGROUND_DELAY_S = 2.0  # after a death on a starved machine, anti-entropy and dials to dead members wait this long
+_STARVED_LAG_S = 0.25
 _LINK_REPORT_DELAY_S = 0.5
 _FIRST_NEIGHBOUR_S = 60.0  # the first view of a huge cluster waits this long for a link to a neighbour
 _READ_S_MAX = 0.1  # after a stall of this loop: time to read pending replies, before any peer is suspected
@@ -108,6 +109,7 @@ class ControlPlane:
         greeter: Builds and checks this plane's handshakes. It is expected to consult `check_hello` for each HELLO.
         data_side: Carries views, facts and heartbeats to the user's loop.
         is_overloaded: Returns whether the machine has far more runnable threads than processors just now.
+        is_busy: Returns whether the machine has no free processor just now.
 
     Attributes:
         layers: The layers above this plane, in the order in which they get views and messages.
@@ -127,8 +129,10 @@ class ControlPlane:
         data_side: DataPlaneSide,
         # The default `bool`, called without an argument, returns False.
         is_overloaded: Callable[[], bool] = bool,
+        is_busy: Callable[[], bool] = bool,
     ) -> None:
         self._is_overloaded = is_overloaded
+        self._is_busy = is_busy
         self._transport = transport
         self._settings = settings
         self._identity = identity
@@ -217,7 +221,9 @@ class ControlPlane:
         node, pump = NodeId(identity.node), self._pump
         self._own.start(pump.on_other_timer, self._may_defer_beats, self.saves_work, self.is_join_storm)
         pump.on_wake = self._on_wake
-        self._swim = swim.Swim(me, swim_settings, self._rng, self._is_overloaded, self.links.is_host_silent)
+        self._swim = swim.Swim(
+            me, swim_settings, self._rng, self._is_overloaded, self.links.is_host_silent, self._is_busy
+        )
         sync = records.RecordsSettings.local() if self._settings.pace == "local" else records.RecordsSettings()
         # `incarnation[0]` is the boot generation, which rises at each restart of the node.
         self._records = records.Records(node, identity.incarnation[0], sync, self._rng, self.saves_work)
@@ -699,6 +705,9 @@ class ControlPlane:
 
     def _on_late(self, lag_s: float) -> float:
         """Tell SWIM that this loop ran late. Return how long its ticks wait, so that pending replies are read first."""
+        # The members of a huge cluster that share a machine may starve it without an overload; see `is_busy`.
+        if lag_s > _STARVED_LAG_S and self.is_huge() and self._is_busy():
+            self._driven[SWIM].feed_now(swim.CpuStarved())
         # before any queued input, because SWIM restarts its probes on it
         self._driven[SWIM].feed_now(swim.RanLate(lag_s))
         return min(lag_s, _READ_S_MAX)

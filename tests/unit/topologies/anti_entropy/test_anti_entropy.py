@@ -235,3 +235,13 @@ def test_hostile_messages_cost_little():
     assert isinstance(want.message, Want)
     assert len(want.message.keys) == 8
     assert replica.handle(AntiEntropyReceived(A, Listing((("?", ()),))), 0.0) == []
+
+
+def test_a_sync_within_the_gap_after_a_round_is_postponed_and_not_lost():
+    replica = AntiEntropy(AntiEntropySettings(interval_s=1000.0), random.Random(1))
+    replica.round_gap_s = 30.0
+    replica.handle(SetSyncPeers(frozenset({A, B})), 0.0)
+    assert replica.handle(StartSync(A), 1.0)
+    assert replica.handle(StartSync(B), 2.0) == []
+    assert replica.next_deadline() == 31.0
+    assert replica.handle(Tick(), 31.0)

@@ -79,6 +79,16 @@ def test_a_waiting_joiner_is_no_member_until_its_batch():
     assert len(listed.message.claims) == 17
 
 
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_a_huge_batch_gets_a_preview_on_a_machine_that_is_only_busy(is_busy):
+    seed = Swim(claim("seed"), SwimSettings(), random.Random(0), is_busy=lambda: is_busy)
+    for number in range(201):
+        seed.handle(PeerMet(claim(f"n{number}"), is_newcomer=number >= 12), 0.0)
+    steps = {type(effect) for number in range(1, 60) for effect in seed.handle(Tick(), number / 2)}
+    assert JoinersAdmitted in steps
+    assert (JoinersPreviewed in steps) is is_busy
+
+
 def test_a_huge_batch_on_a_starved_machine_reads_its_preview_in_silence():
     load = [True]
     seed = Swim(claim("seed"), SwimSettings(), random.Random(0), lambda: load[0])

@@ -650,3 +650,15 @@ async def test_no_peer_can_impersonate_this_node_to_itself():
     await until(lambda: heard)
     assert heard == ["other-id"]
     assert plane.control.stats().malformed == 1
+
+
+@pytest.mark.parametrize(
+    ("is_huge", "is_busy", "lag_s", "starves"),
+    [(True, True, 0.3, True), (False, True, 0.3, False), (True, False, 0.3, False), (True, True, 0.1, False)],
+)
+@virtual
+async def test_a_late_member_of_a_huge_cluster_on_a_busy_machine_is_starved(is_huge, is_busy, lag_s, starves):
+    control = Plane(MemoryNetwork()).start().control
+    control.is_huge, control._is_busy = lambda: is_huge, lambda: is_busy
+    control._on_late(lag_s)
+    assert control.is_starved() is starves
