@@ -154,7 +154,8 @@ int main(int count, char **arguments)
     const char *nodes[] = {arguments[count - 1], NULL};
     fdn *client = fdn_open("test", "flood", nodes, &(fdn_handlers){0}, NULL);
     mp_span answer;
-    for (unsigned number = 0; number < 500; number++) {
+    /* The node takes about 490 of these casts, and at most 720. The library's queue holds the others. */
+    for (unsigned number = 0; number < 1000; number++) {
         mp_writer body = {0};
         mp_array(&body, 2);
         mp_uint(&body, number);
@@ -185,4 +186,4 @@ def test_a_call_passes_the_casts_for_a_hung_receiver(home: Path, tmp_path: Path)
         node.serve("hung", hung, concurrency=1, threads=1)
         node.serve("free", lambda: is_free.set())
         assert shell(f"./a.out {node.endpoint}", tmp_path, home) == "0 1 1"
-        eventually("every cast begins in order", lambda: begun == [*range(500)])
+        eventually("every cast begins in order", lambda: begun == [*range(1000)])
