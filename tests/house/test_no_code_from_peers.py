@@ -24,6 +24,9 @@ EXECUTES = {"pickle", "cPickle", "dill", "cloudpickle", "marshal", "shelve", "jo
 RUNS = {"eval", "exec", "compile", "__import__", "import_module", "run_path", "run_module", "spec_from_file_location"}
 # Where something is run or imported by a name that is no constant, and whose word that is.
 BY_NAME = {
+    "consensus/claims/__init__.py": "a name of ours",
+    "consensus/machine/__init__.py": "a name of ours",
+    "consensus/raft/__init__.py": "a name of ours",
     "consensus/storage/__init__.py": "a name of ours",
     "fdn/_dataclass.py": "the field names of a class of ours",
     "fdn/_moved.py": "a module of ours, by its released name",
