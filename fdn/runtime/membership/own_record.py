@@ -172,8 +172,7 @@ class OwnRecord:
             # True means that the user's loop is idle and will not reply, so the beat counts as answered.
             if self._data_side.beat():
                 self.watch.on_reply(self._loop.time())
-                # Idle beats are counted only while beats may be deferred.
-                self._asleep_count += self._may_defer_beats()
+                self._asleep_count = self._asleep_count + 1 if self._may_defer_beats() else 0
             else:
                 self._asleep_count = 0
             return

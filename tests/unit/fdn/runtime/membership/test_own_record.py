@@ -78,3 +78,22 @@ async def test_a_starved_machine_reports_a_wedged_loop_but_not_a_stalled_one() -
     own.close()
     assert [it.state for it in said] == [NodeState.SERVING, NodeState.WEDGED]
     assert [fact.state for fact in side.facts] == [NodeState.STALLED, NodeState.WEDGED]
+
+
+class IdleLoop(UserLoop):
+    def beat(self):
+        super().beat()
+        return True
+
+
+@virtual
+async def test_an_idle_loop_gets_its_beats_on_time_again_after_a_starvation():
+    side, is_starved = IdleLoop(), True
+    own = OwnRecord(DataSettings(beat_interval_s=0.1), asyncio.get_running_loop(), side, lambda record: None)
+    own.start(lambda due: None, may_defer_beats=lambda: is_starved)
+    await asyncio.sleep(10.0)
+    deferred, side.beats, is_starved = side.beats, 0, False
+    await asyncio.sleep(10.0)
+    own.close()
+    assert deferred < 30
+    assert side.beats > 90
