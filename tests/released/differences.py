@@ -17,6 +17,11 @@ _HINT_FOR_BIND = {
 # By the first eight digits of a release's commit: each reason, and its tests.
 # A name without `[CASE]` stands for all cases.
 DIFFERENCES = {
+    "44a80b53": {
+        "The test compares the version of the release's C library with that of today's product.": [
+            "test_c_library.py::test_the_library_has_fdns_version_and_exports_exactly_its_headers_functions",
+        ],
+    },
     "ae4fae5b": {
         **_HINT_FOR_BIND,
         "`strict` refused a correct program: a new loop after one that no error has ended. That only warns.": [

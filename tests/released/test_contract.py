@@ -15,8 +15,8 @@ from tools.benches.against import unpacked
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
-COMMIT = "ae4fae5b"
-VERSION = "0.4.0"
+COMMIT = "44a80b53"
+VERSION = "0.5.0"
 
 
 @pytest.fixture(scope="module")

@@ -18,6 +18,7 @@ THIRD = HERE / "453d22a0"
 FOURTH = HERE / "7d94a01a"
 FIFTH = HERE / "ac953b2b"
 SIXTH = HERE / "ae4fae5b"
+SEVENTH = HERE / "44a80b53"
 
 
 def assert_passes(*script):
@@ -63,8 +64,14 @@ def test_unset_fields_cancelled_steps_and_discarded_histories_open_whole(part):
     assert_passes(SIXTH / "open_stored.py", part)
 
 
+@pytest.mark.long(keep_one_in=4)
+@pytest.mark.parametrize("part", ["killed", "stopped", "backup", "settings", "histories"])
+def test_structured_arrays_replaced_arguments_and_receipts_open_whole(part):
+    assert_passes(SEVENTH / "open_stored.py", part)
+
+
 @pytest.mark.parametrize(
-    "kit", [pytest.param(HERE, id="30fc6cd"), SECOND, THIRD, FOURTH, FIFTH, SIXTH], ids=lambda it: it.name
+    "kit", [pytest.param(HERE, id="30fc6cd"), SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH], ids=lambda it: it.name
 )
 def test_released_program_runs(kit):
     assert_passes(kit / "api_program.py")
@@ -98,3 +105,8 @@ def test_no_name_request_route_or_problem_of_0_3_0_changed():
 def test_no_name_warning_bridge_option_or_c_declaration_of_0_4_0_changed():
     assert len((SIXTH / "api.txt").read_text().splitlines()) == 441
     assert_passes(SIXTH / "make_api.py", "--compare", SIXTH / "api.txt")
+
+
+def test_no_name_setting_bridge_counter_or_public_module_of_0_5_0_changed():
+    assert len((SEVENTH / "api.txt").read_text().splitlines()) == 561
+    assert_passes(SEVENTH / "make_api.py", "--compare", SEVENTH / "api.txt")

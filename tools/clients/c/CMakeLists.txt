@@ -2,7 +2,7 @@
 #
 # The sources are symbolic links into tests/interop/c, because a plain copy of that folder must build too.
 cmake_minimum_required(VERSION 3.18)
-project(fdn VERSION 0.5.0 DESCRIPTION "The C client of fdn clusters" LANGUAGES C)
+project(fdn VERSION 0.6.0 DESCRIPTION "The C client of fdn clusters" LANGUAGES C)
 
 include(CMakePackageConfigHelpers)
 include(GNUInstallDirs)
