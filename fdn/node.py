@@ -228,6 +228,9 @@ class Node(
             if self.settings.joins or self._identity.cluster_id:
                 # Hold back published events until the node knows which subjects the cluster's streams store.
                 self._events.gate.hold()
+            if self._identity.generation > 1:
+                self._events.predecessor.on_restart(self.settings.delivery.member_wait_s)
+                self._dispatcher.is_restarting = True
             self._enable_calls()
             self._enable_publish()
             bound = await bind_all(self.settings, self._host, self._control, self._data)
@@ -481,6 +484,7 @@ class Node(
         earlier handler could not use this node yet.
         """
         self._state = "running"
+        self._events.predecessor.is_joining = False
         _running.add(self)
         try:
             # From here on, the node's gossiped record has what its clients offer. `is_offering` below adds its own
@@ -495,6 +499,8 @@ class Node(
                 await self._pools.warm()
             self._closers += [app._mark_in_use(self.name, self._loop) for app in self._apps]
             await self._own_services.start(_SETTLE_TIMEOUT_S)
+            self._events.predecessor.on_started()
+            self._dispatcher.is_restarting = False
             self._announcer.is_offering = True
             self._announcer.publish()  # a client may have connected during the start
             if self._apps:
@@ -587,6 +593,7 @@ class Node(
             )
         )
         self._own_services.begin(description, checks)
+        self._events.predecessor.on_handler()
         if pool is not None:
             self._pools.offer(pooled)
             # Other nodes' `node.map` may then run work in this node's pools.

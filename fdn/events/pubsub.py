@@ -26,6 +26,7 @@ from fdn.events.handler_options import check_concurrency
 from fdn.events.handler_subscriptions import HandledSubscription, OrderedBy
 from fdn.events.interests import Interests
 from fdn.events.local_subscriptions import LocalSubscriptions, SubjectSubscriptions
+from fdn.events.predecessor import Predecessor
 from fdn.events.publisher import PLAIN_GROUP, Publisher
 from fdn.events.queue import Delivery
 from fdn.events.stream_gate import StreamGate
@@ -101,6 +102,7 @@ class Events:
     Attributes:
         publisher: The sending side.
         gate: Passes the events of durable streams to their part.
+        predecessor: Recognises the events for this node's former process.
         for_clients: Publishes the events that clients send.
     """
 
@@ -128,6 +130,7 @@ class Events:
         self._local = LocalSubscriptions()
         self._trees = EventTrees(node, generation, plane, settings.events, loop, self._on_tree_event)
         self._interests = Interests(node, self.interests)
+        self.predecessor = Predecessor(loop)
         self.gate = StreamGate(loop, settings)
         self.gate.on_change.append(self._interests.forget_routes)
         self._interests.is_stored = self.gate.captures
@@ -197,6 +200,7 @@ class Events:
             )
         if self._local.add(subscription):
             self._interests.own_changed()
+        self.predecessor.on_handler()
         return subscription
 
     def check_may_subscribe(self, pattern: str, count: int) -> None:
@@ -260,6 +264,8 @@ class Events:
             self._n_unwanted += 1
             if self._closed or _GROUPS in (envelope.meta or ()):  # no other member of the group gets the event
                 self.recorder.drops.report("event", envelope.to, "the subscription has ended")
+            elif self.predecessor.has_subscribed(envelope.to):
+                self.recorder.drops.report("event", envelope.to, "the subscription has ended with a restart")
         for subscription in targets:
             deliver = subscription.deliver  # CPython calls a local faster than a function that is an attribute
             deliver(delivery, ticket)
@@ -297,10 +303,12 @@ class Events:
         targets = local.plain if groups is None else self._targets_of_groups(local, groups)
         if not targets:
             self._n_unwanted += 1
-            if groups is None and receipt is not None:
+            # A refusal makes the sender try another member of the group, or log the loss.
+            if groups is not None or self.predecessor.has_subscribed(envelope.to):
+                return DispatchOutcome.REFUSED
+            if receipt is not None:
                 receipt.handled()
-            # A refusal makes the sender try another member of the group. No node can stand in for plain subscribers.
-            return DispatchOutcome.ACCEPTED if groups is None else DispatchOutcome.REFUSED
+            return DispatchOutcome.ACCEPTED  # the program has closed its subscription
         if isinstance(ticket, NoTicket) and any(subscription.full for subscription in targets):
             return DispatchOutcome.FULL  # it has no credit to hold, so a full queue would drop it
         self._n_received += 1
@@ -330,6 +338,7 @@ class Events:
         """End every subscription, and cancel the handlers. Iterators can still read their queued events."""
         self._closed = True
         self.gate.close()
+        self.predecessor.close()
         self._trees.close()
         subscriptions = list(self._local)
         for subscription in subscriptions:
@@ -375,6 +384,7 @@ class Events:
 
     def _detach(self, subscription: Subscription[Any]) -> None:
         """Remove a subscription that has ended, and announce a lost interest without waiting."""
+        self.predecessor.on_unsubscribed(subscription.pattern)
         if self._local.discard(subscription) and not self._closed:
             self._interests.own_changed()
             self._schedule_announcement(None)

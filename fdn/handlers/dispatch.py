@@ -148,6 +148,7 @@ class Dispatcher(QueuedJobs):
         self._plain_bytes = results.plain_bytes
         self._intercepts = bool(interceptors)
         self._accepting = True
+        self.is_restarting = False  # whether the node may still add a service that its former process has offered
         # returns the error if this node may not serve a name
         self.check_access: Callable[[str], Error | None] | None = None
         self.client_forwarder: ClientForwarder | None = None
@@ -631,6 +632,9 @@ class Dispatcher(QueuedJobs):
             return Unreachable(f"node {self._node_name!r} is stopping", hint="call another node", not_begun=True)
         if target in self._withdrawn_at and self._now() < self._withdrawn_at[target] + _WITHDRAWN_S:
             return no_longer_served(f"node {self._node_name!r} does not serve {target!r} any more")
+        if self.is_restarting:
+            message = f"node {self._node_name!r} restarts, and does not serve {target[:200]!r} yet"
+            return Unreachable(message, hint="try again", not_begun=True)
         closest = self._hints.closest(target)
         return NotFound(
             f"node {self._node_name!r} does not serve {target[:200]!r}",

@@ -172,6 +172,7 @@ class AckedDelivery:
         self.intake = DeliveryIntake(
             self._receiver, self._past, dispatcher, events, loop, self._set_timer, self._redelivery.adopt, bounds
         )
+        self.intake.has_other_member = lambda *message: any(it != node for it in self._members(*message))
         self._receipts = self.intake.receipts
         self._local: LocalDelivery = LocalDelivery(here, self._receiver, self._receipts, dispatcher, events, loop)
         self._space_waiters: list[asyncio.Future[None]] = []

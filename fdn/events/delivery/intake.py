@@ -22,7 +22,7 @@ from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.delivery_receipt import Receipt
 from fdn.messages.drop_log import EXPIRED
 from fdn.messages.payloads import encode
-from fdn.runtime.data.data_plane import Origin, Ticket
+from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.links.sessions import Session
 from fdn.settings import DeliverySettings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
@@ -60,6 +60,7 @@ class DeliveryIntake:
 
     Attributes:
         receipts: Tracks the queued messages until they are handled.
+        has_other_member: Returns whether another node can take a message, by its kind, subject and group.
         check_permission: Returns the error that denies a peer's message, or None to allow it. If unset, all messages
             are allowed.
         expired: The number of messages whose deadline had passed.
@@ -89,11 +90,18 @@ class DeliveryIntake:
         self._on_held = on_held
         self._acks_due: dict[tuple[str, int], Origin] = {}  # the peers and streams that are owed an ACK
         self._is_ack_scheduled = self._closed = False
+        self.has_other_member: Callable[[int, str, str], bool] = lambda *_: False
         self.check_permission: Callable[[Origin, Envelope], Error | None] | None = None
         self.expired = self.malformed = 0
+        # The messages that wait for the handlers of a restarted node, by sender, stream and number. They hold no
+        # credit, and are kept only for their order: retransmissions would bring them shuffled.
+        self._early: dict[tuple[str, int, int], _Incoming] = {}
+        self._early_bytes = 0
+        self._settings = settings
+        events.predecessor.on_change = self._offer_early
 
-    def on_message(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """Handle a CAST or EVENT that needs an ACK."""
+    def on_message(self, origin: Origin, envelope: Envelope, ticket: Ticket, deadline_at: float = 0.0) -> None:
+        """Handle a CAST or EVENT that needs an ACK. Only a message that has waited here has a `deadline_at`."""
         if self._closed:
             return  # no handler would run; the sender learns from membership that this node has left
         meta = envelope.meta or {}
@@ -102,7 +110,8 @@ class DeliveryIntake:
             self.malformed += 1
             return
         label, past = read_causal(meta) or ("", ())
-        deadline_at = self._loop.time() + envelope.deadline_ms / 1000 if envelope.deadline_ms else 0.0
+        if envelope.deadline_ms and not deadline_at:
+            deadline_at = self._loop.time() + envelope.deadline_ms / 1000
         item = _Incoming(origin, envelope, ticket, deadline_at, label, tag.stream)
         peer = origin.peer
         self._acks_due[peer, tag.stream] = origin
@@ -179,26 +188,47 @@ class DeliveryIntake:
             return DispatchOutcome.ACCEPTED
         if self.check_permission is not None and self.check_permission(item.origin, item.envelope) is not None:
             outcome = DispatchOutcome.REFUSED
-        elif item.envelope.kind == Kind.CAST:
-            outcome = self._dispatcher.accept_acked_cast(item.origin, item.envelope, item.ticket, receipt)
+        elif self._events.predecessor.expects_handlers:
+            outcome = self._offer_during_restart(item, receipt)
         else:
-            outcome = self._events.take(item.envelope, item.origin.peer, item.ticket, item.deadline_at, receipt)
+            outcome = self._offer(item, receipt)
         if receipt is not None and outcome is not DispatchOutcome.ACCEPTED:
             self.receipts.discard(receipt)
         return outcome
+
+    def _offer(self, item: _Incoming, receipt: Receipt | None) -> DispatchOutcome:
+        if item.envelope.kind == Kind.CAST:
+            return self._dispatcher.accept_acked_cast(item.origin, item.envelope, item.ticket, receipt)
+        return self._events.take(item.envelope, item.origin.peer, item.ticket, item.deadline_at, receipt)
+
+    def _offer_during_restart(self, item: _Incoming, receipt: Receipt | None) -> DispatchOutcome:
+        """Offer a message, but leave it unacknowledged if only a later handler of this node can take it."""
+        predecessor, envelope = self._events.predecessor, item.envelope
+        position = item.origin.peer, item.stream, envelope.id
+        can_move = self.has_other_member(envelope.kind, envelope.to, _group_of(envelope))
+        if not predecessor.is_joining and (can_move or position not in self._early):
+            outcome = self._offer(item, receipt)
+            if can_move or outcome is not DispatchOutcome.REFUSED:
+                return outcome
+        has_space = len(self._early) < self._settings.held_max and self._early_bytes < self._settings.buffer_bytes_max
+        if has_space and position not in self._early:
+            envelope.body = envelope.body.copy()
+            self._early[position] = item
+            self._early_bytes += len(envelope.body)
+        return DispatchOutcome.FULL
+
+    def _offer_early(self) -> None:
+        """Offer the messages that have waited for a handler, in the order of their streams."""
+        early, self._early, self._early_bytes = self._early, {}, 0
+        for _, item in sorted(early.items()):
+            self.on_message(item.origin, item.envelope, NoTicket(), item.deadline_at)
 
     def _issue_receipt(self, item: _Incoming) -> Receipt | None:
         """Issue a receipt, if the sender understands HANDLED."""
         session, envelope = item.origin, item.envelope
         if not isinstance(session, Session) or HANDLED not in session.hello.features:
             return None
-        # The group names the receivers that could take the message over. It is empty for plain subscribers.
-        match (envelope.meta or {}).get(MetaKey.GROUPS):
-            case [str(group)]:
-                pass
-            case _:
-                group = envelope.to if envelope.kind == Kind.CAST else ""
-        return self.receipts.issue(session, item.stream, envelope, group, item.deadline_at)
+        return self.receipts.issue(session, item.stream, envelope, _group_of(envelope), item.deadline_at)
 
     def _on_returned(self, receipt: Receipt) -> None:
         """Remove a returned message from the dedup window, so that its redelivery is accepted."""
@@ -210,3 +240,12 @@ class DeliveryIntake:
         if not self._is_ack_scheduled and not self._closed:
             self._is_ack_scheduled = True
             self._loop.call_soon(self.send_acks)
+
+
+def _group_of(envelope: Envelope) -> str:
+    """Return the group whose members could take a message over. It is empty for plain subscribers."""
+    match (envelope.meta or {}).get(MetaKey.GROUPS):
+        case [str(group)]:
+            return group
+        case _:
+            return envelope.to if envelope.kind == Kind.CAST else ""
