@@ -9,8 +9,8 @@ user's loop) or "control". It passes through these states:
 - Started: it is in `_started`, and gets views and messages. It gets `on_ready` once, when both it and the node are
   ready.
 - Failed: its task has ended with an error. The start is never retried, and each later use raises that error.
-- Closed: its name is in `_closed`, which may follow any state. A started part stays in `_started`, but `_notify` skips
-  it.
+- Closed: its name is in `_closed`, which may follow any state. A started part stays in `_started`, but gets no hook
+  and no request. Its emptied state would pass for a deletion, so the requester is told to ask again.
 
 Loading happens on the control plane's loop. The user's loop reads only `_started`, which is replaced whole.
 """
@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from fdn.errors import Error, Unreachable
+from fdn.errors import Error, NotFound, Unreachable
 from fdn.parts import PartOf, Requests, resolve, typed_request
 from fdn.runtime.control.control_requests import SystemRequestHandler
 from fdn.runtime.links.descriptor_reserve import problems_of_shortage
@@ -137,7 +137,19 @@ class PartHost:
     async def respond(self, name: str, request: "Request[_T]", timeout_s: float | None = None) -> _T:
         """Let a part handle a typed request, on the loop of its plane."""
         part: Part = self._started.get(name) or await self.load(name)
-        return await self._run(part.declared.plane, part.respond(request, timeout_s))
+        return await self._run(part.declared.plane, self._while_open(name, lambda: part.respond(request, timeout_s)))
+
+    async def _while_open(self, name: str, respond: Callable[[], Awaitable[_T]]) -> _T:
+        """Return a part's reply. A part that is closed, or closes meanwhile, never says that something is missing."""
+        if name in self._closed:
+            raise Unreachable(f"this node stops, and has closed its part {name}", hint="use another node")
+        try:
+            return await respond()
+        except NotFound as error:
+            if name not in self._closed:
+                raise
+            text = f"this node stopped before its part {name} answered"
+            raise Unreachable(text, hint="use another node", maybe_carried_out=True) from error
 
     async def problems(self, plane: str) -> "list[Problem]":
         """Return the problems of the started parts of one plane. The call waits for that plane's loop."""
@@ -312,7 +324,7 @@ class PartHost:
 
     async def _handle_untyped(self, name: str, request: str, payload: Any) -> Any:
         part = self._started.get(name) or await self._load_for_request(name)
-        return await part.handle_request(request, payload)
+        return await self._while_open(name, lambda: part.handle_request(request, payload))
 
     async def _read_and_respond(self, name: str, read: "Callable[[Any], Request[_T]]", payload: Any) -> _T:
         request = read(payload)

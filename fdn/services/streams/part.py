@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.errors import BadRequest, ConfigError, NotFound, Unreachable
+from fdn.errors import BadRequest, ConfigError, NotFound, NotLeader, Unreachable
 from fdn.events.stream_gate import RunEvent
 from fdn.messages.published import Published
 from fdn.parts import PARTS, PartOf
@@ -352,7 +352,7 @@ class StreamsPart(LogsPart[StreamLeader]):
         """Let the consumers part report the lag of stored groups, also while no consumer runs."""
         # Every state key without `fdn.` belongs to a consumer group.
         if not all(key.startswith("fdn.") for key in leader.state):
-            with contextlib.suppress(Unreachable):
+            with contextlib.suppress(Unreachable, NotLeader):  # this node stops
                 consumers = await self.kernel.load("consumers")
                 if isinstance(consumers, StreamReader) and not leader.ended:
                     consumers.on_leading(leader)

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from fdn.errors import Error, NotFound, Overloaded, Unreachable
+from fdn.errors import Error, NotFound, NotLeader, Overloaded, Unreachable
 from fdn.scopes.background import cancel, start_task
 from fdn.services.log.long_polls import LONG_POLL_S
 from fdn.services.log.records import StoredEvent, includes, overlap
@@ -101,16 +101,17 @@ class GroupCoordinator:
         self._warned_at: dict[str, float] = {}
         # the sequence number and wall time of the oldest unfinished event
         self._oldest_event: tuple[int, float] | None = None
-        self._are_dead_letters_full = self._is_closed = False
+        self._are_dead_letters_full = self._is_closed = self._is_removed = False
         self._heartbeat_timer: asyncio.TimerHandle | None = None
         self._backoff_timer: asyncio.TimerHandle | None = None
         self._serving: asyncio.Task[None] | None = None
         tail.add(self)
         self._on_heartbeat()
 
-    def close(self) -> None:
-        """End all activity, because the leadership has ended or the group is removed."""
+    def close(self, *, is_removed: bool = False) -> None:
+        """End all activity, because the leadership has ended, the node stops, or the group is removed."""
         self._is_closed = True
+        self._is_removed = is_removed
         self._tail.discard(self)
         cancel(self._heartbeat_timer, self._backoff_timer, self._serving)
         for consumer in list(self._waiting):
@@ -530,9 +531,10 @@ class GroupCoordinator:
         return self._store.save(self.name, self.group, self._loop.time())
 
     def _check_open(self) -> None:
-        # A coordinator that is closed while its leadership lasts belongs to a removed group.
-        if self._is_closed and not self._leader.ended:
-            raise NotFound(f"group {self.name} of stream {self._leader.name} was removed")
+        if self._is_removed:
+            raise NotFound(f"{self._label} was removed")
+        if self._is_closed:
+            raise NotLeader(f"this node has stopped coordinating {self._label}")
 
     def _warn(self, what: str, cause: str) -> None:
         """Log and journal a warning, at most once per `_WARNING_INTERVAL_S` for each `what`."""

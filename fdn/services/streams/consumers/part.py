@@ -74,6 +74,7 @@ class ConsumersPart(Part):
         # the subscriptions that have stopped with an error, by group
         self._failed: dict[str, DurableSubscription[Any]] = {}
         self._stopped = 0
+        self._is_closed = False
 
     async def declare(self, declarations: Sequence[DeclaredSubscription]) -> tuple[()]:
         """Add the apps' subscriptions. Each starts when the node is ready, and waits for its stream."""
@@ -136,6 +137,7 @@ class ConsumersPart(Part):
         await asyncio.gather(*(each._abort() for each in self._subscriptions))
 
     async def close(self) -> None:
+        self._is_closed = True
         for groups in self._groups_by_leader.values():
             groups.close()
         await asyncio.gather(*(each._abort(leave_s=0.0) for each in self._subscriptions))
@@ -189,7 +191,7 @@ class ConsumersPart(Part):
 
     def on_leading(self, leader: "StreamLeader") -> StreamGroups:
         """Return the groups of a stream that this node leads. The first call restores them."""
-        if leader.ended:
+        if leader.ended or self._is_closed:  # the streams close after this part
             raise NotLeader(f"this node has stopped leading stream {leader.name}")
         if leader not in self._groups_by_leader:
             self._groups_by_leader[leader] = StreamGroups(leader, self.kernel)

@@ -96,7 +96,7 @@ class StreamGroups:
 
     @responds_to(DeleteGroup)
     async def _delete(self, query: DeleteGroup) -> None:
-        self._coordinator(query.group).close()
+        self._coordinator(query.group).close(is_removed=True)
         del self.coordinators[query.group]
         self._store_reply(query.order, None)
         await asyncio.shield(self._store.delete(query.group))
