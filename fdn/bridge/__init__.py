@@ -12,6 +12,8 @@ leases and keys, and a flooded or blocked socket delays no other socket's connec
 - `fdn.bridge.bridge_end` is the base of typed sockets and tunnels: counters, tasks and waits.
 - `fdn.bridge.tunnel` passes connections byte for byte.
 - `fdn.bridge.sockets` runs one typed socket, with `fdn.bridge.connections` and `fdn.bridge.large_messages`.
+- `fdn.bridge.relay` keeps a closing program's last bytes from libzmq's discards, with `fdn.bridge.listeners`.
+- `fdn.bridge.goodbyes` waits at a stop until the programs have the bridge's last bytes.
 - `fdn.bridge.callers` serves REQ and DEALER programs, and `fdn.bridge.state_requests` their `fdn.*` requests.
 - `fdn.bridge.repliers` serves REP and ROUTER programs, with `fdn.bridge.replier_shedding` and
   `fdn.bridge.request_connections`.

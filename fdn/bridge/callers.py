@@ -15,6 +15,9 @@ A request passes four steps, and each counter that one step raises is lowered by
 4. `_send_replies` frees the slot and the read-ahead bytes, once the earlier replies of its envelope are sent.
 
 With `concurrency=1`, each program's requests run one at a time, even the lock and barrier requests that take no slot.
+
+A REQ whose request is lost waits for ever. So a stopping bridge holds the replies back until no request is open, and
+sends them with the end of the connections. Each REQ then keeps its next request for the next bridge.
 """
 
 import asyncio
@@ -87,6 +90,9 @@ class _Callers:
         # The requests whose replies are unsent, by envelope.
         self._open = collections.defaultdict[tuple[bytes, ...], collections.deque[_Request]](collections.deque)
         self._replied: set[tuple[bytes, ...]] = set()  # the envelopes that have new replies
+        # The replies that a stopping bridge holds back, and their bytes. None once the bridge holds no more.
+        self._held: list[_Request] | None = []
+        self._held_bytes = 0
         socket.on_capacity = self._start_waiting
 
     async def run(self) -> None:
@@ -95,7 +101,7 @@ class _Callers:
         # With heartbeats, the bridge refuses surplus requests, because a pause in reading would end the connection.
         pauses_at = _AHEAD_BYTES_MAX * (4 if socket.options.heartbeat else 1)
         try:
-            async for frames in socket.messages():
+            async for frames in socket.messages(lambda: self._open):
                 socket.received += 1
                 # The envelope is the routing id, and all frames up to an empty frame that a body follows.
                 start = frames.index(b"") + 1 if has_envelopes and b"" in frames[:-1] else 1
@@ -117,8 +123,9 @@ class _Callers:
                 else:
                     self._admit(request)
                     await socket.until(lambda: self._ahead_bytes < pauses_at, outlasts_stop=True)
-            await socket.until(lambda: not self._waiting, outlasts_stop=True)
         finally:
+            socket.cork()
+            self._release_held()
             for request in itertools.chain.from_iterable(self._waiting.values()):
                 self._refuse(request, Cancelled(STOPPING))
             self._waiting.clear()
@@ -263,25 +270,46 @@ class _Callers:
             envelope = self._replied.pop()
             requests = self._open[envelope]
             # Stop at the first unfinished request, so that the replies of one envelope stay in order.
-            while requests and (reply := requests[0].reply):
+            while requests and requests[0].reply:
                 request = requests.popleft()
-                send_errno = socket.send([*envelope, *reply])
-                if send_errno == errno.EHOSTUNREACH:
-                    socket.drop("the caller has left before its reply")
-                    self._state.on_gone(envelope[0])
-                elif send_errno:
-                    socket.drop("the caller does not read its replies; read them, or raise limit=")
-                elif request.is_refused:
-                    socket.refused += 1
+                if socket.is_stopping and self._held is not None:
+                    self._hold(self._held, request)
                 else:
-                    socket.queued += 1
+                    self._send_reply(request)
                 self._free_slots += request.needs_slot
                 self._ahead_bytes -= request.ahead_bytes
             if not requests:
                 del self._open[envelope]
-        if was_ahead:
+        if was_ahead or socket.is_stopping:
             self._start_waiting()
             socket.changed.set()
+
+    def _send_reply(self, request: _Request) -> None:
+        socket = self._socket
+        send_errno = socket.send([*request.envelope, *(request.reply or ())])
+        if send_errno == errno.EHOSTUNREACH:
+            socket.drop("the caller has left before its reply")
+            self._state.on_gone(request.envelope[0])
+        elif send_errno:
+            socket.drop("the caller does not read its replies; read them, or raise limit=")
+        elif request.is_refused:
+            socket.refused += 1
+        else:
+            socket.queued += 1
+
+    def _hold(self, held: list[_Request], request: _Request) -> None:
+        """Hold a reply back. Callers that send without waiting for replies end that, before ZeroMQ's queue is full."""
+        held.append(request)
+        self._held_bytes += sum(map(len, request.reply or ()))
+        if 2 * len(held) >= self._socket.options.limit or self._held_bytes >= self._socket.queue_bytes_max:
+            self._socket.stop_reading()
+            self._release_held()
+
+    def _release_held(self) -> None:
+        held = self._held or ()
+        self._held = None
+        for request in held:
+            self._send_reply(request)
 
 
 def _is_unserved(error: Error) -> bool:

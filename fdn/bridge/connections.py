@@ -10,25 +10,25 @@ It works around two gaps of libzmq:
 
 import asyncio
 import contextlib
-import fcntl
 import os
 import select
 import socket
 import sys
-import termios
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 import zmq
 
 from fdn.bridge.bridge_end import BridgeEnd
+from fdn.bridge.goodbyes import unsent_bytes
 from fdn.transports.channel import Channel
 from fdn.transports.zmq.monitor import Monitor
 from fdn.transports.zmq.reactor import Reactor
 from fdn.values.backoff import Backoff
 
-__all__ = ("IoBarrier", "ProgramConnections", "SendState", "borrowed")
+__all__ = ("BROKEN_PROTOCOL", "IoBarrier", "ProgramConnections", "SendState", "borrowed")
 
+BROKEN_PROTOCOL: Final = "%s broke the protocol, as with a frame above 64 MiB; the bridge dials again"
 # an older connection counts as past its handshake, even if libzmq reports none, as for ZMTP 2.0
 _HANDSHAKE_S: Final = 5.0
 _HANDSHAKE_EVENT_WAIT_S: Final = 0.5  # the wait for other connections' handshake events, which name no descriptor
@@ -86,6 +86,7 @@ class ProgramConnections(dict[int, float]):
 
     Args:
         refresh: Called after each operation on `watched`, because an operation may consume its descriptor's edge.
+        dials: Whether `watched` itself connects to the programs.
 
     Attributes:
         dialled: With `connect=`, the address of each connection.
@@ -93,7 +94,13 @@ class ProgramConnections(dict[int, float]):
     """
 
     def __init__(
-        self, end: BridgeEnd, watched: "zmq.Socket[bytes]", reactor: Reactor, refresh: Callable[[], None]
+        self,
+        end: BridgeEnd,
+        watched: "zmq.Socket[bytes]",
+        reactor: Reactor,
+        refresh: Callable[[], None],
+        *,
+        dials: bool,
     ) -> None:
         super().__init__()
         self.on_disconnect: list[Callable[[int, float], None]] = []
@@ -101,6 +108,7 @@ class ProgramConnections(dict[int, float]):
         self._end = end
         self._watched = watched
         self._refresh = refresh
+        self._dials = dials
         self._admitted = 0  # the number of connections that have finished their handshake
         self._suspected = 0  # the number of ended connections that seem to have failed their handshake
         self._cause = ""
@@ -127,8 +135,7 @@ class ProgramConnections(dict[int, float]):
         found = {}
         for descriptor in self:
             with contextlib.suppress(OSError), borrowed(descriptor) as connection:
-                # TIOCOUTQ gives the bytes still in the kernel's send queue: unread for ipc, unacknowledged for TCP.
-                unread = int.from_bytes(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+                unread = unsent_bytes(connection)
                 if connection.family == socket.AF_UNIX:
                     found[descriptor] = SendState(True, not unread, unread)
                 else:
@@ -208,7 +215,7 @@ class ProgramConnections(dict[int, float]):
 
     def _dialled(self) -> set[str]:
         """Return the dialled address of the present event. libzmq may have replaced a host name in the event."""
-        if self._end.options.binds:
+        if not self._dials:
             return set()
         reported = self._monitor.endpoint.decode(errors="replace")
         if reported in self._end.addresses:
@@ -228,7 +235,7 @@ class ProgramConnections(dict[int, float]):
             )
         else:
             if not has_failed_handshake:
-                self._end.warn("%s broke the protocol, as with a frame above 64 MiB; the bridge dials again", address)
+                self._end.warn(BROKEN_PROTOCOL, address)
             with contextlib.suppress(zmq.ZMQError):
                 self._watched.disconnect(address)
             self._watched.connect(address)

@@ -7,7 +7,7 @@ certificate. No error quotes a line, because the line may hold a secret.
 import logging
 import re
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -26,7 +26,11 @@ _PUBLIC: Final = "public-key"
 
 
 class ProgramKeys:
-    """The socket's key pair, and the keys of the programs. It implements `fdn.transports.keys.Keys`."""
+    """The socket's key pair, and the keys of the programs. It implements `fdn.transports.keys.Keys`.
+
+    Attributes:
+        find_host: Returns the host of a refused program, where libzmq does not see it.
+    """
 
     def __init__(self, secret: Path, programs: Path) -> None:
         self.secret = read_keys(secret, _SECRET)[0]
@@ -34,6 +38,7 @@ class ProgramKeys:
             raise ConfigError(f"{secret} is not safe: other users can read it", hint=f"run chmod 600 {secret}")
         self.public: bytes = z85.decode(zmq.curve_public(z85.encode(self.secret)))
         self._programs = read_keys(programs)
+        self.find_host: Callable[[], str] = str
 
     def refusal(self, key: bytes) -> str:
         """Return why a program with this key may not connect, or an empty string."""
@@ -45,7 +50,7 @@ class ProgramKeys:
 
     def on_refused(self, endpoint: str, who: str, reason: str) -> None:
         """Log a refused program."""
-        _log.warning("refused a program at %s: %s", who, reason)
+        _log.warning("refused a program at %s: %s", self.find_host() or who, reason)
 
 
 def read_keys(path: Path, field: str = _PUBLIC) -> list[bytes]:

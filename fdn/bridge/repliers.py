@@ -112,7 +112,7 @@ class _Repliers:
 
     async def read(self) -> None:
         """Hand each reply to its request."""
-        async for frames in self._socket.messages(outlasts_stop=True):
+        async for frames in self._socket.messages(lambda: True):
             if self._envelope == "id":
                 self._on_reply(frames.pop(0), frames)
             else:
@@ -217,7 +217,7 @@ class _Repliers:
                 self._socket.loop.call_later(_GRACE_S, self._fail, number, "has disconnected before the reply")
                 # a late reply would be matched with the next request
                 if self._envelope != "id" and not self._is_router:
-                    self._socket.loop.call_soon(self._socket.connections.disconnect_all)
+                    self._socket.loop.call_soon(self._socket.disconnect_all)
 
     def _check_timeouts(self) -> None:
         loop = self._socket.loop
@@ -238,7 +238,7 @@ class _Repliers:
         if self._replied_at <= self._open[number].sent_at:
             _log.warning("%s: the program %s, and is disconnected", self._socket, reason)
             self._replied_at = self._socket.loop.time()  # the other open requests must not disconnect it again
-            self._socket.connections.disconnect_all()
+            self._socket.disconnect_all()
         self._socket.loop.call_later(_GRACE_S, self._fail, number, reason)
 
     def _fail(self, number: bytes, reason: str) -> None:

@@ -12,8 +12,10 @@ connection is *congested*, which means that its kernel buffer is full.
 The caller of `send` raises `queued`, and this module moves each such message to a final counter of `BridgeEnd`:
 
 - To `sent`, if the message has been queued for `_SETTLE_S`, and `_settle` finds no congested connection.
-- To `unknown`, with all queued messages, if a congested connection ends, `send_lossily` has skipped a SUB, or the
-  socket closes.
+- To `unknown`, with all queued messages, if a congested connection ends, or `send_lossily` has skipped a SUB.
+- At the close, to `sent` if every program confirms its last bytes (`fdn.bridge.goodbyes`), and otherwise to `unknown`.
+
+Where libzmq could discard a closing program's last messages, `fdn.bridge.relay` owns the programs' connections.
 """
 
 import asyncio
@@ -21,6 +23,8 @@ import collections
 import contextlib
 import errno
 import functools
+import os
+import socket
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, Final, TypeAlias, cast
 
@@ -30,10 +34,13 @@ from zmq.utils import z85
 
 from fdn.bridge.bodies import BODIES, MESSAGE_BYTES_MAX, MessageParts, Oversized
 from fdn.bridge.bridge_end import STOPPING, BridgeEnd, is_taken, unusable
-from fdn.bridge.connections import IoBarrier, ProgramConnections
+from fdn.bridge.connections import IoBarrier, ProgramConnections, borrowed
 from fdn.bridge.curve import ProgramKeys
+from fdn.bridge.goodbyes import POLL_S, Goodbyes, cork
 from fdn.bridge.large_messages import FRAME_BYTES, LARGE_BYTES, FrameReleases, ReadAhead
 from fdn.bridge.options import BridgeOptions
+from fdn.bridge.relay import Relay
+from fdn.scopes.background import cancel_all, start_task
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.limits import Limits
 from fdn.transports.zmq.reactor import Reactor
@@ -43,6 +50,8 @@ __all__ = ("BridgeSocket",)
 
 _BATCH_MAX: Final = 256  # messages before other sockets get a turn
 _SETTLE_S: Final = 0.05  # the time in which ZeroMQ's thread writes its queue to an uncongested connection
+_LINGER_S: Final = 1.0  # the least time in which a closing socket writes its queue, and counts its unread messages
+_SILENT_S: Final = 0.5  # a stopping bridge waits this long for the next bytes of a program that does not close
 _ENVELOPE_BYTES_MAX: Final = 1024  # the bytes that an oversized message keeps of each frame
 _COPIED_BYTES_MAX: Final = 4096  # the bytes of a message that are copied before its size is known
 _DURABLE_HWM: Final = 64  # so that one stalled PULL holds only a part of the unacknowledged events
@@ -58,6 +67,7 @@ _REFILL_S: Final = 0.001  # the time in which ZeroMQ's thread refills its queue
 # Values of `options.kind`: the programs that send requests, and all programs that send unprompted.
 _CALLERS: Final = ("req", "dealer")
 _SENDERS: Final = (*_CALLERS, "pub", "push")
+_REPLIERS: Final = ("serve", "work")  # the values of `options.use` for a REP or ROUTER
 _ALL_PROGRAMS: Final = b""  # stands in for a routing id
 # Plain numbers, because operations on pyzmq's enums cost more than a send.
 _NOW: Final = int(zmq.DONTWAIT)
@@ -66,7 +76,7 @@ _EVENTS: Final = int(zmq.EVENTS)
 _READABLE: Final = int(zmq.POLLIN)
 _WRITABLE: Final = int(zmq.POLLOUT)
 _COMMON: Final = {
-    zmq.LINGER: 1000,
+    zmq.LINGER: 0,
     zmq.MAXMSGSIZE: MESSAGE_BYTES_MAX,
     zmq.TCP_KEEPALIVE: 1,
     zmq.TCP_KEEPALIVE_IDLE: 5,
@@ -116,12 +126,8 @@ class BridgeSocket(BridgeEnd):
         # `_is_stale`: a send may have consumed the edge, and a `_refresh` is scheduled. `_is_lossy`: `send_lossily` has
         # skipped a SUB, so the queued messages will count as unknown.
         self.is_writable = self._is_readable = self._is_stale = self._is_lossy = False
-        # libzmq discards the unread bytes of a closed ipc connection, so a low high-water mark would lose the last
-        # messages.
-        has_ipc = any(it.scheme == "ipc" for it in options.endpoints)
         waits_like = "push" if options.kind == "pub" and options.durable else options.kind
-        wanted_hwm = options.limit if has_ipc else _RECEIVING_HWMS.get(waits_like, options.limit)
-        self.receiving_hwm = min(wanted_hwm, options.limit)
+        self.receiving_hwm = min(_RECEIVING_HWMS.get(waits_like, options.limit), options.limit)
         self._is_busy = False  # whether the consumer of `messages` is working on a message
         self._read_ahead_timer: asyncio.TimerHandle | None = None
         self.overfull: set[bytes] = set()
@@ -136,10 +142,17 @@ class BridgeSocket(BridgeEnd):
         self._congested: set[int] = set()
         self._aged = 0  # the part of `queued` that is older than `_SETTLE_S` at the next check
         self._settling: asyncio.TimerHandle | None = None
+        self._ends_at = 0.0  # the end of a stop's grace period
+        self._unread = 0  # the messages that a stop has discarded
+        self._goodbyes = Goodbyes()
 
         # one context for each socket, because a context has one ZAP handler, and so one list of keys
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        stack.callback(self._context.term)
+        self._relay: Relay | None = None
+        self._last_connections: list[socket.socket] = []  # copies of libzmq's descriptors, which outlive its close
+        relay_stack = contextlib.AsyncExitStack()
+        stack.push_async_exit(relay_stack)
+        stack.push_async_callback(self._terminate)
         reactor = Reactor(self.loop, Limits())
         programs = options.keys or options.server
         self._keys = ProgramKeys(options.secret, programs) if options.secret and programs else None
@@ -153,10 +166,17 @@ class BridgeSocket(BridgeEnd):
         self._send: Callable[[Any, int], object] = functools.partial(zmq.backend.Socket.send, self._socket)
         self._recv = self._socket.recv
         self._ahead = ReadAhead(self._recv)
-        self.connections = ProgramConnections(self, self._socket, reactor, self._refresh)
+        dials = not options.binds and not _needs_relay(options)
+        self.connections = ProgramConnections(self, self._socket, reactor, self._refresh, dials=dials)
         self.connections.on_disconnect.append(self._on_disconnect)
         stack.callback(self.connections.close)
-        self.addresses = [*map(self._open, options.endpoints)]
+        if _needs_relay(options):
+            self._relay = Relay(self, self._socket, relay_stack)
+            self.addresses = self._relay.addresses
+            if self._keys:
+                self._keys.find_host = self._relay.newest_hosts
+        else:
+            self.addresses = [*map(self._open, options.endpoints)]
         self.loop.add_reader(self._socket.fileno(), self._refresh)
         stack.callback(self._close)
         self._refresh()
@@ -196,12 +216,12 @@ class BridgeSocket(BridgeEnd):
 
     # -- messages
 
-    async def messages(self, *, outlasts_stop: bool = False) -> AsyncIterator[MessageParts]:
-        """Yield the programs' messages, until the bridge stops and no message waits."""
+    async def messages(self, is_busy: Callable[[], object] = bool) -> AsyncIterator[MessageParts]:
+        """Yield the programs' messages. After a stop, end when no message is under way, and `is_busy` returns false."""
         ahead = self._ahead
         # ZeroMQ holds fewer messages than `limit` promises, so the read-ahead buffer holds the rest.
         reads_ahead = self.receiving_hwm < self.options.limit
-        while self._is_readable or outlasts_stop or not self.is_stopping:
+        while self._is_readable or not self.is_stopping or is_busy() or self._expects_input():
             if not self._is_readable:
                 self.changed.clear()
                 await self.changed.wait()
@@ -216,6 +236,19 @@ class BridgeSocket(BridgeEnd):
                 await asyncio.sleep(0)
             self._is_busy = False
             self._refresh()
+
+    def _expects_input(self) -> bool:
+        """Return whether a stopping bridge may still get a message from the relay."""
+        if self._relay is None:
+            return False
+        if self.options.kind in _CALLERS:
+            is_expected = bool(self._relay) and self._relay.quiet_s() < POLL_S
+            if not is_expected:
+                self._relay.stop_reading()
+        else:  # libzmq ends each connection after its last message
+            is_expected = bool(self._relay)
+        self._refresh()
+        return is_expected or self._is_readable
 
     def _read_ahead(self) -> None:
         """Move messages from ZeroMQ's queue to the read-ahead buffer while the consumer of `messages` is busy."""
@@ -270,7 +303,7 @@ class BridgeSocket(BridgeEnd):
     def send(self, frames: MessageParts) -> int:
         """Queue a message. Return 0, `EAGAIN` for a full queue, or `EHOSTUNREACH` for a caller that is gone."""
         # Large requests to a `serve` or `work` program skip the byte accounting, because `concurrency` bounds them.
-        if (size := sum(map(len, frames))) > LARGE_BYTES and self.options.use not in ("serve", "work"):
+        if (size := sum(map(len, frames))) > LARGE_BYTES and self.options.use not in _REPLIERS:
             return self._send_large(frames, size)
         return self._queue(frames)
 
@@ -330,6 +363,10 @@ class BridgeSocket(BridgeEnd):
         self._socket.set(zmq.XPUB_NODROP, 1)
         self._is_lossy = True
 
+    def disconnect_all(self) -> None:
+        """End all connections. The programs connect again, but a frozen program finishes no handshake."""
+        (self.connections if self._relay is None else self._relay).disconnect_all()
+
     def source(self) -> int | None:
         """Return the descriptor of the last message's connection, or None if ZeroMQ does not report it."""
         self.connections.catch_up()  # an earlier connection may have had this descriptor
@@ -345,18 +382,77 @@ class BridgeSocket(BridgeEnd):
         except zmq.ZMQError:
             return ""
 
+    # -- the stop
+
     async def stop(self, grace_s: float) -> None:
-        """Let the tasks finish and ZeroMQ's queue drain, within `grace_s`."""
-        ends_at = self.loop.time() + grace_s
-        await super().stop(grace_s)
+        """Take the messages that are under way, and let the tasks finish and ZeroMQ's queue drain, within `grace_s`."""
+        self._ends_at = self.loop.time() + grace_s
+        is_sender = self.options.kind in _SENDERS
+        ending = start_task(self._end_input(self._relay, grace_s)) if self._relay is not None and is_sender else None
+        try:
+            await super().stop(grace_s)
+            if is_sender:
+                await self._drop_unread()
+        finally:
+            if ending:
+                await cancel_all(ending)
         if self.options.kind == "pull" and self.options.durable:  # ZeroMQ may hold acknowledged events
             self.connections.catch_up()
             for descriptor in self.connections:
                 self.connections.set_send_buffer(descriptor, _LAST_BUFFER_BYTES)
-        # Even after the grace period, leave `_settle` the time to count the last queued messages as sent.
-        ends_at = max(ends_at, self.loop.time() + 3 * _SETTLE_S)
-        while self.queued and self.loop.time() < ends_at:  # noqa: ASYNC110  # ZeroMQ has no signal for an empty queue
-            await asyncio.sleep(_SETTLE_S / 5)
+        # A caller's last replies must leave together with the end of file.
+        while self.queued and self.loop.time() < self._ends_at and self.options.kind not in _CALLERS:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
+
+    def stop_reading(self) -> None:
+        """Let a stopping bridge take no further bytes from the callers, where the relay can hold them back."""
+        if self._relay is not None:
+            self._relay.stop_reading()
+
+    def cork(self) -> None:
+        """Delay the next messages until the close, so that a REQ learns of the close before it sends again."""
+        if self._relay is not None:
+            self._relay.cork(self._goodbyes.add)
+            return
+        self.connections.catch_up()
+        for descriptor in self.connections:
+            with contextlib.suppress(OSError), borrowed(descriptor) as connection:
+                cork(connection)
+
+    async def _end_input(self, relay: Relay, grace_s: float) -> None:
+        """Bring the programs' messages to an end. Callers keep their connections for the replies."""
+        relay.stop_connecting()
+        is_caller = self.options.kind in _CALLERS
+        if not is_caller:
+            relay.hang_up()
+        while True:
+            await asyncio.sleep(POLL_S)
+            self.changed.set()  # `_expects_input` has no signal
+            if is_caller and self.loop.time() >= self._ends_at - grace_s / 2:
+                relay.stop_reading()
+            elif not is_caller and relay.quiet_s() >= min(_SILENT_S, grace_s / 2):
+                relay.end_input()
+
+    async def _drop_unread(self) -> None:
+        """Count the messages that the grace period has left. The time limit ends that even if a program goes on."""
+        if self.options.kind in _CALLERS:
+            self.stop_reading()
+        ends_at = self.loop.time() + _LINGER_S
+        self._refresh()
+        while self._is_readable or self._expects_input():
+            if self.loop.time() >= ends_at:
+                self.warn("further messages are lost, because the programs have kept sending during the stop")
+                break
+            self._discard(_BATCH_MAX)
+            await asyncio.sleep(0)
+
+    def _discard(self, count_max: int) -> None:
+        """Read messages only to count them."""
+        for _ in range(count_max):
+            if self.receive(self._ahead.recv if self._ahead.frames else self._recv) is None:
+                break
+            self._unread += 1
+        self._refresh()
 
     # -- the state
 
@@ -411,17 +507,50 @@ class BridgeSocket(BridgeEnd):
         self._is_lossy = False
 
     def _close(self) -> None:
+        if self.options.kind in _SENDERS:
+            self._discard(len(self._ahead.frames) + self.options.limit * (len(self.connections) + 1))
+            self.received += self._unread
+            self.drop(STOPPING, self._unread)
         self.loop.remove_reader(self._socket.fileno())
         for timer in (self._settling, self._read_ahead_timer):
             if timer:
                 timer.cancel()
-        self._count_queue_unknown(f"{STOPPING} while ZeroMQ's queue held messages")
-        if self.options.kind in _SENDERS:
-            unread = sum(not frame.more for frame in self._ahead.frames)
-            # Count the unread messages as dropped. The bound ends the loop even if a program keeps sending.
-            unread_max = unread + self.options.limit * (len(self.connections) + 1)
-            while unread < unread_max and self.receive(self._recv):
-                unread += 1
-            self.received += unread
-            self.drop(STOPPING, unread)
+        self._ends_at = max(self._ends_at, self.loop.time() + _LINGER_S * bool(self.queued))
+        self._socket.set(zmq.LINGER, 1 + int(1000 * max(0.0, self._ends_at - self.loop.time())))
+        self.connections.catch_up()
+        # A REP or ROUTER has confirmed each request by its reply.
+        for descriptor in self.connections if self._relay is None and self.options.use not in _REPLIERS else ():
+            with contextlib.suppress(OSError):
+                self._last_connections.append(socket.socket(fileno=os.dup(descriptor)))
+
+    async def _terminate(self) -> None:
+        """Let the closed socket write its queue, wait for the programs' confirmations, and count the last messages."""
+        await asyncio.to_thread(self._context.term)
+        for connection in self._last_connections:
+            self._goodbyes.add(connection)
+        while self._relay and self.loop.time() < self._ends_at:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
+        is_written = self.loop.time() < self._ends_at
+        is_confirmed = await self._goodbyes.confirm(self._ends_at)
+        if is_written and is_confirmed and not self._is_lossy:
+            self.sent += self.queued
+            self.queued = 0
+        elif self.queued:
+            self._count_queue_unknown(f"{STOPPING} before a program took them")
+        elif not is_confirmed and not self.options.durable:
+            self.warn("the last messages may be lost: %s before a program took them", STOPPING)
+        if self._goodbyes.has_unread_input and self.options.kind in _CALLERS:
+            self.warn("requests that arrived during the stop may be lost, unread")
         self.drops.flush()
+
+
+def _needs_relay(options: BridgeOptions) -> bool:
+    """Return whether libzmq could discard messages of the socket's programs.
+
+    A REQ has one open request, which fills no queue. So a TCP listener for REQs spares their round trips the relay.
+    """
+    if options.kind == "req":
+        return not options.binds or any(it.scheme == "ipc" for it in options.endpoints)
+    if options.use in _REPLIERS:  # without ids, a dialled ROUTER gets each request on a connection of its own
+        return not options.binds and (options.envelope or options.kind) in ("id", "rep")
+    return options.kind in _SENDERS

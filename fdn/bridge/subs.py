@@ -15,8 +15,10 @@ from fdn.bridge.bodies import MessageParts, frames_of, pattern_of
 from fdn.bridge.bridge_end import STOPPING
 from fdn.bridge.sockets import BridgeSocket
 from fdn.client.client import Client
+from fdn.client.streams import ClientSubscription
 from fdn.errors import Error
 from fdn.messages.subject_matching import PatternTrie
+from fdn.scopes.background import start_task
 
 __all__ = ("SLOW", "feed_subs", "take_event")
 
@@ -65,6 +67,7 @@ class _Subs:
         self._ages: dict[str, int] = {}
         self._open = PatternTrie[tuple[int, str]]()  # the items of `_ages`, age first
         self._numbers = itertools.count()
+        self._stopped = asyncio.Event()
 
     async def run(self) -> None:
         socket = self._socket
@@ -77,8 +80,7 @@ class _Subs:
                 self._add(pattern, prefix)
             elif change == _UNSUBSCRIBE and pattern in self._prefixes:
                 self._remove(pattern, prefix)
-        for task in self._feeds.values():
-            task.cancel()
+        self._stopped.set()
 
     def _add(self, pattern: str, prefix: bytes) -> None:
         socket = self._socket
@@ -116,6 +118,7 @@ class _Subs:
             _log.info("%s has subscribed to %s", socket, pattern)
             age = self._ages[pattern] = next(self._numbers)
             self._open.add(pattern, (age, pattern))
+            draining = start_task(self._drain_at_stop(events))
             try:
                 async for event in events:
                     # An older subscription matches this event too, and forwards it.
@@ -129,14 +132,24 @@ class _Subs:
                         else:
                             socket.queued += 1
             finally:
-                # A newer feed may have taken this pattern since this one was cancelled.
-                if self._ages.get(pattern) == age:
+                draining.cancel()
+                # A newer feed may have taken this pattern since this one was cancelled. At a stop, the younger feeds
+                # must go on skipping the events that this one has forwarded.
+                if self._ages.get(pattern) == age and not socket.is_stopping:
                     self._forget(pattern)
                 if socket.is_stopping:
                     socket.received += events.pending
                     socket.drop(STOPPING, events.pending)
 
-    async def _send_to_full(self, frames: MessageParts, events: Any) -> None:
+    async def _drain_at_stop(self, events: ClientSubscription) -> None:
+        """End a subscription when the bridge stops. Its feed then forwards the events that were under way."""
+        await self._stopped.wait()
+        try:
+            await events.drain()
+        except Error as error:
+            self._socket.warn("an unknown number of events was missed at the stop: %s", error)
+
+    async def _send_to_full(self, frames: MessageParts, events: ClientSubscription) -> None:
         """Retry an event for a full SUB briefly. Then send it only to the SUBs that are not full."""
         socket = self._socket
         try:

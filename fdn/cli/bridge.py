@@ -1,7 +1,9 @@
 """`fdn bridge`: links programs with plain ZeroMQ sockets to the cluster."""
 
 import asyncio
+import contextlib
 import functools
+import resource
 import signal
 from collections.abc import Sequence
 from pathlib import Path
@@ -20,6 +22,7 @@ from fdn.errors import ConfigError
 
 __all__ = ("command",)
 
+_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _socket_option = functools.partial(click.option, multiple=True, metavar="SOCKET")
 
 
@@ -69,6 +72,9 @@ def command(
                 f"every host that reaches {exposed[0]} could act with the bridge's permissions",
                 hint=f"bind 127.0.0.1,{curve} or pass --insecure",
             )
+    # A relayed connection takes three descriptors.
+    with contextlib.suppress(ValueError, OSError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     _report(invocation, asyncio.run(_run(invocation, socket_options, key_file)))
 
 
@@ -96,13 +102,14 @@ async def _run(invocation: Invocation, socket_options: list[BridgeOptions], key_
     stopped: asyncio.Future[None] = loop.create_future()
 
     def on_signal(number: int) -> None:
-        if stopped.done():  # the second signal ends the process at once
-            signal.signal(number, signal.SIG_DFL)
+        for each in _STOP_SIGNALS:  # the second signal ends the process at once, also while the loop is busy
+            signal.signal(each, signal.SIG_DFL)
+        if stopped.done():
             signal.raise_signal(number)
         stopped.set_result(None)
 
     def on_ready(sockets: list[BridgeEnd]) -> None:
-        for number in (signal.SIGINT, signal.SIGTERM):
+        for number in _STOP_SIGNALS:
             loop.add_signal_handler(number, on_signal, number)
         for socket in sockets:
             key = socket.public_key and f" with the public key {socket.public_key}"

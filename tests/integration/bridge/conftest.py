@@ -47,3 +47,14 @@ def link(client, context, caplog):
 @pytest.fixture
 def logged(caplog):
     return lambda text, count=1: eventually(text, lambda: caplog.text.count(text) >= count, PATIENCE_S)
+
+
+@pytest.fixture
+def curve(tmp_path):
+    """Return the options of a bridge's socket, and those of its programs."""
+    own, program = zmq.curve_keypair(), zmq.curve_keypair()
+    (tmp_path / "secret").write_bytes(own[1])
+    (tmp_path / "secret").chmod(0o600)
+    (tmp_path / "keys").write_bytes(program[0])
+    options = {"curve_serverkey": own[0], "curve_publickey": program[0], "curve_secretkey": program[1]}
+    return f"secret={tmp_path}/secret keys={tmp_path}/keys", options

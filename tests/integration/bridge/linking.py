@@ -2,8 +2,10 @@
 
 import asyncio
 import concurrent.futures
+import contextlib
 import functools
 import queue
+import threading
 from typing import Any
 
 import zmq
@@ -73,6 +75,18 @@ class Link:
         self.begin_stop()
         self._pool.shutdown()
         self._running.result()
+
+
+@contextlib.contextmanager
+def busy(bridge):
+    """Block the bridge's loop."""
+    is_blocked, is_free = threading.Event(), threading.Event()
+    bridge.socket.loop.call_soon_threadsafe(lambda: is_blocked.set() or is_free.wait(PATIENCE_S))
+    assert is_blocked.wait(PATIENCE_S)
+    try:
+        yield
+    finally:
+        is_free.set()
 
 
 def ask(program, text):

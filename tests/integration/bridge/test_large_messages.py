@@ -1,9 +1,11 @@
 """The bridge's queues have limits in bytes, which lose no message of a sender that can wait."""
 
+import socket
+
 import pytest
 import zmq
 
-from fdn.bridge import sockets
+from fdn.bridge import relay, sockets
 from fdn.testing import eventually
 from tests.integration.bridge.linking import PATIENCE_S
 
@@ -16,6 +18,7 @@ def small_queues(monkeypatch):
     # Linux would grow a connection's buffers by itself, up to 32 MiB, which is 110 of these messages.
     monkeypatch.setitem(sockets._COMMON, zmq.RCVBUF, SIZE)
     monkeypatch.setitem(sockets._COMMON, zmq.SNDBUF, SIZE)
+    monkeypatch.setattr(relay, "tune", lambda it: it.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, SIZE))
 
 
 def numbered(count):

@@ -1,6 +1,8 @@
-"""A stopping bridge loses no durable event, and takes no message that it cannot forward."""
+"""A stopping bridge passes on every message that it has taken, or counts it."""
 
 import itertools
+import queue
+import re
 import socket
 
 import pytest
@@ -8,7 +10,7 @@ import zmq
 
 from fdn.hosting.processes.ports import free_port
 from fdn.testing import eventually
-from tests.integration.bridge.linking import PATIENCE_S
+from tests.integration.bridge.linking import PATIENCE_S, busy
 
 _numbers = itertools.count()
 
@@ -28,17 +30,6 @@ def stored(link):
         return events, f"subscribe=stored.{name} queue={name} durable"
 
     return store
-
-
-@pytest.fixture
-def curve(tmp_path):
-    """Return the options of a bridge's socket, and those of its programs."""
-    own, program = zmq.curve_keypair(), zmq.curve_keypair()
-    (tmp_path / "secret").write_bytes(own[1])
-    (tmp_path / "secret").chmod(0o600)
-    (tmp_path / "keys").write_bytes(program[0])
-    options = {"curve_serverkey": own[0], "curve_publickey": program[0], "curve_secretkey": program[1]}
-    return f"secret={tmp_path}/secret keys={tmp_path}/keys", options
 
 
 @pytest.mark.parametrize(
@@ -100,3 +91,107 @@ def test_a_socket_closes_while_another_still_finishes_its_work(link, logged):
     eventually("the PUSH's address is closed", is_closed, PATIENCE_S / 2)
     replier.send(b"done")
     assert caller.recv() == b"done"
+
+
+def numbered(count, size=100):
+    return [b"%d " % number + bytes(size) for number in range(count)]
+
+
+@pytest.fixture(params=["ipc", "tcp"])
+def address(request, tmp_path):
+    return f"ipc://{tmp_path}/s" if request.param == "ipc" else f"tcp://127.0.0.1:{free_port()}"
+
+
+def waiting_push(link, address, messages, grace_s):
+    """Return a bridge that has read the first of these messages, and whose kernel has the others."""
+    bridge = link(f"push bind={address} publish=parked timeout=inf limit=10", grace_s=grace_s)
+    with zmq.Context() as context, context.socket(zmq.PUSH) as pusher:
+        pusher.linger = PATIENCE_S * 1000
+        pusher.connect(address)
+        for message in messages:
+            pusher.send(message)
+    eventually("the bridge reads", lambda: bridge.socket.received, PATIENCE_S)
+    return bridge
+
+
+def test_a_stop_passes_on_the_backlog_of_a_push(link, address):
+    bridge = waiting_push(link, address, messages := numbered(700), PATIENCE_S)
+    bridge.begin_stop()
+    puller = link("pull subscribe=parked queue=q").program()
+    assert [puller.recv() for _ in messages] == messages
+    assert bridge.counts() == {"received": 700, "sent": 700}
+
+
+def test_a_stop_logs_the_exact_backlog_that_its_time_limit_leaves(link, address, caplog):
+    bridge = waiting_push(link, address, numbered(700), 0.1)
+    assert bridge.counts() == {"received": 700, "dropped": 700}
+    assert sum(map(int, re.findall(r"dropped (\d+) message\(s\) for 'push", caplog.text))) == 700
+
+
+def test_a_silent_connection_does_not_hold_a_stop_up(link):
+    bridge = link("push publish=silent", grace_s=10 * PATIENCE_S)
+    with socket.create_connection(("127.0.0.1", int(bridge.socket.address.rpartition(":")[2]))):
+        eventually("it is accepted", lambda: bridge.socket.connections, PATIENCE_S)
+        bridge.begin_stop()
+        bridge._running.result(PATIENCE_S)
+
+
+def test_busy_reqs_keep_their_next_requests_for_the_next_bridge(link, client):
+    line = f"req bind={free_port()} call=steady"
+    handled = queue.SimpleQueue()
+    with client.serve("steady", lambda it: handled.put(it) or it):
+        bridge = link(line, grace_s=PATIENCE_S)
+        callers = [bridge.program() for _ in range(4)]
+        for caller in callers:
+            caller.send(b"")
+        for _ in range(3):
+            for _ in range(20):
+                for caller in callers:
+                    assert caller.recv() == b""
+                    caller.send(b"")
+            bridge.begin_stop()
+            while not bridge._running.done():
+                for caller in zmq.select(callers, [], [], 0.01)[0]:
+                    assert caller.recv() == b""
+                    caller.send(b"")
+            assert bridge.counts().keys() == {"received", "sent"}
+            bridge = link(line, grace_s=PATIENCE_S)
+        assert [it.recv() for it in callers] == [b""] * 4
+
+
+def test_a_stop_answers_every_request_of_a_dealer(link, client, address):
+    with client.serve("echo", lambda it: it):
+        bridge = link(f"dealer bind={address} call=echo concurrency=2", grace_s=PATIENCE_S)
+        dealer = bridge.program()
+        for request in (requests := numbered(900)):
+            dealer.send(request)
+        eventually("all are read", lambda: bridge.socket.received == len(requests), PATIENCE_S)
+        bridge.begin_stop()
+        assert [dealer.recv() for _ in requests] == requests
+        assert bridge.counts() == {"received": 900, "sent": 900}
+
+
+@pytest.mark.parametrize("line", ["sub subscribe=flight topic=none", "pull subscribe=flight queue=q"])
+def test_a_stop_delivers_the_events_that_are_under_way(link, logged, client, address, line):
+    bridge = link(f"{line} bind={address} limit=5000", grace_s=PATIENCE_S)
+    reader = bridge.program(rcvhwm=1, **{"subscribe": b""} if line.startswith("sub") else {})
+    logged("has subscribed" if line.startswith("sub") else "has joined")
+    with busy(bridge):
+        for event in (events := numbered(3000)):
+            client.publish("flight", event)
+        client.flush()
+        bridge.begin_stop()
+    assert [reader.recv() for _ in events] == events
+    assert bridge.counts() == {"received": 3000, "sent": 3000}
+
+
+def test_a_stop_waits_until_an_ipc_program_has_read_its_last_events(link, logged, client, tmp_path):
+    bridge = link(f"pull bind=ipc://{tmp_path}/s subscribe=unhurried queue=q", grace_s=PATIENCE_S)
+    puller = bridge.program(rcvhwm=1)
+    logged("has joined")
+    for event in (events := numbered(20, 1000)):
+        client.publish("unhurried", event)
+    eventually("the kernel has all", lambda: bridge.socket.sent == len(events), PATIENCE_S)
+    bridge.begin_stop()
+    eventually("libzmq has closed", lambda: bridge.socket._context.closed, PATIENCE_S)
+    assert [puller.recv() for _ in events] == events
