@@ -16,7 +16,7 @@ Invariants:
 import contextlib
 import contextvars
 import functools
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable
 from typing import Final
 
 from fdn.client.client_operations import Steps
@@ -50,6 +50,7 @@ class ClaimCleanup:
         self._ended = Signal()
         self._is_over = False
         self._is_running = False  # whether a task or thread is making attempts
+        self._is_loop_ending = False  # whether `asyncio.run` waits for that task
 
     @staticmethod
     async def wait_for_pending(port: ClientPort, wanted: ClaimSpec, limit_s: float) -> float:
@@ -119,7 +120,10 @@ class ClaimCleanup:
         def goes_on(error: Error) -> bool:
             return port.may_recover(error) and not port.is_closed()
 
+        loop_end = self._wait_at_loop_end()
         try:
+            if not port.blocks:
+                await anext(loop_end)
             with contextlib.suppress(Error):
                 if not port.is_closed():
                     await with_retries(
@@ -130,6 +134,27 @@ class ClaimCleanup:
                     )
         finally:
             self._is_running = False
+            if not port.blocks and not self._is_loop_ending:
+                await loop_end.aclose()
+
+    async def _wait_at_loop_end(self) -> AsyncGenerator[None, None]:
+        """Give the running task time to finish when `asyncio.run` ends, and then cancel it.
+
+        `asyncio.run` cancels all tasks once, and a cancelled release starts its cleanup only afterwards. Last of all,
+        it closes the open generators, such as this one.
+        """
+        import asyncio
+
+        task = asyncio.current_task()
+        assert task is not None
+        try:
+            yield
+        finally:
+            if self._is_running and not task.done():
+                self._is_loop_ending = True
+                await asyncio.wait([task], timeout=_CLOSE_TIMEOUT_S)
+                task.cancel()
+                await asyncio.wait([task])
 
     def _wait_until_over(self, ends_at: float) -> Steps[bool]:
         if not self._is_over:

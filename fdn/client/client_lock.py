@@ -97,11 +97,12 @@ class Acquisition(ClientClaimService):
         # Nothing is left to release: no claim, a finished release, or a waiter whose lease has ended.
         if ticket is None or ticket._was_held is not None or (not ticket.token and ticket.lease.lease.is_over):
             return False
-        try:
-            if self._queue is not None and not done:
-                await self._queue._fail(Hold(ticket))
-        finally:
-            was_held = await ticket.release(done, timeout)
+        with ticket.ending():
+            try:
+                if self._queue is not None and not done:
+                    await self._queue._fail(Hold(ticket))
+            finally:
+                was_held = await ticket.release(done, timeout)
         return was_held
 
     def wait_lost_steps(self, timeout: Duration | None) -> Steps[bool]:

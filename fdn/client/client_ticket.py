@@ -15,6 +15,8 @@ The client ends a claim in one of three ways:
   the background with the first `done`. `release_in_background` starts that cleanup directly.
 - `withdraw` ends a wait. It uses a `ClaimCleanup` if the claim may exist, and otherwise only closes the session.
 - Closing the client runs `_abandon` for a claim that still waits for a queue item. `hand_over` then refuses the hold.
+
+`close` waits for a release or a withdrawal that has begun: see `EndingClaims`.
 """
 
 import contextlib
@@ -23,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fdn.client.claim_cleanup import ClaimCleanup
 from fdn.client.client_operations import Steps
+from fdn.client.ending_claims import EndingClaims
 from fdn.client.session_lease import ClientLease
 from fdn.coordination.job_queue.dead_letter_queue import CONFIRMS_ITEMS
 from fdn.coordination.locks.claim_ticket import ClaimSpec, ClaimTicket, InterruptibleSleep, lost_hold_error
@@ -67,6 +70,8 @@ class ClientTicket(ClaimTicket):
         self._has_delay = has_delay
         # Takes the last word of an `fdn.line.*` request, its retry safety, and optionally a timeout.
         self._send_request = functools.partial(service.send_request, kind=wanted.kind, name=wanted.name)
+        self._ending = service.port.cached_handle(EndingClaims, EndingClaims)
+        self.note_worker()
         lease.keep_alive(self._should_renew, self._wait_between_renewals)
 
     async def enqueue(self, ends_at: float) -> bool:
@@ -114,13 +119,16 @@ class ClientTicket(ClaimTicket):
         if self.is_released:  # another task or thread has released it through a `ClientClaim`
             raise lost_hold_error(self.spec)
         timeout_s = min(self._limit_s, self._client.timeout)
-        if self._may_exist:
-            await self._new_cleanup().clean_up(timeout_s)
-        else:
-            await self._close_session(timeout_s)
+        with self.ending():
+            if self._may_exist:
+                await self._new_cleanup().clean_up(timeout_s)
+            else:
+                await self._close_session(timeout_s)
 
     async def release(self, done: bool, timeout: float | None = None) -> bool:
-        if self._was_held is None:
+        if self._was_held is not None:
+            return self._was_held
+        with self.ending():
             self.is_released = True
             self._done = done if self._done is None else self._done
             self.lease.change(Lease.ended)
@@ -148,6 +156,12 @@ class ClientTicket(ClaimTicket):
     def watched(self) -> contextlib.AbstractContextManager[InterruptibleSleep]:
         # `_wait_between_renewals` already watches for the claim's end all the time
         return contextlib.nullcontext(self.lease.sleep)
+
+    def note_worker(self) -> None:
+        self._ending.note_user(self)
+
+    def ending(self) -> contextlib.AbstractContextManager[None]:
+        return self._ending.running()
 
     def _update(self, claim: dict[str, Any] | None) -> bool:
         """Copy the claim's state from a reply. Return whether the claim exists."""

@@ -131,14 +131,15 @@ class Queue(Claimable):
         Raises:
             Conflict: The item was lost to another taker, and the block has raised no error.
         """
-        try:
-            if isinstance(error, Exception) and not isinstance(error, NoQuorum):
-                await self._fail(hold, f" with {printable(error)!r}")
-        except Error as outage:
-            text = "queue %r: the next taker sets a failed item aside, perhaps for the second time: %s"
-            _log.warning(text, hold.name, outage, extra={"queue": hold.name})
-        finally:
-            await super().end(hold, error)
+        with hold._ticket.ending():
+            try:
+                if isinstance(error, Exception) and not isinstance(error, NoQuorum):
+                    await self._fail(hold, f" with {printable(error)!r}")
+            except Error as outage:
+                text = "queue %r: the next taker sets a failed item aside, perhaps for the second time: %s"
+                _log.warning(text, hold.name, outage, extra={"queue": hold.name})
+            finally:
+                await super().end(hold, error)
 
     def failed(self) -> "Queue":
         """The dead-letter queue `NAME.failed`, which holds the items that were set aside."""

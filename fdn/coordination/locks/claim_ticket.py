@@ -12,7 +12,7 @@ Invariants:
 
 import abc
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from fdn.coordination.locks.lease import HeldLease, LeaseState
@@ -119,8 +119,12 @@ class ClaimTicket(abc.ABC):
     def watched(self) -> AbstractContextManager[InterruptibleSleep]:
         """Watch for the claim's end. The block gets a function that sleeps, and wakes early at that end."""
 
-    def note_worker(self) -> None:  # noqa: B027  # only a node drains
+    def note_worker(self) -> None:  # noqa: B027  # optional
         """Note that the running task works under this claim."""
+
+    def ending(self) -> AbstractContextManager[None]:
+        """Mark a block that ends the claim, so that a client's `close` waits for it."""
+        return nullcontext()
 
 
 def lost_hold_error(spec: ClaimSpec) -> Conflict:
