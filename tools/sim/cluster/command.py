@@ -27,11 +27,14 @@ from tools.sim.cluster.restores.plan import RESTORE
 from tools.sim.cluster.restores.story import RARE_RESTORES
 from tools.sim.cluster.run import RARE, WORKLOADS, Played, Recipe, play
 from tools.sim.cluster.shapes import SHAPE_KINDS
+from tools.sim.cluster.stops.plan import ORDERLY
+from tools.sim.cluster.stops.story import RARE_STOPS
 
-__all__ = ("SUMMARY", "main", "summarize")
+__all__ = ("DEFAULT_KINDS", "SUMMARY", "main", "summarize")
 
 SUMMARY: Final = "real nodes with drawn features, shapes and faults, judged by the manual"
-_ALL_KINDS: Final = (*KINDS, *SHAPE_KINDS, RESTORE)
+_ALL_KINDS: Final = (*KINDS, *SHAPE_KINDS, RESTORE, ORDERLY)
+DEFAULT_KINDS: Final = (*KINDS, *SHAPE_KINDS, RESTORE)
 _SHRINK_RUNS_MAX: Final = 25
 _LINES_SHOWN: Final = 30
 _RARE_FROM_SEEDS: Final = 500  # a shorter run may miss a rare state by chance
@@ -84,10 +87,12 @@ def summarize(runs: Sequence[Played]) -> dict[str, Any]:
     faults = sum((collections.Counter(it.fault_kinds) for it in runs), collections.Counter[str]())
     reached = sum((collections.Counter(it.reached) for it in runs), collections.Counter[str]())
     wanted = [state for name in recipe.features for state in WORKLOADS[name].RARE]
-    wanted += RARE if {*_ALL_KINDS} <= {*recipe.kinds} else ()
+    wanted += RARE if {*DEFAULT_KINDS} <= {*recipe.kinds} else ()
     if {*recipe.kinds} == {RESTORE}:
         wanted = [*RARE_RESTORES]
-    kinds = [it for it in recipe.kinds if it != RESTORE]  # restores are chosen by the seed's number, not at random
+    elif {*recipe.kinds} == {ORDERLY}:
+        wanted = [*RARE_STOPS]
+    kinds = [it for it in recipe.kinds if it not in (RESTORE, ORDERLY)]  # the seed's number chooses these two
     unreached = [it for it in wanted if not reached[it]] + [f"fault: {it}" for it in kinds if not faults[it]]
     virtual_s, processor_s = sum(it.virtual_s for it in runs), sum(it.processor_s for it in runs)
     return {
@@ -198,7 +203,7 @@ def _command(recipe: Recipe) -> str:
     words = [f"python3 -m tools sim cluster --seed {recipe.seed}"]
     if [*recipe.features] != [*WORKLOADS]:
         words.append(f"--features {','.join(recipe.features)}")
-    if tuple(recipe.kinds) != _ALL_KINDS:
+    if tuple(recipe.kinds) != DEFAULT_KINDS:
         words.append(f"--kinds {'all' if tuple(recipe.kinds) == _ALL_KINDS else ','.join(recipe.kinds)}")
     if recipe.nodes is not None:
         words.append(f"--nodes {recipe.nodes}")
@@ -233,7 +238,7 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     add("--seeds", type=_positive, metavar="N", help="the number of seeds (10, or 1 with --seed)")
     add("--seed", type=int, metavar="S", help="the first seed (0)")
     add("--features", type=_names(WORKLOADS), default=[*WORKLOADS], metavar="A,B", help=", ".join(WORKLOADS))
-    add("--kinds", type=_names(_ALL_KINDS), default=_ALL_KINDS, metavar="A,B", help=f"all, {', '.join(_ALL_KINDS)}")
+    add("--kinds", type=_names(_ALL_KINDS), default=DEFAULT_KINDS, metavar="A,B", help=f"all, {', '.join(_ALL_KINDS)}")
     add("--nodes", type=_positive, metavar="N", help="the first number of state nodes (drawn from 1 to 7)")
     add("--faults", type=_numbers, metavar="I,J", help="only these faults of the seed's schedule, or `none`")
     add("--plain", action="store_true", help="draw few clients, short handlers, no failing undo, and always faults")

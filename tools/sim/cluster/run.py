@@ -32,6 +32,8 @@ from tools.sim.cluster.log_watch import watching_logs
 from tools.sim.cluster.restores.plan import NEEDED, RESTORE, draw_restore_shape, draw_steps
 from tools.sim.cluster.restores.story import RestoreStory
 from tools.sim.cluster.shapes import MESSAGE_KINDS, Shape, ShapeNemesis, SimCluster, draw_shape
+from tools.sim.cluster.stops.plan import ORDERLY, draw_routes, draw_stop_shape, draw_stops
+from tools.sim.cluster.stops.story import StopStory
 from tools.sim.cluster.world import FINISH_S, PASSING, Process, Workload, World
 
 __all__ = ("RARE", "WORKLOADS", "Played", "Recipe", "play")
@@ -41,6 +43,8 @@ _FAULTLESS_ONE_IN: Final = 4
 _FAULTLESS_S: Final = 12.0
 _RESTORE_ONE_IN: Final = 20
 _RESTORE_REMAINDER: Final = 13  # never coincides with a faultless seed or a `_PATIENT_ONE_IN` seed
+_ORDERLY_ONE_IN: Final = 10
+_ORDERLY_REMAINDER: Final = 7  # never coincides with a restore, a faultless seed or a `_PATIENT_ONE_IN` seed
 _MESSAGES: Final = ("calls", "events", "flows")  # each seed without faults runs these workloads
 _WARNING: Final = "code_warning"
 _POLL_S: Final = 0.5
@@ -92,13 +96,23 @@ class Recipe:
 
     @property
     def is_restore(self) -> bool:
-        """Whether the seed plays a restore. That brings its own workload, so a choice of features leaves it out."""
-        may_be_drawn = RESTORE in self.kinds and not self.is_plain and {*self.features} == {*WORKLOADS}
-        return {*self.kinds} == {RESTORE} or (may_be_drawn and self.seed % _RESTORE_ONE_IN == _RESTORE_REMAINDER)
+        """Whether the seed plays a restore."""
+        return self._is_taken_by(RESTORE, self.seed % _RESTORE_ONE_IN == _RESTORE_REMAINDER)
+
+    @property
+    def is_orderly(self) -> bool:
+        """Whether the seed has orderly stops, and no other fault."""
+        return self._is_taken_by(ORDERLY, self.seed % _ORDERLY_ONE_IN == _ORDERLY_REMAINDER)
+
+    def _is_taken_by(self, kind: str, is_its_turn: bool) -> bool:
+        """Return whether a kind takes the whole seed. It has its own workload, so `features` leaves it out."""
+        may_be_drawn = kind in self.kinds and not self.is_plain and {*self.features} == {*WORKLOADS}
+        return {*self.kinds} == {kind} or (may_be_drawn and is_its_turn)
 
     @property
     def is_faultless(self) -> bool:
-        return not (self.is_plain or self.is_restore) and self.seed % _FAULTLESS_ONE_IN == _FAULTLESS_ONE_IN // 2
+        is_special = self.is_plain or self.is_restore or self.is_orderly
+        return not is_special and self.seed % _FAULTLESS_ONE_IN == _FAULTLESS_ONE_IN // 2
 
     @property
     def duration_s(self) -> float:
@@ -107,6 +121,8 @@ class Recipe:
     def shape(self) -> Shape:
         if self.is_restore:
             return draw_restore_shape(self.seed, self.nodes)
+        if self.is_orderly:
+            return draw_stop_shape(self.seed, self.nodes)
         return draw_shape(self.seed, self.nodes, is_plain=self.is_plain)
 
     def steps(self) -> list[PlannedFault]:
@@ -117,13 +133,18 @@ class Recipe:
     def faults(self) -> list[PlannedFault]:
         if self.is_restore:
             return [it for it in self.steps() if it.kind not in NEEDED]
-        kinds = [it for it in self.kinds if it != RESTORE and (it not in MESSAGE_KINDS or not self.is_plain)]
+        if self.is_orderly:
+            return [it for it in draw_stops(self.seed) if self.only is None or it.number in self.only]
+        left_out = (RESTORE, ORDERLY, *(MESSAGE_KINDS if self.is_plain else ()))
+        kinds = [it for it in self.kinds if it not in left_out]
         drawn = () if self.is_faultless else draw_faults(self.seed, kinds, self.duration_s)
         return [it for it in drawn if self.only is None or it.number in self.only]
 
     def workloads(self) -> list[str]:
         if self.is_restore:
             return [RESTORE]
+        if self.is_orderly:
+            return [it.name for it in draw_routes(self.seed)]
         rng = random.Random(f"{self.seed} features")
         features = [it for it in self.features if WORKLOADS[it].IS_BASIC or not self.is_plain]
         drawn = rng.sample(features, min(len(features), rng.choice((2, 2, 3, 3, 4))))
@@ -216,6 +237,8 @@ class _Run:
         self._watch()
         if self._recipe.is_restore:
             await RestoreStory(self._cluster).play(self._recipe.steps())
+        elif self._recipe.is_orderly:
+            await StopStory(self._cluster, draw_routes(self._recipe.seed)).play(self._recipe.faults())
         else:
             await self._play_faults()
         await self._cluster.close()

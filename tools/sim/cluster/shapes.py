@@ -172,6 +172,19 @@ class SimCluster(Cluster):
             self._drive(process)
         return process
 
+    async def close_client(self, name: str) -> None:
+        """End a client in order. As a program does, it ends its own work first."""
+        process = self.processes[name]
+        client = process.api
+        assert isinstance(client, fdn.Client)
+        if drivers := self._drivers.pop(process, []):
+            for task in drivers:
+                task.cancel()
+            await asyncio.wait(drivers)
+        await self._machine(process.host).call(asyncio.create_task, client.close())
+        self._clients.remove(client)
+        self._end(process)
+
     def crash_client(self, name: str) -> None:
         """End a client without a goodbye."""
         process = self.processes[name]

@@ -10,6 +10,7 @@ import sys
 import pytest
 
 import fdn
+from tools.sim.cluster.command import DEFAULT_KINDS
 from tools.sim.cluster.run import WORKLOADS, Recipe
 from tools.sim.cluster.workloads._drills import Drills
 from tools.sim.cluster.world import Process, World
@@ -62,6 +63,29 @@ def test_a_restore_takes_whole_seeds_and_changes_no_other_seed(options, restores
     others = [it for it in recipes if not it.is_restore]
     assert len(recipes) - len(others) == restores
     assert all(it.faults() == dataclasses.replace(it, kinds=["crash", "cut"]).faults() for it in others)
+
+
+@pytest.mark.skipif("stops" not in DEFAULT_KINDS, reason="the kind runs only on request")
+@pytest.mark.parametrize("seed", [0, 1, 9])
+def test_orderly_stops_lose_nothing(seed):
+    summary, errors = simulate("--seed", str(seed), "--kinds", "stops", "--no-shrink")
+    assert summary["failed"] == 0, errors
+    assert summary["faults"]
+
+
+def test_the_traffic_of_orderly_stops_passes_without_any_stop():
+    summary, errors = simulate("--seed", "11", "--kinds", "stops", "--faults", "none")
+    assert summary["failed"] == 0, errors
+    assert summary["acknowledged"] > 100
+
+
+@pytest.mark.parametrize(("kinds", "count"), [(["crash", "restore", "stops"], 10), (["stops"], 100)])
+def test_orderly_stops_take_whole_seeds_and_change_no_other_seed(kinds, count):
+    recipes = [Recipe(seed=seed, features=[*WORKLOADS], kinds=kinds) for seed in range(100)]
+    orderly = [it for it in recipes if it.is_orderly]
+    assert len(orderly) == count
+    assert all(it.faults() and not it.is_faultless and not it.is_restore for it in orderly)
+    assert all(it.faults() == dataclasses.replace(it, kinds=kinds[:2]).faults() for it in recipes if not it.is_orderly)
 
 
 def test_a_quarter_of_the_seeds_have_no_fault_and_send_events_and_casts():
