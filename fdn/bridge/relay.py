@@ -22,7 +22,9 @@ from fdn.bridge.bridge_end import BridgeEnd
 from fdn.bridge.connections import BROKEN_PROTOCOL
 from fdn.bridge.goodbyes import cork, unsent_bytes
 from fdn.bridge.listeners import dial, listen, tune
+from fdn.errors import Unreachable
 from fdn.scopes.background import TaskSet, start_task
+from fdn.system_requests.retry import with_retries
 from fdn.transports.endpoint import Endpoint
 
 __all__ = ("Relay",)
@@ -259,15 +261,20 @@ class Relay:
 
     async def _dial(self, endpoint: Endpoint) -> None:
         """Keep one connection to an address. The next one opens when libzmq has read all of the previous one."""
+
+        async def connect() -> _Connection:
+            try:
+                return self._add(await dial(endpoint), str(endpoint))
+            except OSError as error:
+                raise Unreachable(f"no program accepts connections at {endpoint}", hint="start it") from error
+
         while True:
-            with contextlib.suppress(OSError):
-                connection = self._add(await dial(endpoint), str(endpoint))
-                await connection.closed.wait()
-                if not connection.inbound.has_ended:
-                    if connection.inbound.copied > _HANDSHAKE_BYTES_MAX and not self._end.options.heartbeat:
-                        self._end.warn(BROKEN_PROTOCOL, endpoint)
-                    await asyncio.sleep(_REFUSED_S)
-            await asyncio.sleep(_REDIAL_S)
+            connection = await with_retries(connect, _REDIAL_S)
+            await connection.closed.wait()
+            is_refused = not connection.inbound.has_ended
+            if is_refused and connection.inbound.copied > _HANDSHAKE_BYTES_MAX and not self._end.options.heartbeat:
+                self._end.warn(BROKEN_PROTOCOL, endpoint)
+            await asyncio.sleep(_REFUSED_S if is_refused else _REDIAL_S)
 
     def _add(self, outer: socket.socket, host: str) -> _Connection:
         with contextlib.ExitStack() as stack:
