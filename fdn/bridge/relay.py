@@ -27,7 +27,7 @@ from fdn.scopes.background import TaskSet, start_task
 from fdn.system_requests.retry import with_retries
 from fdn.transports.endpoint import Endpoint
 
-__all__ = ("Relay",)
+__all__ = ("ProgramRelay",)
 
 _CHUNK_BYTES: Final = 256 * 1024
 _REDIAL_S: Final = 0.1  # as in libzmq
@@ -141,7 +141,7 @@ class _Connection:
         self.closed.set()
 
 
-class Relay:
+class ProgramRelay:
     """Listens or dials at the addresses of one bridge socket, in place of `inner`.
 
     Attributes:

@@ -39,7 +39,7 @@ from fdn.bridge.curve import ProgramKeys
 from fdn.bridge.goodbyes import POLL_S, Goodbyes, cork
 from fdn.bridge.large_messages import FRAME_BYTES, LARGE_BYTES, FrameReleases, ReadAhead
 from fdn.bridge.options import BridgeOptions
-from fdn.bridge.relay import Relay
+from fdn.bridge.relay import ProgramRelay
 from fdn.scopes.background import cancel_all, start_task
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.limits import Limits
@@ -148,7 +148,7 @@ class BridgeSocket(BridgeEnd):
 
         # one context for each socket, because a context has one ZAP handler, and so one list of keys
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        self._relay: Relay | None = None
+        self._relay: ProgramRelay | None = None
         self._last_connections: list[socket.socket] = []  # copies of libzmq's descriptors, which outlive its close
         relay_stack = contextlib.AsyncExitStack()
         stack.push_async_exit(relay_stack)
@@ -171,7 +171,7 @@ class BridgeSocket(BridgeEnd):
         self.connections.on_disconnect.append(self._on_disconnect)
         stack.callback(self.connections.close)
         if _needs_relay(options):
-            self._relay = Relay(self, self._socket, relay_stack)
+            self._relay = ProgramRelay(self, self._socket, relay_stack)
             self.addresses = self._relay.addresses
             if self._keys:
                 self._keys.find_host = self._relay.newest_hosts
@@ -242,7 +242,7 @@ class BridgeSocket(BridgeEnd):
         if self._relay is None:
             return False
         if self.options.kind in _CALLERS:
-            is_expected = bool(self._relay) and self._relay.quiet_s() < POLL_S
+            is_expected = bool(self._relay) and self._relay.quiet_s() < _REFILL_S
             if not is_expected:
                 self._relay.stop_reading()
         else:  # libzmq ends each connection after its last message
@@ -419,14 +419,14 @@ class BridgeSocket(BridgeEnd):
             with contextlib.suppress(OSError), borrowed(descriptor) as connection:
                 cork(connection)
 
-    async def _end_input(self, relay: Relay, grace_s: float) -> None:
+    async def _end_input(self, relay: ProgramRelay, grace_s: float) -> None:
         """Bring the programs' messages to an end. Callers keep their connections for the replies."""
         relay.stop_connecting()
         is_caller = self.options.kind in _CALLERS
         if not is_caller:
             relay.hang_up()
         while True:
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(_REFILL_S if is_caller else POLL_S)
             self.changed.set()  # `_expects_input` has no signal
             if is_caller and self.loop.time() >= self._ends_at - grace_s / 2:
                 relay.stop_reading()
