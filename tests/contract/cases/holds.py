@@ -93,3 +93,20 @@ async def case_a_barrier_opens_for_each_full_round(api, scene):
         pass
     one, other = await together(api.barrier(scene.name, 2).wait, api.barrier(scene.name, 2).wait)
     assert one == other > meeting.token
+
+
+async def case_a_block_releases_on_another_task_or_thread(api, scene):
+    name = scene.name
+    await api.queue(name).put("job")
+    for claim in (
+        api.lock(name),
+        api.rwlock(name).shared(),
+        api.semaphore(name, 2),
+        api.election(name),
+        api.queue(name),
+    ):
+        (hold,) = await together(claim.__aenter__)
+        await claim.__aexit__(None, None, None)
+        assert hold.state == "expired"
+        line = await claim.look()
+        assert line is None or not line.holders

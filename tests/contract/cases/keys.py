@@ -9,7 +9,7 @@ import pytest
 
 import fdn
 from tests.contract.app import Point
-from tests.contract.forms import together
+from tests.contract.forms import together, warnings
 
 
 async def case_reads_return_rows(api, scene):
@@ -138,3 +138,43 @@ async def case_registers_and_crdts_return_what_was_written(api, scene):
     assert await api.eventual.set(scene.name).elements() == {"x"}
     await api.eventual.map(scene.name).put("a", "1")
     assert await api.eventual.map(scene.name).items() == {"a": b"1"}
+
+
+async def case_an_update_keeps_the_lifetime_and_unknown_fields(api, scene):
+    await api.kv.put(scene.name, '{"x": 1, "newer": true}', ephemeral=True)
+    session = (await api.kv.get(scene.name)).session
+    with warnings() as warned:
+        assert await api.kv.update(scene.name, Point, lambda point: Point(point.x + 1)) == Point(2)
+    row = await api.kv.get(scene.name)
+    assert row.session == session != 0
+    assert (json.loads(row.value)["newer"], warned) == (True, [])
+
+
+async def case_cas_warns_when_it_makes_an_ephemeral_key_permanent(api, scene):
+    with warnings() as warned:
+        await api.kv.cas(scene.name, "1", revision=0, ephemeral=True)
+        await api.kv.cas(scene.name, "2", expected="1", ephemeral=True)
+        assert (await api.kv.get(scene.name)).session
+        assert warned == []
+        await api.kv.cas(scene.name, "3", expected="2")
+    assert ((await api.kv.get(scene.name)).session, warned) == (0, ["ephemeral_key_made_permanent"])
+
+
+async def case_a_watch_follows_a_listing(api, scene):
+    for number, returns in enumerate((None, None, int)):  # the first listing is empty
+        listing = await api.kv.list(scene.name, returns=returns)
+        revision = await api.kv.put(scene.name, str(number))
+        async with aclosing(api.kv.watch(scene.name, since=listing.revision + 1)) as changes:
+            assert (await anext(changes)).revision == revision
+
+
+async def case_a_deletion_has_a_count_and_a_revision(api, scene):
+    revision = await api.kv.put(scene.name, "1")
+    first, second = [await api.kv.delete(scene.name) for _ in range(2)]
+    assert (first.count, second.count) == (1, 0)
+    assert revision < first.revision <= second.revision
+    with warnings() as warned:
+        assert first
+        assert warned == []
+        is_true = bool(second)
+    assert warned == (["deletion_always_true"] if is_true else [])

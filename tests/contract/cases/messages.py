@@ -1,13 +1,15 @@
 """Calls, streams, casts, events and services."""
 
+import contextvars
 import inspect
-from contextlib import aclosing
+from asyncio import sleep
+from contextlib import aclosing, suppress
 
 import pytest
 
 import fdn
 from tests.contract.app import Point, Shapes
-from tests.contract.forms import PATIENCE_S, Inbox, resolved
+from tests.contract.forms import PATIENCE_S, Inbox, resolved, warnings
 
 
 async def case_members_are_listed(api, scene):
@@ -124,3 +126,107 @@ async def case_a_served_function_answers(api, scene):
     except fdn.BadRequest:
         refused = True
     scene.differs("A service refuses a value of the wrong plain type", refused)
+
+
+async def case_many_casts_arrive(api, scene):
+    subjects = [f"{scene.name}.{number}" for number in range(3)]
+    async with await api.subscribe(f"{scene.name}.*") as events:
+        assert await api.cast_many("shapes.tell", subjects) is None
+        assert sorted([(await events.next(PATIENCE_S)).subject for _ in subjects]) == subjects
+
+
+async def case_handlers_run_at_once_keep_the_order_of_a_key_and_drain(api, scene):
+    begun = Inbox()
+    may_end = Inbox()
+    ended = []
+
+    def payload_of(value):
+        return getattr(value, "payload", value)
+
+    async def handler(value):
+        begun.put(payload_of(value))
+        await may_end.get()
+        ended.append(payload_of(value))
+
+    subscription = await api.subscribe(scene.name, handler, concurrency=3, ordered_by=lambda it: payload_of(it)[0])
+    for payload in ("a1", "a2", "b1"):
+        await api.publish(scene.name, payload)
+    assert {await begun.get(), await begun.get()} == {"a1", "b1"}
+    for _ in range(3):
+        may_end.put(None)
+    await subscription.drain()
+    assert sorted(ended, key=lambda it: it[0]) == ["a1", "a2", "b1"]
+    assert subscription.pending == 0
+
+
+async def case_a_wrong_plain_type_is_refused_or_warned_of(api, scene):
+    async def twice(cents: int):
+        return 2 * cents
+
+    await resolved(api.serve(scene.name, twice))
+    result = None
+    with warnings() as warned, suppress(fdn.BadRequest):
+        result = await api.call(scene.name, "fifty")
+    assert (result, warned) == (("fiftyfifty", ["wrong_plain_type"]) if scene.is_client else (None, []))
+
+
+async def case_each_message_begins_in_a_clean_context(api, scene):
+    tenant = contextvars.ContextVar("tenant", default=None)
+    seen = Inbox()
+
+    def plain(value):
+        found = tenant.get()
+        tenant.set("an earlier message")
+        seen.put(found)
+
+    async def waiting(value):
+        found = tenant.get()
+        tenant.set("an earlier message")
+        await sleep(0)
+        seen.put(found if tenant.get() == "an earlier message" else "the handler has lost its own value")
+
+    in_order = {"concurrency": 2, "ordered_by": lambda _: "one key"}
+    for number, (handler, options) in enumerate([(plain, {}), (waiting, {}), (waiting, in_order)]):
+        name = f"{scene.name}{number}"
+        await resolved(api.serve(name, handler))
+        async with await api.subscribe(name, handler, **options):
+            for send in (api.publish, api.cast, api.call) * 3:
+                await send(name, 1)
+            assert [await seen.get() for _ in range(9)] == [None] * 9
+
+
+async def case_latest_replaces_the_values_that_wait_for_a_slow_handler(api, scene):
+    seen = Inbox()
+    may_end = Inbox()
+
+    async def show(value):
+        seen.put(getattr(value, "payload", value))
+        await may_end.get()
+
+    async def send_prices(send, wait_queued):
+        await send(scene.name, "tea 0", latest="tea")
+        assert await seen.get() == "tea 0"
+        for price in range(1, 50):
+            symbol = "tin" if price == 20 else "tea"
+            await send(scene.name, f"{symbol} {price}", latest=symbol)
+        await wait_queued()
+        for expected in ("tea 49", "tin 20"):
+            may_end.put(None)
+            assert await seen.get() == expected
+        may_end.put(None)
+
+    async def after_casts():
+        await api.call(f"{scene.name}probe")
+
+    await resolved(api.serve(f"{scene.name}probe", lambda: None))
+    await resolved(api.serve(scene.name, show, concurrency=1))
+    await send_prices(api.cast, after_casts)
+
+    async with await api.subscribe(f"{scene.name}probe") as probes:
+
+        async def after_events():
+            await api.publish(f"{scene.name}probe")
+            await probes.next(PATIENCE_S)
+
+        async with await api.subscribe(scene.name, show):
+            await send_prices(api.publish, after_events)

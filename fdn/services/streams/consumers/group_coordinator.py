@@ -532,7 +532,7 @@ class GroupCoordinator:
 
     def _check_open(self) -> None:
         if self._is_removed:
-            raise NotFound(f"{self._label} was removed")
+            raise NotFound(f"group {self.name} of stream {self._leader.name} was removed")
         if self._is_closed:
             raise NotLeader(f"this node has stopped coordinating {self._label}")
 

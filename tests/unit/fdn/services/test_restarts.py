@@ -39,6 +39,11 @@ async def double(number: int) -> int:
     return 2 * number
 
 
+@fdn.App("outside").task
+async def negate(number: int) -> int:
+    return -number
+
+
 @app.workflow
 async def approval(flow: fdn.Flow) -> str:
     return await flow.signal("go")
@@ -169,7 +174,7 @@ def waits(api, tree):
     }
 
 
-async def keep_reading(name, read, wrong):
+async def keep_reading(name, read, wrong, interval_s):
     while True:
         try:
             if not (reply := await read()):
@@ -177,7 +182,7 @@ async def keep_reading(name, read, wrong):
         except fdn.Error as error:
             if not is_outage(error):
                 wrong.add(f"{name}: {error!r}")
-        await asyncio.sleep(PAUSE_S * 0.8)
+        await asyncio.sleep(interval_s)
 
 
 @pytest.mark.long(keep_one_in=6)
@@ -193,15 +198,21 @@ async def test_no_request_or_wait_takes_a_restart_for_a_deletion(count, user, sl
         api = member if user == "member" else cluster.client(*restarted if user == "client" else [member])
         await cluster.advance(10)
         tree = await prepare(api, replicas)
+        await cluster.client(*restarted).work(negate)
         await cluster.advance(5)
         waiting = {name: asyncio.create_task(wait()) for name, wait in waits(api, tree).items()}
         await cluster.advance(1)
-        readers = [asyncio.create_task(keep_reading(name, read, wrong)) for name, read in reads(api, replicas).items()]
+        interval_s = 0.8 * PAUSE_S * count**2  # a larger cluster costs more time to simulate
+        readers = [
+            asyncio.create_task(keep_reading(name, read, wrong, interval_s))
+            for name, read in reads(api, replicas).items()
+        ]
         for node in restarted:
             await cluster.advance(3)
             await cluster.stop(node)
             await cluster.start(node)
         await cluster.advance(10)
+        assert await (await api.submit(negate, 1)).result(timeout=60) == -1
         wrong |= {f"the wait {name} has ended: {it.exception()!r}" for name, it in waiting.items() if it.done()}
         assert not any(reader.done() and reader.result() for reader in readers)
         for task in (*waiting.values(), *readers):
