@@ -61,6 +61,7 @@ class _Request:
 
     envelope: tuple[bytes, ...]
     body: MessageParts
+    descriptor: int | None  # of its connection
     requester: ProgramConnection | None = None  # set only for the requests of `fdn.bridge.state_requests`
     needs_slot: bool = True
     ahead_bytes: int = 0  # the bytes that it counts in the read-ahead queue
@@ -101,11 +102,11 @@ class _Callers:
         # With heartbeats, the bridge refuses surplus requests, because a pause in reading would end the connection.
         pauses_at = _AHEAD_BYTES_MAX * (4 if socket.options.heartbeat else 1)
         try:
-            async for frames in socket.messages(lambda: self._open):
+            async for frames in socket.messages(self._is_busy):
                 socket.received += 1
                 # The envelope is the routing id, and all frames up to an empty frame that a body follows.
                 start = frames.index(b"") + 1 if has_envelopes and b"" in frames[:-1] else 1
-                request = _Request(tuple(frames[:start]), frames[start:])
+                request = _Request(tuple(frames[:start]), frames[start:], socket.last_descriptor())
                 self._open[request.envelope].append(request)
                 # A slice is a plain list. Keep the `Oversized` object itself, so that `within_size_limit` refuses it
                 # later.
@@ -125,6 +126,8 @@ class _Callers:
                     await socket.until(lambda: self._ahead_bytes < pauses_at, outlasts_stop=True)
         finally:
             socket.cork()
+            if self._held is not None and not self._open:
+                socket.hang_up_except({it.descriptor for it in self._held})
             self._release_held()
             for request in itertools.chain.from_iterable(self._waiting.values()):
                 self._refuse(request, Cancelled(STOPPING))
@@ -132,6 +135,10 @@ class _Callers:
             for worker in self._idle:
                 worker.cancel()
             self._idle.clear()
+
+    def _is_busy(self) -> bool:
+        """Return whether a request is open, or a reply from before the stop may still be in ZeroMQ's queue."""
+        return bool(self._open or (self._held is not None and self._socket.queued))
 
     # -- scheduling
 

@@ -25,7 +25,7 @@ import errno
 import functools
 import os
 import socket
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from typing import Any, Final, TypeAlias, cast
 
 import zmq
@@ -370,6 +370,10 @@ class BridgeSocket(BridgeEnd):
     def source(self) -> int | None:
         """Return the descriptor of the last message's connection, or None if ZeroMQ does not report it."""
         self.connections.catch_up()  # an earlier connection may have had this descriptor
+        return self.last_descriptor()
+
+    def last_descriptor(self) -> int | None:
+        """Return the descriptor as `source` does, but without updating `connections`."""
         try:
             return self._last_frame.get(zmq.SRCFD)
         except zmq.ZMQError:  # the messages of ZMTP 2.0 have no metadata
@@ -418,6 +422,15 @@ class BridgeSocket(BridgeEnd):
         for descriptor in self.connections:
             with contextlib.suppress(OSError), borrowed(descriptor) as connection:
                 cork(connection)
+
+    def hang_up_except(self, descriptors: Collection[int | None]) -> None:
+        """End the other connections now, which must have no queued message. An idle REQ could send at any moment."""
+        if self.queued or None in descriptors:
+            return
+        self.connections.catch_up()
+        for descriptor in self.connections.keys() - descriptors:
+            with contextlib.suppress(OSError), borrowed(descriptor) as connection:
+                connection.shutdown(socket.SHUT_WR)
 
     async def _end_input(self, relay: ProgramRelay, grace_s: float) -> None:
         """Bring the programs' messages to an end. Callers keep their connections for the replies."""
@@ -493,6 +506,8 @@ class BridgeSocket(BridgeEnd):
         elif not self._congested:
             self.sent += self._aged
             self.queued -= self._aged
+        if self.is_stopping:
+            self.changed.set()
         self._settle_later()
 
     def _on_disconnect(self, descriptor: int, opened_at: float) -> None:

@@ -1,15 +1,18 @@
 """A stopping bridge passes on every message that it has taken, or counts it."""
 
 import itertools
+import json
 import queue
 import re
+import signal
 import socket
 
 import pytest
 import zmq
 
 from fdn.hosting.processes.ports import free_port
-from fdn.testing import eventually
+from fdn.testing import ProcessCluster, eventually
+from fdn.testing.node_process import first_line
 from tests.integration.bridge.linking import PATIENCE_S, busy
 
 _numbers = itertools.count()
@@ -195,3 +198,21 @@ def test_a_stop_waits_until_an_ipc_program_has_read_its_last_events(link, logged
     bridge.begin_stop()
     eventually("libzmq has closed", lambda: bridge.socket._context.closed, PATIENCE_S)
     assert [puller.recv() for _ in events] == events
+
+
+def test_a_second_signal_ends_a_stopping_bridge_at_once(client, context):
+    with ProcessCluster() as cluster:
+        line = "bind=0 publish=unwanted timeout=inf"
+        words = "bridge", "--json", "--join", client.endpoint, "--timeout", "1h", "--push", line
+        bridge = cluster.spawn(*words, environment={"FDN_CLUSTER": client.cluster})
+        address = json.loads(first_line(bridge, PATIENCE_S))["sockets"][0]["socket"].split()[1]
+        with context.socket(zmq.PUSH) as pusher, pusher.get_monitor_socket(zmq.EVENT_DISCONNECTED) as hang_ups:
+            pusher.immediate = True
+            pusher.linger = 0
+            pusher.connect(address)
+            pusher.send(b"waits for a receiver")
+            bridge.send_signal(signal.SIGINT)
+            assert hang_ups.poll(PATIENCE_S * 1000)
+            pusher.disable_monitor()
+        bridge.send_signal(signal.SIGINT)
+        assert bridge.wait(PATIENCE_S) == -signal.SIGINT
