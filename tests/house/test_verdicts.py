@@ -149,6 +149,10 @@ RUNS = {
         {"mib": 9, "before": {"write": {"count": 5}}, "during": {"write": {"count": 5}}, "elections": 0},
         {"during.write.count": 0, "elections": 1},
     ),
+    "soaks.stops.command": (
+        zeros("lost doubled reordered failed miscounted dirty_exits broken") | ones("sent handled stops"),
+        ones("lost doubled reordered failed miscounted dirty_exits broken") | zeros("sent handled stops"),
+    ),
     "soaks.storm": (
         {
             "policies": {

@@ -32,6 +32,7 @@ SOAKS: Final = {
     "propagation": "propagation",
     "restore": "restore",
     "snapshot": "snapshot",
+    "stops": "stops.command",
     "storm": "storm",
     "streams": "streams",
     "tasks": "tasks",

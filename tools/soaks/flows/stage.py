@@ -38,16 +38,16 @@ class _StuckError(Exception):
     """The seed cannot go on."""
 
 
-def build(tree: Path, folder: Path, kinds: set[str]) -> Programs:
-    """Build the peers of `kinds` in `folder`, with the product of the checkout `tree`."""
-    programs = {"python": ["env", f"PYTHONPATH={tree}", sys.executable, "-P", str(_HERE / "peer.py")]}
+def build(tree: Path, folder: Path, kinds: set[str], *, peers: Path = _HERE, c_options: Sequence[str] = ()) -> Programs:
+    """Build the peers of `kinds` in `folder`, with the product of the checkout `tree`. `peers` has their sources."""
+    programs = {"python": ["env", f"PYTHONPATH={tree}", sys.executable, "-P", str(peers / "peer.py")]}
     if "typescript" in kinds:
-        programs["typescript"] = ["node", *map(str, typescript_build.build(folder, _HERE / "peer.mjs", tree=tree))]
+        programs["typescript"] = ["node", *map(str, typescript_build.build(folder, peers / "peer.mjs", tree=tree))]
     if "c" in kinds:
         library = tree / "tools" / "clients" / "c"
-        sources = [_HERE / "peer.c", *sorted(library.glob("src/*.c"))]
+        sources = [peers / "peer.c", *sorted(library.glob("src/*.c"))]
         options = ["-O1", "-Wall", "-D_GNU_SOURCE", f"-I{library}/include/fdn", "-lzmq", "-o", f"{folder}/peer"]
-        subprocess.run(["cc", *sources, *options], check=True, timeout=300)
+        subprocess.run(["cc", *sources, *c_options, *options], check=True, timeout=300)
         programs["c"] = [str(folder / "peer")]
     return programs
 

@@ -1,0 +1,264 @@
+"""The plan of one seed of `soak stops`: who stops and how, and the traffic meanwhile. Pure."""
+
+import random
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+__all__ = (
+    *("BRIDGES", "HOWS", "KINDS", "MEMBERS", "NODES", "PLAIN", "RECEIVER", "REPLACEMENT", "REQUESTS", "ROLLING"),
+    *("SENDER", "SERVICES", "WHOS", "Flow", "Plan", "draw"),
+)
+
+NODES: Final = ("n1", "n2", "n3")
+SENDER: Final = "sender"
+RECEIVER: Final = "receiver"
+REPLACEMENT: Final = "replacement"  # takes over from a receiver that stops
+
+MEMBERS: Final = ("node", "sync_node")
+PLAIN: Final = "zeromq"  # a program with plain ZeroMQ sockets, behind a bridge of its own
+_PYTHON: Final = (*MEMBERS, "client", "sync_client")
+KINDS: Final = (*_PYTHON, "typescript", "c", PLAIN)
+
+BRIDGES: Final = ("sending_bridge", "receiving_bridge")
+WHOS: Final = (SENDER, RECEIVER, "node", "leader", *BRIDGES, "every_node")
+HOWS: Final = ("close", "with", "drain", "exit", "ctrl_c", "sigterm")
+_SIGNALS: Final = ("ctrl_c", "sigterm")
+_HOWS_OF_KIND: Final = {
+    "node": ("close", "with", "drain", *_SIGNALS),  # an asyncio node ends with its event loop, so it must be stopped
+    "typescript": ("close", "with", "drain", *_SIGNALS),
+    "c": ("close", "drain", *_SIGNALS),
+    PLAIN: ("close",),
+}
+
+REQUESTS: Final = ("call", "download", "upload")  # the verbs whose sender waits for a handler
+SERVICES: Final = (*REQUESTS, "cast")
+_POSTS: Final = ("cast", "event", "group")
+_ALL_VERBS: Final = (*REQUESTS, *_POSTS, "durable", "watch", "lock", "task")
+_VERBS_OF_KIND: Final = {
+    "typescript": ("call", "download", *_POSTS, "durable", "lock", "task"),
+    "c": ("call", "download", *_POSTS),
+    PLAIN: ("call", *_POSTS, "durable", "task"),
+}
+_DELIVERIES: Final = ("at_most_once", "at_least_once", "effectively_once")
+_STORED: Final = ("durable", "watch", "lock", "task")
+
+_LONG_CALL_MS: Final = 3000
+_BACKLOG_MS: Final = 2000  # for which the handler pauses in a whole backlog
+_LARGE: Final = 25_000_000
+_BRIDGED_LARGE: Final = 12_000_000  # a bridge's body has at most 16 MiB
+_SLOW_LARGE: Final = 3_000_000  # the whole path must carry it within a node's time for a drain
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Flow:
+    """The numbered messages of one task of the sender, for one name.
+
+    Attributes:
+        verb: `event` has a plain subscription, and `group` a queue group. `download` and `upload` stream items.
+        role: `steady` flows run throughout. `backlog`, `large` and `long_call` flows begin just before the stop.
+        size: The bytes of each message.
+        pace_ms: The time from one send to the next.
+        count: The number of messages, or 0 for a flow without an end.
+        pause_ms: The time that the first receiver's handler takes.
+    """
+
+    verb: str
+    role: str = "steady"
+    delivery: str = "at_most_once"
+    size: int = 10
+    pace_ms: int = 0
+    count: int = 0
+    pause_ms: int = 0
+    suffix: str = ""
+
+    @property
+    def name(self) -> str:
+        """The name of the service, subject, key prefix, lock or task."""
+        return f"{self.role}_{self.verb}{'' if self.delivery == 'at_most_once' else f'_{self.delivery}'}{self.suffix}"
+
+    @property
+    def words(self) -> tuple[object, ...]:
+        """The flow as the peers read it."""
+        return self.name, self.verb, self.delivery, self.size, self.pace_ms, self.count, self.pause_ms
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """One seed.
+
+    Attributes:
+        sender: The kind of the sending program.
+        receiver: The kind of the receiving program, and of its replacement.
+        first_at: The program, `sender` or `receiver`, that uses the node that stops first.
+        is_slow: Whether all processes share a link of 40 Mbit/s.
+        is_ipc: Whether plain programs reach their bridges over ipc, and not over TCP.
+        steady_s: How long the steady flows run before and after the stop, beyond their first messages.
+    """
+
+    seed: int
+    who: str
+    how: str
+    sender: str
+    receiver: str
+    flows: tuple[Flow, ...]
+    first_at: str = RECEIVER
+    is_slow: bool = False
+    is_ipc: bool = False
+    steady_s: float = 0.0
+
+    @property
+    def has_replacement(self) -> bool:
+        """Whether the receiver goes out of service."""
+        return self.who in (RECEIVER, "receiving_bridge")
+
+    def __str__(self) -> str:
+        extras = [f"{flow.name} of {flow.count} x {flow.size:,} B" for flow in self.flows if flow.count]
+        extras += ["40 Mbit/s"] * self.is_slow
+        extras += ["ipc" if self.is_ipc else "tcp"] * (PLAIN in (self.sender, self.receiver))
+        extras += [f"the {self.first_at} is there"] * (self.who in ("node", "leader"))
+        return "; ".join([f"{self.who} stops by {self.how}", f"{self.sender} to {self.receiver}", *extras])
+
+
+class _Row(NamedTuple):
+    """The main choices of a seed. `backlog` and `large` are the verbs of those flows, and `delivery` is their class."""
+
+    who: str
+    how: str
+    sender: str
+    receiver: str
+    backlog: str = ""
+    large: str = ""
+    is_slow: bool = False
+    delivery: str = "at_most_once"
+
+
+# The first seeds together have every value of every choice. Later seeds draw their rows.
+_FIRST_ROWS: Final = (
+    _Row(SENDER, "with", "sync_client", "node", backlog="cast"),
+    _Row(SENDER, "exit", "sync_client", "client", large="event"),
+    _Row(RECEIVER, "with", "node", "client", backlog="cast"),
+    _Row("node", "sigterm", "node", "client", backlog="group"),
+    _Row("every_node", "sigterm", "client", "sync_client"),
+    _Row(SENDER, "close", PLAIN, "node", backlog="task"),
+    _Row(SENDER, "ctrl_c", "client", "sync_node", backlog="event", large="cast", is_slow=True),
+    _Row(RECEIVER, "drain", "client", "sync_client", backlog="group", large="cast"),
+    _Row("leader", "ctrl_c", "sync_client", "client", backlog="durable", large="call"),
+    _Row(SENDER, "sigterm", "typescript", "node", backlog="cast", large="event"),
+    _Row(SENDER, "close", "c", "sync_node", backlog="group", large="cast", is_slow=True),
+    _Row("receiving_bridge", "sigterm", "client", PLAIN, backlog="group"),
+    _Row(RECEIVER, "sigterm", "sync_node", "typescript", backlog="cast"),
+    _Row(RECEIVER, "drain", "typescript", "c", backlog="group"),
+    _Row(SENDER, "close", "node", "sync_node", backlog="cast", large="group", is_slow=True),
+    _Row("sending_bridge", "ctrl_c", PLAIN, "sync_client", backlog="cast", large="group"),
+    _Row(RECEIVER, "ctrl_c", "sync_node", "node", backlog="cast", large="event", delivery="at_least_once"),
+    _Row("every_node", "sigterm", "c", "typescript"),
+    _Row(RECEIVER, "exit", "client", "sync_node", backlog="group", delivery="effectively_once"),
+    _Row("node", "sigterm", PLAIN, "c", backlog="event", is_slow=True),
+)
+
+ROLLING: Final = Plan(
+    seed=0,
+    who="every_node",
+    how="sigterm",
+    sender="client",
+    receiver="client",
+    flows=(Flow(verb="event", pace_ms=1), *(Flow(verb="call", pace_ms=50, suffix=f"_{it}") for it in range(10))),
+    steady_s=2.0,
+)
+
+
+def draw(seed: int) -> Plan:
+    """Return the plan of a seed."""
+    rng = random.Random(f"stops {seed}")
+    row = _FIRST_ROWS[seed] if 0 <= seed < len(_FIRST_ROWS) else _draw_row(rng)
+    return Plan(
+        seed=seed,
+        who=row.who,
+        how=row.how,
+        sender=row.sender,
+        receiver=row.receiver,
+        flows=(*_steady_flows(row, rng), *_last_flows(row, rng)),
+        first_at=SENDER if row.receiver in MEMBERS or (row.sender not in MEMBERS and seed % 2 == 0) else RECEIVER,
+        is_slow=row.is_slow,
+        is_ipc=seed % 3 != 0,
+    )
+
+
+def _draw_row(rng: random.Random) -> _Row:
+    who = rng.choice((SENDER, RECEIVER, *WHOS))
+    sender = PLAIN if who == "sending_bridge" else rng.choice(KINDS)
+    receivers = set(KINDS)
+    if who == RECEIVER:  # a plain socket has no drain, and ZeroMQ discards its queue uncounted
+        receivers.remove(PLAIN)
+    elif who in ("node", "leader", "every_node") and sender in MEMBERS:  # a node lies only between its clients
+        receivers -= set(MEMBERS)
+    receiver = PLAIN if who == "receiving_bridge" else rng.choice(sorted(receivers))
+    hows = {SENDER: _HOWS_OF_KIND.get(sender, HOWS), RECEIVER: _HOWS_OF_KIND.get(receiver, HOWS)}.get(who, _SIGNALS)
+    backlogs = [verb for verb in _verbs(sender, receiver) if verb in (*_POSTS, "durable", "task")]
+    return _Row(
+        who=who,
+        how=rng.choice(hows),
+        sender=sender,
+        receiver=receiver,
+        backlog=rng.choice(("", *backlogs)),
+        large=rng.choice(("", "", "call", *_POSTS)),
+        is_slow=rng.random() < 0.2,
+        delivery=rng.choice(("at_most_once", *_DELIVERIES)),
+    )
+
+
+def _verbs(sender: str, receiver: str) -> list[str]:
+    return [it for it in _VERBS_OF_KIND.get(sender, _ALL_VERBS) if it in _VERBS_OF_KIND.get(receiver, _ALL_VERBS)]
+
+
+def _deliveries(verb: str, sender: str) -> tuple[str, ...]:
+    """Return the classes that the sender can choose."""
+    can_choose = sender in (MEMBERS if verb == "cast" else _PYTHON)
+    return _DELIVERIES if verb in _POSTS and can_choose else _DELIVERIES[:1]
+
+
+def _delivery(verb: str, row: _Row) -> str:
+    return row.delivery if row.delivery in _deliveries(verb, row.sender) else "at_most_once"
+
+
+def _steady_flows(row: _Row, rng: random.Random) -> list[Flow]:
+    sizes = (10, 1000) if row.is_slow else (10, 1000, 20_000)
+    return [
+        Flow(
+            verb=verb,
+            delivery=delivery,
+            size=10 if verb in _STORED else rng.choice(sizes),
+            pace_ms=200 if verb in _STORED else 40,
+            pause_ms=1,
+        )
+        for verb in _verbs(row.sender, row.receiver)
+        for delivery in _deliveries(verb, row.sender)
+    ]
+
+
+def _last_flows(row: _Row, rng: random.Random) -> list[Flow]:
+    """Return the flows that load the stop. Each fits into a node's default time for a drain."""
+    flows = []
+    if row.who != SENDER:  # a sender awaits its own calls before it stops
+        flows.append(Flow(verb="call", role="long_call", count=1, pause_ms=_LONG_CALL_MS))
+    if row.backlog in _STORED:
+        count = 1500 if row.sender == PLAIN and row.who == SENDER else 100  # beyond a bridge's high-water mark
+        flows.append(Flow(verb=row.backlog, role="backlog", size=100, count=count, pause_ms=_BACKLOG_MS // count))
+    elif row.backlog:
+        count = 1500 if row.receiver in MEMBERS else 500  # beyond a member's full flow, and within a client's queue
+        size = 1000 if row.is_slow else 20_000
+        delivery = _delivery(row.backlog, row)
+        flows.append(
+            Flow(
+                verb=row.backlog,
+                role="backlog",
+                delivery=delivery,
+                size=size,
+                count=count,
+                pause_ms=_BACKLOG_MS // count,
+            )
+        )
+    if row.large:
+        size = _SLOW_LARGE if row.is_slow else _BRIDGED_LARGE if PLAIN in (row.sender, row.receiver) else _LARGE
+        flows.append(Flow(verb=row.large, role="large", delivery=_delivery(row.large, row), size=size, count=1))
+    return flows
