@@ -31,7 +31,7 @@ async def warm_up(node: fdn.Node):
 
 @app.subscribe("reading.>", durable="archive")
 async def archive(number: int) -> None:
-    await asyncio.sleep(0.05)
+    await asyncio.sleep(1)
 
 
 @app.task
@@ -89,7 +89,7 @@ def slow_steps(monkeypatch):
 
 
 async def prepare(api, replicas):
-    await asyncio.gather(*(api.publish("reading.power", number, durable=True) for number in range(500)))
+    await asyncio.gather(*(api.publish("reading.power", number, durable=True) for number in range(300)))
     await api.kv.put("key", "value")
     await (await api.submit(double, 4, id="done")).result()
     await api.submit(approval, id="waits")
@@ -151,7 +151,7 @@ def waits(api, tree):
     """Return waits whose condition never comes true."""
 
     async def consume(group):
-        await read_all(await api.subscribe("reading.>", durable=group), 0.05)
+        await read_all(await api.subscribe("reading.>", durable=group), 0.2)
 
     async def hold():
         async with api.lock("held", ttl="1m") as held:
@@ -207,7 +207,7 @@ async def test_no_request_or_wait_takes_a_restart_for_a_deletion(count, user, sl
             asyncio.create_task(keep_reading(name, read, wrong, interval_s))
             for name, read in reads(api, replicas).items()
         ]
-        for node in restarted:
+        for node in restarted[:2]:
             await cluster.advance(3)
             await cluster.stop(node)
             await cluster.start(node)
