@@ -16,9 +16,10 @@ backlog is empty. `_control_membership` runs beside it, and moves the member thr
 """
 
 import asyncio
+import contextlib
 import itertools
 import logging
-from collections.abc import Awaitable
+from collections.abc import AsyncIterator, Awaitable
 from typing import Final
 
 from fdn.bridge.durable_pulls import DurableMember
@@ -125,7 +126,7 @@ class _Member:
         has_left = False
         while not has_left:
             await socket.until(lambda: self._is_full or self._must_leave())
-            async with await self._join_full_group():
+            async with self._in_full_group():
                 if has_left := await self._wait_until_leaving():
                     await events.drain()
         # Go on while a PULL is connected, or reconnects within the timeout. `feed` cancels this when all events are
@@ -160,11 +161,12 @@ class _Member:
             return counts is not None and self._group not in counts and not self._must_leave()
 
         if await is_alone():
-            async with await self._join_full_group():
+            async with self._in_full_group():
                 while await is_alone():
                     self._socket.warn("the group %s misses events, because its only PULL is full", self._group)
 
-    async def _join_full_group(self) -> ClientSubscription:
+    @contextlib.asynccontextmanager
+    async def _in_full_group(self) -> AsyncIterator[None]:
         """Subscribe in the full group. A failure must not end the membership, whose events would be lost."""
 
         def attempt() -> Awaitable[ClientSubscription]:
@@ -174,4 +176,15 @@ class _Member:
         def report(error: Error) -> None:
             self._socket.warn("the full PULL cannot hold back the PUSHes: %s", error)
 
-        return await with_retries(attempt, when=lambda _: not self._must_leave(), on_retry=report)
+        copies = await with_retries(attempt, when=lambda _: not self._must_leave(), on_retry=report)
+        try:
+            yield
+        finally:  # a task of its own, because `feed` cancels this one after the last event
+            self._socket.spawn(_drain(copies))
+
+
+async def _drain(copies: ClientSubscription) -> None:
+    """Leave the full group. After a mere close, the nodes would log the copies that are under way as lost events."""
+    async with copies:
+        with contextlib.suppress(Error):
+            await copies.drain()
