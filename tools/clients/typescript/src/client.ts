@@ -3,6 +3,7 @@
 import { EventEmitter } from "node:events";
 import type { Api, Arguments, Handler, PayloadOf, Signature } from "./api.js";
 import { Connection } from "./connection.js";
+import { isExiting } from "./drops.js";
 import { FdnError, isTransient } from "./errors.js";
 import { type ConsumeOptions, type DurableEvent, Inbox, type SubscribeOptions, type Subscription } from "./events.js";
 import { type Keys, readKeys } from "./keys.js";
@@ -94,11 +95,11 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
   readonly kv: Kv;
   readonly #connection: Connection;
   readonly #tasks: Tasks;
-  readonly #starter: Starter;
+  readonly #starter = new Starter();
   readonly #emitter = new EventEmitter();
   readonly #locks = new Set<Lock>();
-  readonly #served = new Set<Served>();
   #closing: Promise<void> | undefined;
+  #takesPosts = true;
 
   private constructor(options: ConnectOptions) {
     checkOptions(options, ["nodes", "cluster", "name", "keyFile", "keys", "timeout", "discover"]);
@@ -118,11 +119,13 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
     this.#connection = new Connection(settings, {
       onConnect: ({ node, name }) => emit("connect", { id: node, name }),
       onDisconnect: (error) => emit("disconnect", error),
-      onWarning: (error) =>
-        this.#emitter.listenerCount("warning") ? emit("warning", error) : process.emitWarning(error),
+      onWarning: (error) => {
+        if (isExiting) this.#emitter.emit("warning", error) || console.error(`fdn: ${error.message}`);
+        else if (this.#emitter.listenerCount("warning")) emit("warning", error);
+        else process.emitWarning(error);
+      },
     });
     this.#tasks = new Tasks(this.#connection);
-    this.#starter = new Starter(this.#connection);
     this.kv = new Kv(this.#connection);
   }
 
@@ -239,7 +242,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
   /** Resolves when the node has all earlier casts and events. Rejects if a lost connection may have dropped some. */
   async flush(limits: Limits = {}): Promise<void> {
     checkOptions(limits, LIMITS);
-    await this.#connection.posts.flush(deadlineOf(limits.timeout ?? "30s"), limits.signal);
+    await this.#connection.flush(deadlineOf(limits.timeout ?? "30s"), limits.signal);
   }
 
   /** Subscribes to a pattern, in which `*` stands for one word and `>` for the rest. */
@@ -316,7 +319,8 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
   /**
    * Takes no further work, waits up to `grace` for the running handlers, frees the locks and disconnects.
    * Unfinished tasks and events go to other workers, and count neither as errors nor as crashes.
-   * Casts and events that the node does not confirm within `grace` cause a `warning`.
+   * It waits for the node to confirm the last casts, events and replies, until the node has stalled for the client's
+   * `timeout`. A `warning` counts what is left.
    */
   close({ grace = "10s" }: { grace?: Duration } = {}): Promise<void> {
     this.#closing ??= this.#close(deadlineOf(grace));
@@ -328,18 +332,20 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
   }
 
   async #close(deadline: number): Promise<void> {
-    const stopped = Promise.all([...new Set([...this.#served, ...this.#connection.offers])].map((it) => it.stop()));
-    await within("closing", stopped, deadline).catch(() => {});
-    await this.#connection.posts.confirm(Math.max(deadline, deadlineOf("1s"))).catch(() => {});
+    const connection = this.#connection;
+    const offers = [...connection.backlogs];
+    await within("closing", Promise.all(offers.map((it) => it.stop())), deadline).catch(() => {});
+    for (const offer of offers) if (offer instanceof Served) offer.abandon("the client has closed");
+    this.#takesPosts = false;
+    // One round trip confirms an idle client. Posts that have waited for room need a further one.
+    const [isConfirmed] = await Promise.all([connection.confirm(), connection.posts.settled()]);
+    if (isConfirmed) await connection.confirm();
     await Promise.all([...this.#locks].map((it) => it.release()));
-    await this.#connection.close();
+    await connection.close();
   }
 
   async #start(served: Served, limits: Limits): Promise<Handle> {
     await served.start(limits);
-    const forget = () => this.#served.delete(served);
-    this.#served.add(served);
-    served.closed.then(forget, forget);
     return served;
   }
 
@@ -354,17 +360,35 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
     };
   }
 
-  async #post(kind: number, channel: Channel, name: string, input: unknown, options: SendOptions): Promise<void> {
-    const { to, body, meta, deadline, signal } = this.#request(channel, name, input, options);
-    while (true) {
-      const session = this.#connection.readySession ?? (await this.#connection.ready(deadline, signal));
-      const link = session.link(channel);
-      const envelope: Queued = { kind, to, meta, body };
-      const hadRoom = link.hasRoom;
-      link.send(envelope); // at once, so that the order holds without `await` too
-      if (!hadRoom || envelope.isHeld) await this.#untilAccepted(link, envelope, deadline, options);
-      if (envelope.isSent || !link.isClosed) return this.#connection.posts.count(session, channel);
-      await sleep(0, signal); // the session ends, and the next one takes the message
+  #post(kind: number, channel: Channel, name: string, input: unknown, options: SendOptions): Promise<void> | undefined {
+    if (!this.#takesPosts) throw new FdnError("cancelled", "the client is closed");
+    const { to, body, meta, deadline } = this.#request(channel, name, input, options);
+    const envelope: Queued = { kind, to, meta, body };
+    const link = this.#connection.readySession?.link(channel);
+    const hadRoom = link?.hasRoom && !link.isClosed;
+    link?.send(envelope); // at once, so that the order holds without `await` too
+    envelope.isAccepted = hadRoom && !envelope.isHeld;
+    if (envelope.isAccepted) return undefined;
+    return this.#connection.posts.track(this.#postLater(link, channel, envelope, deadline, options));
+  }
+
+  /** Waits for a node and for room. `queuedAt` has the envelope already. */
+  async #postLater(
+    queuedAt: Link | undefined,
+    channel: Channel,
+    envelope: Queued,
+    deadline: number,
+    limits: Limits,
+  ): Promise<void> {
+    for (let link = queuedAt; ; link = undefined) {
+      if (!link) {
+        link = (await this.#connection.ready(deadline, limits.signal)).link(channel);
+        link.send(envelope);
+      }
+      await this.#untilAccepted(link, envelope, deadline, limits);
+      envelope.isAccepted = envelope.isSent || !link.isClosed;
+      if (envelope.isAccepted) return;
+      await sleep(0, limits.signal); // the session ends, and the next one takes the message
     }
   }
 
@@ -377,7 +401,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
         await within(`waiting for room for ${envelope.to}`, accepted, endsAt, signal);
         return;
       } catch (error) {
-        endsAt = link.progressAt(envelope) + this.#connection.timeoutMs;
+        endsAt = link.progressOf(envelope) + this.#connection.timeoutMs;
         if (envelope.isSent || (timeout === undefined && !signal?.aborted && endsAt > performance.now())) continue;
         envelope.isDropped = true;
         throw error;

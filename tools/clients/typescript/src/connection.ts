@@ -1,20 +1,23 @@
-// The way to the cluster: one node at a time, and the next after a loss or a drain. Sections 5 and 9.3.
+// The way to the cluster: one node at a time, and the next after a loss or a drain. Sections 5, 6.4 and 9.3.
 
 import { randomBytes } from "node:crypto";
+import { atExit } from "./drops.js";
 import { FdnError, isTransient } from "./errors.js";
+import type { Barrier } from "./handover.js";
 import { curvesOf, type Keys } from "./keys.js";
 import type { Greeting, NodeIdentity } from "./link.js";
 import type { Offer } from "./offer.js";
 import { Posts } from "./posts.js";
 import { type Call, type Request, Session } from "./session.js";
-import { Changes, deadlineOf, type Limits, sleep, within } from "./time.js";
+import { Changes, deadlineOf, endsWithin, type Limits, sleep, within } from "./time.js";
 import { encode } from "./values.js";
-import { BODY_BYTES_ASSUMED, NIL } from "./wire.js";
+import { BODY_BYTES_ASSUMED, type Channel, NIL } from "./wire.js";
 
 const PAUSE_MS = 50;
 const PAUSE_MS_MAX = 2000;
+const RESTART_PAUSE_MS_MAX = 100; // while a node that has stopped in good order is expected back
 const DISCOVERY_MS = 15_000;
-const HANDOVER_MS = 1000; // for which new requests wait before a move
+const HANDOVER_MS = 1000; // for which new requests wait before a move from a node without `handover`
 const OUTAGE_MS = 30_000; // for which an idempotent request is repeated by default
 
 export interface ConnectionSettings {
@@ -39,6 +42,8 @@ export class Connection {
   readonly events: ConnectionEvents;
   /** What is subscribed again at each new node. */
   readonly offers = new Set<Offer>();
+  /** The offers that may hold messages, also after they have stopped. */
+  readonly backlogs = new Set<Offer>();
   readonly posts: Posts;
   session: Session | undefined;
   /** The largest body that the latest node takes. */
@@ -50,6 +55,8 @@ export class Connection {
   readonly #former: Greeting["former"] = new Map();
   #isHandingOver = false;
   #members: string[] = [];
+  #drainingMembers: string[] = [];
+  #dialling: Promise<unknown> = Promise.resolve();
   #lastFailure: FdnError | undefined;
   #discovery: NodeJS.Timeout | undefined;
 
@@ -63,6 +70,11 @@ export class Connection {
 
   get isClosed(): boolean {
     return this.#closing.signal.aborted;
+  }
+
+  /** The sessions at the former nodes, oldest first, and the present one. */
+  get sessions(): Session[] {
+    return this.session ? [...this.#retiring, this.session] : [...this.#retiring];
   }
 
   get seedCount(): number {
@@ -81,20 +93,44 @@ export class Connection {
   /** Dials each seed once. Rejects with the most telling failure. */
   async start(): Promise<void> {
     this.#adopt(await this.#dialAny(this.#settings.seeds));
+    atExit.add(this.#onExit);
     if (this.#settings.discovers) {
       this.#discovery = setInterval(() => this.#discover(), DISCOVERY_MS).unref();
     }
   }
 
+  /** Resolves to whether the nodes have confirmed all earlier messages before they have stalled for the timeout. */
+  async confirm(): Promise<boolean> {
+    return (await Promise.all(this.sessions.map((it) => it.confirm(this.timeoutMs)))).every(Boolean);
+  }
+
+  /** Resolves when the nodes have all accepted posts. Rejects if some may be lost. */
+  async flush(deadline: number, signal?: AbortSignal): Promise<void> {
+    const links = this.sessions.flatMap((it) => it.links).filter((it) => it.hasPosts && !it.isConfirmed);
+    try {
+      if (links.length) await within("the flush", Promise.all(links.map((it) => it.ping())), deadline, signal);
+    } finally {
+      this.posts.throwLoss();
+    }
+  }
+
   async close(): Promise<void> {
     const error = new FdnError("cancelled", "the client is closed");
-    const sessions = [...this.#retiring, this.session];
+    const { sessions } = this;
     this.#closing.abort(error);
     this.session = undefined;
     clearInterval(this.#discovery);
     this.#changes.notify();
-    await Promise.all(sessions.map((it) => it?.leave(error)));
+    await Promise.all(sessions.map((it) => it.leave(error)));
+    await new Promise(setImmediate); // subscriptions without a loop count their events
+    this.posts.drops.flush();
+    await new Promise(setImmediate); // the warnings are out before the program can exit
+    if (!this.backlogs.size) atExit.delete(this.#onExit);
   }
+
+  readonly #onExit = (): void => {
+    for (const offer of this.backlogs) offer.abandon("the process has exited");
+  };
 
   /** The session for new requests, unless they must wait for a move. */
   get readySession(): Session | undefined {
@@ -184,11 +220,12 @@ export class Connection {
   }
 
   async #discover(): Promise<void> {
-    type Member = { status: string; endpoints: Record<string, string> };
+    type Member = { status: string; state: string; endpoints: Record<string, string> };
     try {
       const request = { to: "fdn.node.members", channel: "coordination", body: NIL } as const;
       const members = (await this.request({ ...request, deadline: deadlineOf(this.timeoutMs) })) as Member[];
       this.#members = members.flatMap((it) => (it.status === "alive" && it.endpoints.coordination) || []);
+      this.#drainingMembers = members.flatMap((it) => (it.state === "draining" && it.endpoints.coordination) || []);
     } catch {
       // The members that are known stay.
     }
@@ -205,6 +242,8 @@ export class Connection {
     const keys = this.#settings.keys();
     const failures: FdnError[] = [];
     for (const endpoint of endpoints) {
+      // A second HELLO would end the session there.
+      if (this.sessions.some((it) => it.isAt(endpoint))) continue;
       for (const curve of keys ? curvesOf(keys) : [undefined]) {
         if (this.isClosed) throw this.#closing.signal.reason;
         const session = new Session(
@@ -212,7 +251,10 @@ export class Connection {
           { cluster: this.#settings.cluster, id: this.id, curve, former: this.#former },
           {
             onLost: (lost, error) => this.#onLost(lost, error),
-            onDraining: (draining) => this.#moveFrom(draining),
+            onDraining: (draining, isStopping) => this.#onDraining(draining, isStopping),
+            onLeftovers: (leftovers, reason) => this.posts.onLeftovers(leftovers, reason),
+            barrierFor: (later, channel, target) => this.#barrierFor(later, channel, target),
+            onBarrierChange: () => this.#readmit(),
             onWarning: this.events.onWarning,
           },
         );
@@ -224,7 +266,7 @@ export class Connection {
         }
       }
     }
-    const message = [...new Set(failures.map((it) => it.message))].join("; ") || "no address is given";
+    const message = [...new Set(failures.map((it) => it.message))].join("; ") || "no other address is known";
     throw failures.find((it) => !it.retryable) ?? new FdnError("unreachable", message, { retryable: true });
   }
 
@@ -236,42 +278,77 @@ export class Connection {
     this.events.onDisconnect(error);
   }
 
-  async #reconnect(lost: string): Promise<void> {
-    for (let pauseMs = PAUSE_MS; !this.isClosed && !this.session; pauseMs = Math.min(2 * pauseMs, PAUSE_MS_MAX)) {
+  /** Runs one round of dialling at a time, because two rounds might reach the same node. */
+  #inTurn<T>(dial: () => Promise<T>): Promise<T> {
+    const turn = this.#dialling.then(dial);
+    this.#dialling = turn.catch(() => {});
+    return turn;
+  }
+
+  async #reconnect(lost: string, isRestart = false): Promise<void> {
+    const hurriesUntil = isRestart ? deadlineOf(OUTAGE_MS) : 0;
+    for (let pauseMs = isRestart ? 0 : PAUSE_MS; !this.isClosed && !this.session; ) {
       try {
         await sleep(pauseMs * (0.5 + Math.random() / 2), this.#closing.signal);
-        await this.#replace(undefined, await this.#dialAny(this.#candidates(lost)));
+        await this.#inTurn(async () => {
+          if (!this.session) await this.#replace(undefined, await this.#dialAny(this.#candidates(lost)));
+        });
       } catch (error) {
         const failure = error as FdnError;
         const isNews = !failure.retryable && !this.isClosed && failure.message !== this.#lastFailure?.message;
         this.#lastFailure = failure;
         if (isNews) this.events.onWarning(failure);
       }
+      const pauseMsMax = performance.now() < hurriesUntil ? RESTART_PAUSE_MS_MAX : PAUSE_MS_MAX;
+      pauseMs = Math.min(2 * pauseMs || PAUSE_MS, pauseMsMax);
     }
   }
 
-  /** Goes to another node before leaving the draining one. Without another node, the client stays until BYE. */
-  async #moveFrom(draining: Session, candidates = this.#candidates(draining.endpoint)): Promise<void> {
-    const own = draining.identity.endpoints.coordination;
-    const others = candidates.filter((it) => it !== draining.endpoint && it !== own);
-    const next = await this.#dialAny(others).catch(() => undefined);
-    if (!next) return;
-    if (await this.#handOver(draining)) return this.#replace(draining, next);
-    await next.leave(new FdnError("cancelled", "it is not needed"));
+  #onDraining(draining: Session, isStopping: boolean): void {
+    if (draining !== this.session) return;
+    if (!draining.hasHandover) void this.#moveFrom(draining);
+    else if (!isStopping) void this.#moveEarly(draining);
+    else {
+      this.#lastFailure = new FdnError("unreachable", `${draining.endpoint} stops`, { retryable: true });
+      void this.#retire(draining, true);
+      void this.#reconnect(draining.endpoint, true);
+    }
+  }
+
+  /** Moves from a draining node with `handover`, if another node answers. */
+  async #moveEarly(draining: Session): Promise<void> {
+    if (this.#settings.discovers) await this.#discover();
+    await this.#inTurn(async () => {
+      if (draining !== this.session) return;
+      const others = this.#candidates(draining.endpoint).filter((it) => !this.#drainingMembers.includes(it));
+      const next = await this.#dialAny(others).catch(() => undefined);
+      if (next && draining === this.session) void this.#retire(draining, true);
+      if (next) await this.#replace(undefined, next);
+    });
+  }
+
+  /** Goes to another node, and breaks with the present one at once. Without another node, the client stays. */
+  async #moveFrom(former: Session, candidates = this.#candidates(former.endpoint)): Promise<void> {
+    const mustWait = await this.#inTurn(async () => {
+      const next = former === this.session && (await this.#dialAny(candidates).catch(() => undefined));
+      if (!next) return false;
+      const mayMove = await this.#handOver(former);
+      if (mayMove) await this.#replace(former, next);
+      else await next.leave(new FdnError("cancelled", "it is not needed"));
+      return !mayMove;
+    });
+    if (!mustWait) return;
     await sleep(HANDOVER_MS, this.#closing.signal).catch(() => {});
-    if (this.session === draining) await this.#moveFrom(draining, candidates);
+    await this.#moveFrom(former, candidates);
   }
 
   /** Holds new requests until the node has passed on the earlier posts. Resolves to false if a receiver is behind. */
   async #handOver(former: Session): Promise<boolean> {
     if (this.session !== former) return true;
-    if (this.#isHandingOver) return false;
     this.#isHandingOver = true;
     try {
-      await this.posts.handOver(former, deadlineOf(HANDOVER_MS));
-      return true;
-    } catch {
-      return false;
+      const links = former.links.filter((it) => it.hasPosts && it.has("flows"));
+      return await endsWithin(Promise.all(links.map((it) => it.ping(encode(true)))), HANDOVER_MS);
     } finally {
       // The held requests go on only after `#replace` has adopted the next session.
       setImmediate(() => {
@@ -282,15 +359,32 @@ export class Connection {
   }
 
   async #replace(former: Session | undefined, next: Session): Promise<void> {
-    if (this.isClosed || this.session !== former) return next.leave(new FdnError("cancelled", "it is not needed"));
-    // `retire` waits for these pings. The end of a connection reports its unconfirmed posts.
-    this.posts.confirm(deadlineOf(OUTAGE_MS)).catch(() => {});
-    const retired = former?.retire();
+    const isNeeded = !this.isClosed && (!this.session || this.session === former);
+    if (!isNeeded) return next.leave(new FdnError("cancelled", "it is not needed"));
+    if (this.session) void this.#retire(this.session, false);
     this.#adopt(next);
-    if (former) {
-      this.#retiring.add(former);
-      await retired;
-      this.#retiring.delete(former);
+  }
+
+  /** Takes the present session out of use, and keeps it until its work has ended. */
+  async #retire(former: Session, handsOver: boolean): Promise<void> {
+    this.session = undefined;
+    this.#retiring.add(former);
+    former.isHandingOver = handsOver;
+    await former.retire();
+    this.#retiring.delete(former);
+    if (!this.session && !this.isClosed && this.#lastFailure) this.events.onDisconnect(this.#lastFailure);
+  }
+
+  #barrierFor(later: Session, channel: Channel, target: string): Barrier | undefined {
+    for (const former of this.#retiring) {
+      if (former === later) break;
+      const barrier = former.barriers.get(channel);
+      if (barrier?.blocks(target)) return barrier;
     }
+    return undefined;
+  }
+
+  #readmit(): void {
+    for (const link of this.sessions.flatMap((it) => it.links)) link.readmit();
   }
 }

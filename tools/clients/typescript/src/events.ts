@@ -2,10 +2,11 @@
 
 import type { Connection } from "./connection.js";
 import type { FdnError } from "./errors.js";
-import { Offer } from "./offer.js";
+import { Fifo } from "./fifo.js";
+import { Stamps } from "./handover.js";
+import { Offer, type Registration } from "./offer.js";
 import type { Context } from "./serving.js";
-import type { Session } from "./session.js";
-import { Changes, type Duration, type Limits } from "./time.js";
+import { type Duration, endsWithin, type Limits } from "./time.js";
 import { type Incoming, Meta } from "./wire.js";
 
 export interface Event<T = unknown> {
@@ -29,7 +30,13 @@ export interface SubscribeOptions extends Limits {
 export interface Subscription<T = unknown> extends AsyncIterable<Event<T>>, AsyncDisposable {
   /** The names of the members that had not learnt of the subscription when `subscribe` resolved. */
   readonly unconfirmed: readonly string[];
+  /** Stops at once. A running loop still gets the queued events. Events that no loop gets cause a `warning`. */
   stop(): Promise<void>;
+  /**
+   * Stops without losing an event. Resolves when a running loop has handled the last event.
+   * If no loop takes an event for the client's `timeout`, it resolves earlier, and the events stay readable.
+   */
+  drain(): Promise<void>;
 }
 
 export interface DurableEvent<T = unknown> extends Context {
@@ -64,55 +71,89 @@ export interface ConsumeOptions extends Limits {
 
 export class Inbox<T> extends Offer implements Subscription<T> {
   unconfirmed: readonly string[] = [];
-  readonly #events: Incoming[] = [];
+  readonly #events = new Fifo<Incoming>();
   readonly #missed = new WeakMap<Incoming, number>();
-  readonly #changes = new Changes();
+  readonly #stamps: Stamps | undefined; // each event reaches one member of a group, so a group has no duplicates
   readonly #queueMax: number;
+  #excess = 0; // events beyond `queueMax`, which a move has delivered at once
   #dropped = 0; // before the first unread event
-  #moves = 0;
-  #hasGap = false;
+  #readers = 0;
+  #isDraining = false;
   #isEnded = false;
+  #isCounted = false; // whether the unread events have been reported
 
   constructor(connection: Connection, pattern: string, { queue, queueMax = 4096 }: SubscribeOptions) {
     super(connection, "events", pattern, { queue });
     this.#queueMax = queueMax;
+    this.#stamps = queue ? undefined : new Stamps();
     const end = () => {
       this.#isEnded = true;
-      this.#changes.notify();
+      this.changes.notify();
+      setImmediate(() => this.#countUnread()); // a loop may begin right after `stop`
     };
     this.closed.then(end, end);
   }
 
-  override moveTo(session: Session): void {
-    this.#hasGap = this.#moves++ > 0;
-    super.moveTo(session);
-  }
-
-  override onEvent(event: Incoming): void {
-    this.#missed.set(event, this.#hasGap ? -1 : Number(event.meta.get(Meta.MISSED) ?? 0));
-    this.#hasGap = false;
+  override onPost(event: Incoming, from: Registration, wasKept: boolean): void {
+    // A node without `handover` may send a copy of what the next node sends. `missed` reports that move.
+    if ((from.isEnded && !wasKept) || this.#stamps?.isDuplicate(event)) return;
+    if (this.#isEnded) {
+      this.connection.posts.drops.report("event", this.to, "its subscription has stopped");
+      return;
+    }
+    this.#missed.set(event, from.hasGap ? -1 : Number(event.meta.get(Meta.MISSED) ?? 0));
+    from.hasGap = false;
     this.#events.push(event);
     this.backlog.onQueued();
-    if (this.#events.length > this.#queueMax) {
+    if (wasKept || this.#isDraining) this.#excess += 1;
+    if (this.#events.length > this.#queueMax + this.#excess) {
       this.#drop(this.#events.shift() as Incoming);
       this.backlog.onTaken(true);
     }
-    this.#changes.notify();
+    this.changes.notify();
   }
 
   async *[Symbol.asyncIterator](): AsyncIterator<Event<T>> {
+    this.#readers += 1;
     try {
       while (true) {
-        await this.#changes.until(() => this.#events.length || this.#isEnded);
+        await this.changes.until(() => this.#events.length || this.#isEnded);
         const next = this.#events.shift();
         if (!next && this.#isEnded) return await this.closed;
         if (next) this.backlog.onTaken();
+        if (!this.#events.length) this.#excess = 0;
         const event = next && this.#open(next);
         if (event) yield event;
       }
     } finally {
+      this.#readers -= 1;
+      this.changes.notify();
       await this.stop();
+      if (!this.#readers) this.abandon("its loop has ended");
     }
+  }
+
+  async drain(): Promise<void> {
+    this.#isDraining = true;
+    this.backlog.openWindow(); // END must come although no loop reads
+    await this.drainNodes();
+    await this.stop();
+    const read = this.changes.until(() => !this.#readers);
+    for (let before = Number.POSITIVE_INFINITY; this.#events.length < before; ) {
+      before = this.#events.length;
+      if (await endsWithin(read, this.connection.timeoutMs)) return;
+    }
+  }
+
+  override abandon(reason: string): void {
+    if (!this.#isCounted) this.connection.posts.drops.report("event", this.to, reason, this.#events.length);
+    this.#isCounted = true;
+    this.connection.backlogs.delete(this);
+  }
+
+  #countUnread(): void {
+    if (this.#readers || (this.#isDraining && this.#events.length)) return;
+    this.abandon("its subscription has stopped");
   }
 
   [Symbol.asyncDispose](): Promise<void> {

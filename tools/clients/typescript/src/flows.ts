@@ -9,29 +9,35 @@ interface Allowance {
   grantedAt: number;
 }
 
-function matches(pattern: string, subject: string): boolean {
+export function matches(pattern: string, subject: string): boolean {
   const [wanted, tokens] = [pattern.split("."), subject.split(".")];
   const fits = wanted.at(-1) === ">" ? tokens.length >= wanted.length : tokens.length === wanted.length;
   return fits && wanted.every((it, at) => it === ">" || it === "*" || it === tokens[at]);
 }
 
-/** The node's full receivers on one channel, and the messages that wait for their allowances. */
+/** The node's full receivers on one channel, and the messages that wait for their allowances or for a former node. */
 export class Allowances<Message extends { to?: string; isDropped?: boolean; isHeld?: boolean }> {
   readonly #arePatterns: boolean;
   readonly #pass: (message: Message) => void;
+  readonly #isBlocked: (target: string) => boolean;
   #allowances: Allowance[] = [];
-  #held: Message[] = []; // each has a receiver without an allowance, so no later message overtakes it
+  #held: Message[] = []; // no later message for the same receivers is passed on either
   #timer: NodeJS.Timeout | undefined;
 
-  constructor(arePatterns: boolean, pass: (message: Message) => void) {
+  constructor(arePatterns: boolean, pass: (message: Message) => void, isBlocked: (target: string) => boolean) {
     this.#arePatterns = arePatterns;
     this.#pass = pass;
+    this.#isBlocked = isBlocked;
+  }
+
+  get held(): Message[] {
+    return this.#held.filter((it) => !it.isDropped);
   }
 
   /** Passes a message on, now or when all its receivers take it. */
   admit(message: Message): void {
     const allowances = this.#of(message);
-    message.isHeld = allowances.some((it) => it.left <= 0);
+    message.isHeld = allowances.some((it) => it.left <= 0) || this.#isBlocked(message.to ?? "");
     if (message.isHeld) {
       this.#held.push(message);
       return;
@@ -54,6 +60,11 @@ export class Allowances<Message extends { to?: string; isDropped?: boolean; isHe
     );
     clearTimeout(this.#timer);
     if (this.#allowances.length) this.#timer = setTimeout(() => this.onNotice({}), NOTICE_MS).unref();
+    this.readmit();
+  }
+
+  /** Passes on the held messages that need not wait any longer. */
+  readmit(): void {
     for (const message of this.#held.splice(0)) {
       if (!message.isDropped) this.admit(message);
     }
@@ -73,6 +84,7 @@ export class Allowances<Message extends { to?: string; isDropped?: boolean; isHe
 /** What the client tells its node about the queue of one subscription or service. */
 export class Backlog {
   readonly #marks: { position: number; giveBack: () => void }[] = [];
+  #isOpen = false;
   #queued = 0; // totals of messages
   #taken = 0;
   #heldSince: number | undefined; // the first question since the handler last took a message
@@ -94,6 +106,12 @@ export class Backlog {
     this.#returnMarks();
   }
 
+  /** Returns every mark at once, so that the node sends all that it has. */
+  openWindow(): void {
+    this.#isOpen = true;
+    this.#returnMarks();
+  }
+
   /** Returns the waiting messages, the seconds in which no handler has taken one, and the handler's line. */
   holdup(atNode: number): [waiting: number, heldS: number, line: string] {
     const waiting = this.#queued - this.#taken + atNode;
@@ -103,6 +121,6 @@ export class Backlog {
   }
 
   #returnMarks(): void {
-    while (this.#marks[0] && this.#marks[0].position <= this.#taken) this.#marks.shift()?.giveBack();
+    while (this.#marks[0] && (this.#isOpen || this.#marks[0].position <= this.#taken)) this.#marks.shift()?.giveBack();
   }
 }

@@ -1,10 +1,13 @@
 // One connection: a DEALER for one attempt, with its handshake and its credit. Sections 3, 5, 6 and 9.2.
 
 import { Dealer } from "zeromq";
+import { atExit, isExiting } from "./drops.js";
 import { FdnError } from "./errors.js";
 import { Allowances } from "./flows.js";
+import type { Barrier } from "./handover.js";
 import type { Curve } from "./keys.js";
-import { Changes } from "./time.js";
+import { Receipts } from "./receipts.js";
+import { Changes, endsWithin } from "./time.js";
 import { encode } from "./values.js";
 import {
   BODY_BYTES_ASSUMED,
@@ -13,6 +16,7 @@ import {
   encodeBatch,
   encodeEnvelope,
   type Incoming,
+  isPost,
   Kind,
   Meta,
   needsCredit,
@@ -22,26 +26,17 @@ import {
 const HANDSHAKE_MS = 5000;
 const LINGER_MS = 1000;
 const LAST_WORDS_MS = 20; // for the messages that came before the end of a connection
+const HELD_MS = 1000; // the node repeats its allowances at this interval
 const BATCH_MAX = 512;
 const BATCH_BYTES = 64 * 1024; // a larger body travels as an attachment
 const BACKLOG_MAX = 4096; // envelopes that wait for credit, from which senders wait
 const BACKLOG_BYTES_MAX = 8 * 2 ** 20;
-const FEATURES = ["attachments", "begun", "dtypes", "flows", "marks"];
+const FEATURES = ["attachments", "begun", "dtypes", "flows", "handover", "marks"];
 const ATTACHED_BODY = Uint8Array.of(0xd5, 3, 0, 0);
 // libzmq may abort its process if a socket with heartbeats has a limit on its receive queue.
 const HEARTBEATS = { heartbeatInterval: 1000, heartbeatTimeout: 5000, receiveHighWaterMark: 0 };
 
 let lastEpoch = 0;
-
-// zeromq.js aborts the whole process if a worker thread ends with an open socket or observer.
-const observed = new Set<Dealer>();
-process.once("exit", () => {
-  for (const socket of observed) {
-    const { events } = socket;
-    socket.close();
-    events.close();
-  }
-});
 
 export interface Greeting {
   cluster: string;
@@ -60,6 +55,16 @@ export interface NodeIdentity {
 export interface LinkEvents {
   onEnvelope(link: Link, envelope: Incoming): void;
   onLost(error: FdnError): void;
+  onLeftovers(leftovers: Leftovers, reason: string): void;
+  onWarning(error: FdnError): void;
+  /** Returns the barrier of a former node behind which a new message must wait. */
+  barrierFor(target: string): Barrier | undefined;
+}
+
+/** The accepted posts that a connection has not delivered for certain. */
+export interface Leftovers {
+  unsent: Outgoing[];
+  unconfirmed: number;
 }
 
 /** An envelope that has not left yet. */
@@ -67,8 +72,11 @@ export interface Queued extends Outgoing {
   deadline?: number;
   /** Set it to drop the envelope. */
   isDropped?: boolean;
-  /** Whether it waits for the allowance of a full receiver. */
+  /** Whether it waits for the allowance of a full receiver, or behind a barrier. */
   isHeld?: boolean;
+  /** Whether it is a post whose sender has gone on. */
+  isAccepted?: boolean;
+  onSent?(): void;
   isSent?: boolean;
 }
 
@@ -87,33 +95,46 @@ export class Link {
   readonly epoch = ++lastEpoch;
   /** Whether a cast or an event was queued. */
   hasPosts = false;
+  readonly channel: Channel;
   readonly #endpoint: string;
   readonly #events: LinkEvents;
   readonly #socket: Dealer;
   readonly #free: Queued[] = [];
   readonly #waiting: Queued[] = []; // for credit
   readonly #allowances: Allowances<Queued>;
-  readonly #channel: Channel;
+  readonly #receipts = new Receipts((envelope) => this.#queue(envelope));
+  readonly #former: Greeting["former"];
   readonly #timer = setTimeout(() => this.#lose("has not answered HELLO"), HANDSHAKE_MS);
   #settle!: { resolve(identity: NodeIdentity): void; reject(error: FdnError): void };
   #welcome: Welcome | undefined;
   #granted = { messages: 0, bytes: 0 };
   #sent = { messages: 0, bytes: 0 };
   #waitingBytes = 0;
-  #sentAt = 0;
+  #lastItem: Queued | undefined; // of any stream
+  /** How far the node knows of the lost connection in `#former`. */
+  #naming: "due" | "asked" | undefined;
   #isSending = false;
   #isClosed = false;
 
-  constructor(endpoint: string, channel: Channel, { cluster, id, curve, former }: Greeting, events: LinkEvents) {
+  /** With `namesFormerLater`, a lost connection's messages are delivered until a newer message would overtake them. */
+  constructor(endpoint: string, channel: Channel, greeting: Greeting, namesFormerLater: boolean, events: LinkEvents) {
+    const { cluster, id, curve } = greeting;
+    const former = namesFormerLater ? undefined : greeting.former.get(channel);
     this.#endpoint = endpoint;
     this.#events = events;
-    this.#channel = channel;
-    this.#allowances = new Allowances(channel === "events", (envelope) => this.#queue(envelope));
+    this.#former = greeting.former;
+    this.#naming = namesFormerLater ? "due" : undefined;
+    this.channel = channel;
+    this.#allowances = new Allowances(
+      channel === "events",
+      (envelope) => this.#pass(envelope),
+      (target) => events.barrierFor(target) !== undefined,
+    );
     this.welcomed = new Promise((resolve, reject) => {
       this.#settle = { resolve, reject };
     });
     this.welcomed.then(
-      () => former.delete(channel),
+      () => former && this.#former.delete(channel),
       () => {}, // `onLost` tells it too
     );
     this.#socket = new Dealer({
@@ -125,8 +146,13 @@ export class Link {
       ...(channel === "coordination" && HEARTBEATS),
       ...curve,
     });
-    observed.add(this.#socket);
-    this.#socket.events.on("end", () => observed.delete(this.#socket));
+    const observer = this.#socket.events;
+    const onExit = () => {
+      this.close("the process has exited without close()");
+      observer.close(); // zeromq.js aborts the whole process if a worker thread ends with an open socket or observer
+    };
+    atExit.add(onExit);
+    observer.on("end", () => atExit.delete(onExit));
     this.#socket.events.on("handshake:error:auth", () => this.#lose("does not admit this key", "denied"));
     const closed = new FdnError("unreachable", `the connection to ${endpoint} has ended`, {
       retryable: true,
@@ -137,7 +163,7 @@ export class Link {
     }
     const identity = { node: id };
     const hello = { versions: [1, 1], cluster, identity, channel, epoch: this.epoch, role: "client" };
-    const body = encode({ ...hello, features: FEATURES, ...(former.has(channel) && { former: former.get(channel) }) });
+    const body = encode({ ...hello, features: FEATURES, ...(former && { former }) });
     void this.#run(encodeEnvelope({ kind: Kind.HELLO, body }, 0));
   }
 
@@ -159,9 +185,24 @@ export class Link {
     return this.#welcome?.features?.includes(feature) === true;
   }
 
+  /** The last time at which the node has given credit, taken a message, or confirmed one. */
+  get progressAt(): number {
+    return this.#receipts.progressAt;
+  }
+
   /** Returns the last time at which the queue of an unsent envelope has moved. */
-  progressAt(envelope: Queued): number {
-    return envelope.isHeld ? this.#allowances.progressAt(envelope) : this.#sentAt;
+  progressOf(envelope: Queued): number {
+    if (!envelope.isHeld) return this.progressAt;
+    return this.#events.barrierFor(envelope.to ?? "")?.progressAt ?? this.#allowances.progressAt(envelope);
+  }
+
+  get heldTargets(): string[] {
+    return [...new Set(this.#allowances.held.map((it) => it.to ?? ""))];
+  }
+
+  /** Whether the node has every post, answer and UNSUBSCRIBE, or can get none any more. */
+  get isConfirmed(): boolean {
+    return this.#isClosed || this.#receipts.isComplete;
   }
 
   get isClosed(): boolean {
@@ -171,10 +212,45 @@ export class Link {
   send(envelope: Queued): void {
     if (this.#isClosed) return;
     const { kind } = envelope;
-    const isPost = kind === Kind.EVENT || kind === Kind.CAST;
-    this.hasPosts ||= isPost;
-    if (isPost || (kind === Kind.CALL && this.#channel === "data")) this.#allowances.admit(envelope);
+    this.hasPosts ||= isPost(envelope);
+    if (kind === Kind.ITEM || kind === Kind.END) this.#lastItem = envelope;
+    if (isPost(envelope) || (kind === Kind.CALL && this.channel === "data")) this.#allowances.admit(envelope);
     else this.#queue(envelope);
+  }
+
+  /** Pings behind the queued envelopes. Resolves to the reply, or to undefined if the connection ends. */
+  async ping(body?: Uint8Array): Promise<unknown> {
+    return this.#isClosed ? undefined : this.#receipts.ping(body);
+  }
+
+  /** Returns whether a slow network may still carry sent bytes, and asks the node to report their arrival. */
+  isInTransit(): boolean {
+    return !this.#isClosed && this.#receipts.isInTransit(this.epoch);
+  }
+
+  /** Notes that the node has sent a message that precedes the reply to a ping. */
+  onProgress(): void {
+    this.#receipts.progressAt = performance.now();
+  }
+
+  readmit(): void {
+    this.#allowances.readmit();
+  }
+
+  /** Resolves when no message is held any more, or after one interval of the node's allowances. */
+  async heldHasMoved(): Promise<void> {
+    const endsAt = performance.now() + HELD_MS;
+    await endsWithin(
+      this.changes.until(() => !this.heldTargets.length || performance.now() > endsAt),
+      HELD_MS,
+    );
+  }
+
+  /** Calls `send` when no envelope can overtake the items that wait for credit now. */
+  async afterItems(send: () => void): Promise<void> {
+    const last = this.#lastItem;
+    if (last && !last.isSent) await this.changes.until(() => last.isSent || this.#isClosed);
+    send();
   }
 
   /** Sends an envelope ahead of those that wait for credit, and resolves when the socket has it. */
@@ -183,31 +259,56 @@ export class Link {
     await this.changes.until(() => this.#isClosed || (envelope.isSent && !this.#isSending));
   }
 
-  /** Says BYE behind the queued envelopes, and closes. With `hasMoved`, the node drops what it has not passed on. */
+  /** Says BYE, and closes. With `hasMoved`, the node drops what it has not passed on. */
   async leave(hasMoved: boolean): Promise<void> {
-    const timer = setTimeout(() => this.close(), LINGER_MS);
-    const isIdle = () => this.#isClosed || (!this.#backlog && !this.#isSending);
-    await this.changes.until(isIdle);
-    this.send({ kind: Kind.BYE, body: encode({ reason: "the client closes", code: hasMoved ? "moved" : undefined }) });
-    await this.changes.until(isIdle);
+    const reason = `${this.#endpoint} has made no progress before the client left`;
+    const timer = setTimeout(() => this.close(reason), LINGER_MS);
+    this.#reportLeftovers(reason);
+    const body = encode({ reason: "the client closes", code: hasMoved ? "moved" : undefined });
+    await this.sendNow({ kind: Kind.BYE, body });
     clearTimeout(timer);
     if (!this.#isClosed) this.#socket.linger = LINGER_MS;
-    this.close();
+    this.close(reason);
   }
 
-  close(): void {
+  close(reason = `the connection to ${this.#endpoint} ended`): void {
     if (this.#isClosed) return;
     this.#isClosed = true;
     clearTimeout(this.#timer);
     this.#socket.close();
     this.#free.length = 0;
-    this.#waiting.length = 0;
-    this.#waitingBytes = 0;
-    this.#allowances.close();
+    this.#reportLeftovers(reason);
     this.changes.notify();
   }
 
+  /** Empties the queues. Every end of a connection passes here. */
+  #reportLeftovers(reason: string): void {
+    const queued = [...this.#waiting.splice(0), ...this.#allowances.held];
+    const unsent = queued.filter((it) => isPost(it) && !it.isDropped && (it.isAccepted || isExiting));
+    this.#waitingBytes = 0;
+    this.#allowances.close();
+    this.#events.onLeftovers({ unsent, unconfirmed: this.#receipts.close() }, reason);
+  }
+
+  #pass(envelope: Queued): void {
+    if (this.#naming === "due") {
+      this.#naming = "asked";
+      this.#queue({ kind: Kind.CORE, to: "fdn.moved", body: encode(this.#former.get(this.channel)) });
+    }
+    this.#queue(envelope);
+  }
+
+  #onFormerNamed(dropped: unknown): void {
+    this.#naming = undefined;
+    this.#former.delete(this.channel);
+    this.#wake();
+    if (!dropped) return;
+    const message = `the former node has discarded ${dropped} casts or events, which newer messages would overtake`;
+    this.#events.onWarning(new FdnError("unreachable", message));
+  }
+
   #queue(envelope: Queued): void {
+    this.#receipts.onQueued(envelope);
     if (needsCredit(envelope.kind)) {
       this.#waiting.push(envelope);
       this.#waitingBytes += envelope.body?.length ?? 0;
@@ -261,7 +362,9 @@ export class Link {
       if (epoch === this.epoch) this.#grant(messages, bytes);
     } else if (kind === Kind.CORE && envelope.to === "fdn.flows") {
       this.#allowances.onNotice(envelope.value());
-    } else {
+    } else if (kind === Kind.CORE && envelope.to === "fdn.moved") {
+      this.#onFormerNamed(envelope.value());
+    } else if (!this.#receipts.take(envelope)) {
       this.#events.onEnvelope(this, envelope);
     }
   }
@@ -276,6 +379,7 @@ export class Link {
   }
 
   #grant(messages: number, bytes: number): void {
+    if (messages > this.#granted.messages) this.onProgress();
     this.#granted.messages = Math.max(this.#granted.messages, messages);
     this.#granted.bytes = Math.max(this.#granted.bytes, bytes);
     this.#wake();
@@ -304,7 +408,7 @@ export class Link {
   #nextQueue(): Queued[] | undefined {
     if (this.#free.length) return this.#free;
     const hasCredit = this.#sent.messages < this.#granted.messages && this.#sent.bytes < this.#granted.bytes;
-    return hasCredit && this.#waiting.length ? this.#waiting : undefined;
+    return hasCredit && this.#waiting.length && this.#naming !== "asked" ? this.#waiting : undefined;
   }
 
   /** Takes one batch from the queue. Returns its frames, unless all its envelopes were dropped or have expired. */
@@ -327,6 +431,7 @@ export class Link {
       }
       parts.push(...encodeEnvelope(written, leftMs ?? 0));
       envelope.isSent = true;
+      this.#receipts.onSent(envelope);
       count += 1;
       bytes += body?.length ?? 0;
     }
@@ -334,7 +439,6 @@ export class Link {
     if (!count) return undefined;
     const frames = [encodeBatch(count, parts), ...attachments];
     if (queue === this.#waiting) {
-      this.#sentAt = performance.now();
       this.#sent.messages += count;
       this.#sent.bytes += frames.reduce((sum, frame) => sum + frame.length, 0);
     }

@@ -4,10 +4,10 @@ import type { Connection } from "./connection.js";
 import { FdnError } from "./errors.js";
 import { Backlog } from "./flows.js";
 import type { Job } from "./serving.js";
-import { newId, type Session } from "./session.js";
-import { deadlineOf, type Limits, within } from "./time.js";
+import type { Session } from "./session.js";
+import { Changes, deadlineOf, type Limits, within } from "./time.js";
 import { encode } from "./values.js";
-import type { Channel, Incoming } from "./wire.js";
+import { type Channel, type Incoming, Kind, newId } from "./wire.js";
 
 const CONFIRMATION_MS = 30_000;
 const PAUSE_MS = 100;
@@ -15,17 +15,66 @@ const PAUSE_MS_MAX = 5000;
 const LOCAL = new Set(["conflict", "overloaded"]); // refusals that say nothing of other nodes
 const FINAL = new Set(["denied", "not_found"]);
 
+/** An offer at one node. During a move, it keeps its messages until the registrations at the former nodes have ended. */
+export class Registration {
+  isConfirmed = false;
+  /** Whether the client has sent a plain UNSUBSCRIBE. */
+  isWithdrawn = false;
+  /** Whether the node sends no further message. */
+  isEnded = false;
+  /** Whether events may be missing before this registration's next event. */
+  hasGap = false;
+  #isDraining = false;
+  #kept: ((wasKept: boolean) => void)[] | undefined = []; // the node's window bounds them
+
+  constructor(
+    readonly offer: Offer,
+    readonly session: Session,
+  ) {}
+
+  /** Whether the node sends END after its remaining messages. */
+  get canDrain(): boolean {
+    const { channel } = this.offer;
+    return this.session.hasHandover || (channel === "events" && this.session.link(channel).has("subscription_end"));
+  }
+
+  inTurn(deliver: (wasKept: boolean) => void): void {
+    if (this.#kept) this.#kept.push(deliver);
+    else deliver(false);
+  }
+
+  release(): void {
+    const kept = this.#kept ?? [];
+    this.#kept = undefined;
+    for (const deliver of kept) deliver(true);
+  }
+
+  drain(): void {
+    if (this.#isDraining || this.isEnded || this.isWithdrawn) return;
+    this.#isDraining = true;
+    this.session.link(this.offer.channel).send({ kind: Kind.UNSUBSCRIBE, to: "drain", id: this.offer.id });
+  }
+
+  end(isLost = false): void {
+    if (this.isEnded) return;
+    this.isEnded = true;
+    this.offer.onEnded(this, isLost);
+  }
+}
+
 export class Offer {
   readonly id = newId();
-  readonly body: Uint8Array;
   /** Resolves when the offer has stopped, and rejects when a node has ended it. */
   readonly closed: Promise<void>;
   readonly backlog = new Backlog();
   protected readonly connection: Connection;
+  protected readonly changes = new Changes();
+  readonly #options: Record<string, unknown>;
+  /** The registrations whose messages are still to come, oldest first. The first one delivers. */
+  #registrations: Registration[] = [];
+  #latest: Registration | undefined;
   #end!: (error?: FdnError) => void;
   #confirm: ((answer: unknown) => void) | undefined;
-  #session: Session | undefined;
-  #isConfirmed = false; // by the present node
   #refusals = 0; // in a row
   #retry: NodeJS.Timeout | undefined;
 
@@ -36,7 +85,8 @@ export class Offer {
     options: Record<string, unknown>,
   ) {
     this.connection = connection;
-    this.body = encode(options);
+    this.#options = options;
+    encode(options); // refuses a value that cannot be sent
     this.closed = new Promise((resolve, reject) => {
       this.#end = (error) => (error ? reject(error) : resolve());
     });
@@ -60,13 +110,14 @@ export class Offer {
       this.#confirm = resolve;
     });
     connection.offers.add(this);
+    connection.backlogs.add(this);
     if (connection.session) this.moveTo(connection.session);
     try {
       const answer = await within(this.to, Promise.race([confirmed, this.closed]), deadline, signal);
       signal?.addEventListener("abort", () => this.stop(), { once: true });
       return answer;
     } catch (error) {
-      this.withdraw();
+      void this.stop();
       throw error;
     } finally {
       this.#confirm = undefined;
@@ -74,53 +125,97 @@ export class Offer {
   }
 
   async stop(): Promise<void> {
-    this.withdraw();
+    await this.withdraw();
     this.#end();
   }
 
+  /** Ends the offer at once, and counts its backlog. */
+  abandon(_reason: string): void {}
+
   moveTo(session: Session): void {
     clearTimeout(this.#retry);
-    this.#session = session;
-    this.#isConfirmed = false;
-    session.subscribe(this);
+    const former = this.#latest;
+    const registration = new Registration(this, session);
+    this.#latest = registration;
+    if (former && !former.session.isHandingOver) former.end(true);
+    const isHandedOver = !this.isQuiet && this.channel === "events";
+    registration.hasGap = former !== undefined && this.isQuiet;
+    if (this.#registrations.push(registration) === 1) registration.release();
+    session.subscribe(registration, encode({ ...this.#options, ...(isHandedOver && { moved: true }) }));
   }
 
-  onConfirmed(answer: unknown): void {
-    this.#isConfirmed = true;
+  onConfirmed(registration: Registration, answer: unknown): void {
+    registration.isConfirmed = true;
     this.#refusals = 0;
     this.#confirm?.(answer);
+    for (const former of this.#registrations.slice(0, this.#registrations.indexOf(registration) + 1)) {
+      if (former !== registration) former.drain();
+    }
+  }
+
+  onEnded(registration: Registration, isLost: boolean): void {
+    const at = this.#registrations.indexOf(registration);
+    const next = this.#registrations[at + 1];
+    if (next && (isLost || !next.isConfirmed)) next.hasGap = true;
+    // The former nodes need not wait for a confirmation that will not come. The client may have to return to one.
+    if (isLost) for (const former of this.#registrations.slice(0, at)) former.drain();
+    while (this.#registrations[0]?.isEnded) {
+      this.#registrations.shift();
+      this.#registrations[0]?.release();
+    }
+    this.changes.notify();
   }
 
   /** An offer that a node has taken before tries the other nodes without end. A new worker tries once for each seed. */
-  onRefused(error: FdnError): void {
+  onRefused(registration: Registration, error: FdnError): void {
     const { connection } = this;
+    if (registration !== this.#latest || !connection.offers.has(this)) return;
     this.#refusals += 1;
     const triesAgain = this.#confirm
       ? this.to.startsWith("fdn.") && LOCAL.has(error.code) && this.#refusals < connection.seedCount
-      : !this.#isConfirmed && !FINAL.has(error.code);
+      : !registration.isConfirmed && !FINAL.has(error.code);
     if (triesAgain) {
       this.#retry = setTimeout(() => this.#tryAgain(), Math.min(PAUSE_MS * 2 ** this.#refusals, PAUSE_MS_MAX));
     } else {
-      this.withdraw();
+      void this.withdraw();
       this.#end(error);
     }
     if (!this.#confirm && (!triesAgain || this.#refusals === 1)) connection.events.onWarning(error);
   }
 
   async #tryAgain(): Promise<void> {
-    const refusing = this.#session;
+    const refusing = this.#latest?.session;
     await this.connection.moveOn();
-    const isStill = refusing === this.connection.session && refusing === this.#session;
+    const isStill = refusing === this.connection.session && refusing === this.#latest?.session;
     if (refusing && isStill && this.connection.offers.has(this)) this.moveTo(refusing);
   }
 
-  onEvent(_event: Incoming): void {}
+  /** Takes a cast or an event. With `wasKept`, it is one of many that arrive at once. */
+  onPost(_post: Incoming, _from: Registration, _wasKept: boolean): void {}
 
-  async onJob(_job: Job): Promise<void> {}
+  async onCall(_job: Job): Promise<void> {}
 
-  protected withdraw(): void {
+  /** Whether no node sends a further message. */
+  protected get isQuiet(): boolean {
+    return !this.#registrations.length;
+  }
+
+  /** Asks the nodes for their remaining messages. Resolves after the last one, or at once if a node cannot drain. */
+  protected async drainNodes(): Promise<void> {
+    await this.connection.confirm(); // UNSUBSCRIBE would overtake this client's own messages
+    if (!this.#registrations.every((it) => it.canDrain)) return;
+    this.#forget();
+    for (const registration of this.#registrations) registration.drain();
+    await this.changes.until(() => this.isQuiet);
+  }
+
+  protected async withdraw(): Promise<void> {
+    this.#forget();
+    await Promise.all(this.connection.sessions.map((it) => it.unsubscribe(this)));
+  }
+
+  #forget(): void {
     clearTimeout(this.#retry);
     this.connection.offers.delete(this);
-    this.#session?.unsubscribe(this);
   }
 }

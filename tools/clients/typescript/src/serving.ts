@@ -2,17 +2,19 @@
 
 import { AsyncLocalStorage, AsyncResource } from "node:async_hooks";
 import type { Connection } from "./connection.js";
+import { isExiting } from "./drops.js";
 import { FdnError, toWire } from "./errors.js";
+import { Fifo } from "./fifo.js";
 import type { Link } from "./link.js";
-import { Offer } from "./offer.js";
+import { Offer, type Registration } from "./offer.js";
+import type { Session } from "./session.js";
 import { encodeBody, Inflow, Outflow, WHOLE_BYTES_MAX } from "./streams.js";
-import { Changes } from "./time.js";
+import { endsWithin } from "./time.js";
 import { encode } from "./values.js";
-import { type Incoming, Kind, Meta, NIL } from "./wire.js";
+import { type Incoming, Kind, Meta } from "./wire.js";
 
 const PROGRESS_MS = 100;
-const FRESH_MS = 500; // well below the silence after which a node takes a run back
-const WAITING_MAX = 1024; // jobs beyond the limit of one offer
+const WAITING_MAX = 1024; // jobs beyond the limit of one offer, from a node that has no window for them
 
 /** What every handler knows of its call. */
 export interface Context {
@@ -27,12 +29,15 @@ export interface Context {
 export interface Handle extends AsyncDisposable {
   /** Takes no further work, and resolves when the running handlers have ended. */
   stop(): Promise<void>;
+  /** Stops without losing a message. Resolves when all calls and casts that were under way have been handled. */
+  drain(): Promise<void>;
   /** Resolves after `stop`, and rejects if a node ends the work, such as for lack of a permission. */
   readonly closed: Promise<void>;
 }
 
 /** One CALL or CAST to this client. */
 export class Job {
+  readonly session: Session;
   readonly envelope: Incoming;
   readonly request: Inflow | undefined;
   readonly reply: Outflow;
@@ -43,13 +48,19 @@ export class Job {
   #progressTimer: NodeJS.Timeout | undefined;
   #isAnswered = false;
 
-  constructor(link: Link, envelope: Incoming, warn: (error: FdnError) => void) {
+  constructor(session: Session, envelope: Incoming, warn: (error: FdnError) => void) {
     const { id, meta } = envelope;
+    const link = session.link("data");
+    this.session = session;
     this.envelope = envelope;
     this.request = meta.get(Meta.REQUEST_STREAM) ? new Inflow(link, id, "request") : undefined;
     this.reply = new Outflow(link, id, "reply", meta.get(Meta.WINDOW));
     this.#link = link;
     this.#warn = warn;
+  }
+
+  get isCast(): boolean {
+    return this.envelope.kind === Kind.CAST;
   }
 
   get context(): Context {
@@ -106,7 +117,7 @@ export class Job {
   }
 
   fail(error: unknown, fields: Record<string, unknown> = {}): void {
-    if (this.envelope.kind === Kind.CAST) {
+    if (this.isCast) {
       this.#warn(
         new FdnError("remote", `a cast to ${this.envelope.to} has failed: ${toWire(error).message}`, { cause: error }),
       );
@@ -116,7 +127,7 @@ export class Job {
   }
 
   #answer(kind: number, body?: Uint8Array): void {
-    if (this.#isAnswered || this.envelope.kind === Kind.CAST) return;
+    if (this.#isAnswered || this.isCast) return;
     this.#isAnswered = true;
     clearTimeout(this.#progressTimer);
     this.#link.send({ kind, id: this.envelope.id, body });
@@ -132,15 +143,16 @@ export class Job {
   }
 }
 
+/** A call, or a cast, which becomes a job only when it begins. */
+type Waiting = { job: Job; onEnd(): void } | { cast: Incoming; session: Session };
+
 /** A name whose calls a function of this client answers. */
 export class Served extends Offer implements Handle {
   readonly #limit: number;
   readonly #run: (job: Job) => Promise<void>;
-  readonly #changes = new Changes();
   readonly #inOwnContext = AsyncLocalStorage.snapshot(); // of the code that began to serve
-  readonly #waiting: (() => void)[] = []; // each function begins one job
-  #held = 0;
-  #running = 0;
+  readonly #waiting = new Fifo<Waiting>();
+  readonly #running = new Set<Job>();
   #isBeginning = false;
   #isStopping = false;
 
@@ -155,58 +167,112 @@ export class Served extends Offer implements Handle {
     super(connection, "data", to, options);
     this.#limit = limit;
     this.#run = run;
+    const forget = async () => {
+      await this.changes.until(() => this.#isIdle && this.isQuiet);
+      connection.backlogs.delete(this);
+    };
+    this.closed.then(forget, forget);
   }
 
   override get failsOnUnsubscribe(): boolean {
     return !this.to.startsWith("fdn.");
   }
 
-  override async onJob(job: Job): Promise<void> {
-    if (this.#isStopping || this.#held >= this.#limit + WAITING_MAX) {
-      const refusal = new FdnError(this.#isStopping ? "unreachable" : "overloaded", `${this.to} takes no call now`);
-      return job.fail(refusal, { retryable: true, details: { not_begun: true } });
+  get #isIdle(): boolean {
+    return !this.#running.size && !this.#waiting.length;
+  }
+
+  override async onCall(job: Job): Promise<void> {
+    const refusal = this.#refusal(job.session);
+    if (refusal) return this.#refuse(job, refusal);
+    await new Promise<void>((onEnd) => this.#queue({ job, onEnd }));
+  }
+
+  override onPost(cast: Incoming, { session }: Registration): void {
+    const refusal = this.#refusal(session);
+    if (refusal) this.connection.posts.drops.report("cast", this.to, refusal.message);
+    else this.#queue({ cast, session });
+  }
+
+  override async stop(): Promise<void> {
+    if (!this.failsOnUnsubscribe) {
+      // A refusal would cost a run an attempt, so a worker takes the runs that were sent before its UNSUBSCRIBE.
+      await this.withdraw();
+      await endsWithin(
+        this.changes.until(() => this.isQuiet),
+        this.connection.timeoutMs,
+      );
     }
-    this.#held += 1;
-    await new Promise<void>((resolve) => {
-      // A resource for each job keeps its `enterWith` from the other jobs.
-      const begin = () => new AsyncResource("FdnJob").runInAsyncScope(() => resolve(this.#runJob(job)));
-      this.backlog.onQueued();
-      this.#waiting.push(() => this.#inOwnContext(begin));
-      void this.#beginJobs();
-    });
+    this.#isStopping = true;
+    await this.changes.until(() => this.#isIdle);
+    await super.stop();
+  }
+
+  async drain(): Promise<void> {
+    await this.drainNodes();
+    await this.stop();
+  }
+
+  override abandon(reason: string): void {
+    const { drops } = this.connection.posts;
+    const casts = [...this.#running].filter((it) => it.isCast);
+    this.#isStopping = true;
+    for (let next = this.#waiting.shift(); next; next = this.#waiting.shift()) {
+      if ("cast" in next) drops.report("cast", this.to, reason);
+      else if (this.failsOnUnsubscribe) this.#refuse(next.job, new FdnError("unreachable", reason));
+      if ("job" in next) next.onEnd();
+    }
+    if (isExiting) drops.report("cast", this.to, reason, casts.length);
+    else for (const cast of casts) cast.cancel(new FdnError("cancelled", reason));
+    void super.stop();
+    this.changes.notify();
+  }
+
+  #refuse(job: Job, refusal: FdnError): void {
+    job.fail(refusal, { retryable: true, details: { not_begun: true } });
+  }
+
+  #refusal(session: Session): FdnError | undefined {
+    if (this.#isStopping) return new FdnError("unreachable", `${this.to} has stopped`);
+    const isFull = this.#waiting.length >= WAITING_MAX && !session.link("data").has("flows");
+    return isFull ? new FdnError("overloaded", `${this.to} takes no call now`) : undefined;
+  }
+
+  #queue(waiting: Waiting): void {
+    this.backlog.onQueued();
+    this.#waiting.push(waiting);
+    void this.#beginJobs();
   }
 
   async #beginJobs(): Promise<void> {
     if (this.#isBeginning) return;
     this.#isBeginning = true;
-    while (this.#running < this.#limit && this.#waiting.length) {
+    while (this.#running.size < this.#limit && this.#waiting.length) {
+      const next = this.#waiting.shift() as Waiting;
       this.backlog.onTaken();
-      this.#waiting.shift()?.();
+      // A resource for each job keeps its `enterWith` from the other jobs.
+      void this.#inOwnContext(() => new AsyncResource("FdnJob").runInAsyncScope(() => this.#runJob(next)));
       await undefined; // a result that is ready is encoded before the next handler can change it
     }
     this.#isBeginning = false;
   }
 
-  async #runJob(job: Job): Promise<void> {
-    this.#running += 1;
+  async #runJob(next: Waiting): Promise<void> {
+    const job = "job" in next ? next.job : new Job(next.session, next.cast, this.connection.events.onWarning);
+    this.#running.add(job);
     try {
       job.context.signal.throwIfAborted();
       await this.#run(job);
     } catch (error) {
-      job.fail(error);
+      const { signal } = job.context;
+      if (job.isCast && signal.aborted) this.connection.posts.drops.report("cast", this.to, signal.reason.message);
+      else job.fail(error);
     } finally {
-      this.#running -= 1;
-      this.#held -= 1;
-      this.#changes.notify();
+      this.#running.delete(job);
+      if ("job" in next) next.onEnd();
+      this.changes.notify();
       void this.#beginJobs();
     }
-  }
-
-  override async stop(): Promise<void> {
-    this.#isStopping = true;
-    if (!this.failsOnUnsubscribe) this.withdraw();
-    await this.#changes.until(() => !this.#held);
-    await super.stop();
   }
 
   [Symbol.asyncDispose](): Promise<void> {
@@ -216,33 +282,18 @@ export class Served extends Offer implements Handle {
 
 /** Begins a client's runs one at a time, so that the node knows which of them a blocking handler holds up. */
 export class Starter {
-  readonly #connection: Connection;
-  #askedAt = Number.NEGATIVE_INFINITY;
   #last: Promise<unknown> = Promise.resolve();
-
-  constructor(connection: Connection) {
-    this.#connection = connection;
-  }
 
   /** Calls `handler`, unless the node has taken the run back. A node that wants to know has set `announces`. */
   async run<T>(job: Job, announces: boolean | undefined, handler: () => T): Promise<T> {
     const begun = this.#last.then(async () => {
-      await this.#confirm();
-      await this.#confirm(); // the loop may have been blocked during the first request
+      await job.session.heardRecently();
+      await job.session.heardRecently(); // the loop may have been blocked during the first request
       job.context.signal.throwIfAborted();
       if (announces) await job.announce();
       return { outcome: handler() }; // the next run waits only for the synchronous part
     });
     this.#last = begun.catch(() => {});
     return (await begun).outcome;
-  }
-
-  /** Waits for a recent answer of the node. A thawed process may read a run before it learns that it has lost it. */
-  async #confirm(): Promise<void> {
-    if (performance.now() - this.#askedAt <= FRESH_MS) return;
-    const ping = { to: "fdn.node.ping", channel: "coordination", body: NIL } as const;
-    this.#askedAt = performance.now();
-    // A lost connection ends the request, and cancels the jobs.
-    await this.#connection.request({ ...ping, deadline: Number.POSITIVE_INFINITY }).catch(() => {});
   }
 }

@@ -1,15 +1,18 @@
 // The connections to one node, with the calls that are open on them in both directions.
 
 import { FdnError, fromWire } from "./errors.js";
-import { type Greeting, Link, type NodeIdentity, type Queued } from "./link.js";
-import type { Offer } from "./offer.js";
+import { Barrier } from "./handover.js";
+import { type Greeting, Link, type LinkEvents, type NodeIdentity, type Queued } from "./link.js";
+import type { Offer, Registration } from "./offer.js";
 import { Job } from "./serving.js";
 import { Inflow, Outflow, WINDOW } from "./streams.js";
-import { Changes, watch } from "./time.js";
+import { Changes, endsWithin, watch } from "./time.js";
 import { encode } from "./values.js";
-import { type Channel, type Id, type Incoming, Kind, Meta, type MetaMap } from "./wire.js";
+import { type Channel, type Id, type Incoming, Kind, Meta, type MetaMap, newId } from "./wire.js";
 
 const YEAR_MS = 365 * 86_400_000;
+const FRESH_MS = 500; // well below the silence after which a node takes a run back
+const RETIREMENT_MS = 30_000; // for which a former node may stall before it has confirmed the last messages
 
 export interface Request {
   to: string;
@@ -41,30 +44,30 @@ interface OpenCall extends Call {
   isPoll: boolean;
 }
 
-export interface SessionEvents {
+export interface SessionEvents extends Pick<LinkEvents, "onLeftovers" | "onWarning"> {
   onLost(session: Session, error: FdnError): void;
-  onDraining(session: Session): void;
-  onWarning(error: FdnError): void;
+  onDraining(session: Session, isStopping: boolean): void;
+  barrierFor(session: Session, channel: Channel, target: string): Barrier | undefined;
+  onBarrierChange(): void;
 }
-
-let lastId = Math.floor(Math.random() * 2 ** 30);
-
-/** Returns an id that no call, subscription or service of this process has. */
-export const newId = (): number => ++lastId;
 
 export class Session {
   identity: NodeIdentity = { node: "", name: "", endpoints: {} };
   /** Why the connection was lost. */
   failure: FdnError | undefined;
+  /** Whether the client leaves this node by making before breaking. */
+  isHandingOver = false;
   readonly endpoint: string;
+  readonly barriers = new Map<Channel, Barrier>();
   readonly #greeting: Greeting;
   readonly #events: SessionEvents;
   readonly #links = new Map<Channel, Link>();
   readonly #calls = new Map<Id, OpenCall>();
   readonly #jobs = new Map<Id, Job>();
-  readonly #offers = new Map<Id, Offer>();
+  readonly #registrations = new Map<Id, Registration>();
   readonly #changes = new Changes();
   #isOver = false;
+  #askedAt = Number.NEGATIVE_INFINITY;
 
   constructor(endpoint: string, greeting: Greeting, events: SessionEvents) {
     this.endpoint = endpoint;
@@ -77,12 +80,29 @@ export class Session {
     return this;
   }
 
+  get links(): Link[] {
+    return [...this.#links.values()];
+  }
+
+  get hasHandover(): boolean {
+    return this.link("coordination").has("handover");
+  }
+
+  /** Returns whether an address leads to this session's node. */
+  isAt(endpoint: string): boolean {
+    return endpoint === this.endpoint || endpoint === this.identity.endpoints.coordination;
+  }
+
   /** Returns a channel's connection, and dials it at the first use. */
   link(channel: Channel): Link {
     let link = this.#links.get(channel);
     if (!link) {
       const endpoint = channel === "coordination" ? this.endpoint : (this.identity.endpoints[channel] ?? "");
-      link = new Link(endpoint, channel, this.#greeting, {
+      const [formerNode = this.identity.node] = this.#greeting.former.get(channel) ?? [];
+      link = new Link(endpoint, channel, this.#greeting, formerNode !== this.identity.node && this.hasHandover, {
+        onLeftovers: this.#events.onLeftovers,
+        onWarning: this.#events.onWarning,
+        barrierFor: (target) => this.#events.barrierFor(this, channel, target),
         onEnvelope: (from, envelope) => this.#take(from, envelope),
         onLost: (error) => this.#lose(error),
       });
@@ -118,22 +138,77 @@ export class Session {
     return { answer, close };
   }
 
-  subscribe(offer: Offer): void {
-    this.#offers.set(offer.id, offer);
-    this.link(offer.channel).send({ kind: Kind.SUBSCRIBE, to: offer.to, id: offer.id, body: offer.body });
+  subscribe(registration: Registration, body: Uint8Array): void {
+    const { id, to, channel } = registration.offer;
+    this.#registrations.set(id, registration);
+    this.link(channel).send({ kind: Kind.SUBSCRIBE, to, id, body });
   }
 
-  unsubscribe(offer: Offer): void {
-    if (this.#offers.delete(offer.id)) this.link(offer.channel).send({ kind: Kind.UNSUBSCRIBE, id: offer.id });
+  /** Sends UNSUBSCRIBE. The registration still gets the messages that precede the reply to a ping behind it. */
+  async unsubscribe({ id, channel }: Offer): Promise<void> {
+    const registration = this.#registrations.get(id);
+    if (!registration || registration.isWithdrawn) return;
+    registration.isWithdrawn = true;
+    const link = this.link(channel);
+    await link.afterItems(() => link.send({ kind: Kind.UNSUBSCRIBE, id }));
+    void link.ping().then(() => this.#end(registration));
   }
 
-  /** Leaves a draining node when the work under way has ended. */
-  async retire(): Promise<void> {
-    for (const offer of this.#offers.values()) {
-      if (!offer.failsOnUnsubscribe) this.unsubscribe(offer);
+  /** Waits for a recent answer of the node. A thawed process may read a run before it learns that it has lost it. */
+  async heardRecently(): Promise<void> {
+    if (performance.now() - this.#askedAt <= FRESH_MS) return;
+    this.#askedAt = performance.now();
+    await this.link("coordination").ping();
+  }
+
+  /** Pings behind the unconfirmed messages. It waits while the node makes progress, and for `patienceMs` without any. */
+  async confirm(patienceMs: number): Promise<boolean> {
+    const links = this.links.filter((it) => !it.isConfirmed);
+    const confirmed = Promise.all(links.map((it) => it.ping()));
+    let aliveAt = performance.now();
+    const leftMs = () => Math.max(aliveAt, ...links.map((it) => it.progressAt)) + patienceMs - performance.now();
+    while (links.length && !(await endsWithin(confirmed, Math.min(leftMs(), patienceMs / 4)))) {
+      if (leftMs() <= 0) return false;
+      // JavaScript cannot see how far a large message has come. The node's answer on `coordination` stands in for that.
+      if (links.filter((it) => it.isInTransit()).length) {
+        void this.link("coordination")
+          .ping()
+          .then(() => {
+            aliveAt = performance.now();
+          });
+      }
     }
-    await this.#changes.until(() => !this.#jobs.size && [...this.#calls.values()].every((it) => it.isPoll));
-    await this.leave(new FdnError("unreachable", `${this.endpoint} drains`), true);
+    return true;
+  }
+
+  /** Leaves a node when the work under way has ended. With `isHandingOver`, the node first sends each END. */
+  async retire(): Promise<void> {
+    const registrations = () => [...this.#registrations.values()];
+    const isIdle = () => !this.#jobs.size && [...this.#calls.values()].every((it) => it.isPoll);
+    if (this.isHandingOver) {
+      await Promise.all(this.links.slice(1).map((link) => this.#keepOrder(link)));
+      await this.#changes.until(() => registrations().every((it) => it.isEnded));
+    } else {
+      for (const { offer } of registrations()) if (!offer.failsOnUnsubscribe) void this.unsubscribe(offer);
+    }
+    do {
+      await this.#changes.until(isIdle);
+      await Promise.all(registrations().map(({ offer }) => this.unsubscribe(offer)));
+    } while ((await this.confirm(RETIREMENT_MS)) && !(isIdle() && this.links.every((it) => it.isConfirmed)));
+    await this.leave(new FdnError("unreachable", `${this.endpoint} drains`), !this.isHandingOver);
+  }
+
+  async #keepOrder(link: Link): Promise<void> {
+    const barrier = new Barrier(link);
+    this.barriers.set(link.channel, barrier);
+    await barrier.follow(this.#events.onBarrierChange);
+  }
+
+  #end(registration: Registration): void {
+    const { id } = registration.offer;
+    if (registration.isWithdrawn && this.#registrations.get(id) === registration) this.#registrations.delete(id);
+    registration.end();
+    this.#changes.notify();
   }
 
   /** Says BYE, and fails what is still open. */
@@ -168,7 +243,8 @@ export class Session {
     }
     for (const job of this.#jobs.values()) job.cancel(new FdnError("cancelled", message));
     this.#jobs.clear();
-    this.#offers.clear();
+    for (const registration of this.#registrations.values()) registration.end(true);
+    this.#registrations.clear();
     this.#changes.notify();
   }
 
@@ -178,10 +254,11 @@ export class Session {
     if (kind === Kind.CALL || kind === Kind.CAST) this.#serve(link, envelope);
     else if (kind === Kind.CANCEL)
       this.#jobs.get(id)?.cancel(new FdnError("cancelled", "the node has cancelled the call"));
-    else if (kind === Kind.EVENT) this.#offers.get(id)?.onEvent(envelope);
+    else if (kind === Kind.EVENT) this.#deliver(link, this.#registrations.get(id), envelope);
     else if (kind === Kind.CREDIT)
       (to === "request" ? this.#calls.get(id)?.pieces : this.#jobs.get(id)?.reply)?.grant(envelope.value());
-    else if (kind === Kind.CORE && to === "fdn.draining") this.#events.onDraining(this);
+    else if (kind === Kind.CORE && to === "fdn.draining")
+      this.#events.onDraining(this, Object(envelope.value()).stopping === true);
     else if (kind === Kind.CORE) this.#answerQuestion(link, envelope);
     else if (kind === Kind.ITEM || kind === Kind.END) this.#takeItem(envelope);
     else if (kind === Kind.REPLY || kind === Kind.ERROR || kind === Kind.ACK) this.#takeAnswer(envelope);
@@ -190,11 +267,13 @@ export class Session {
   /** Answers a mark, or the question for a holdup. */
   #answerQuestion(link: Link, envelope: Incoming): void {
     const { to, id } = envelope;
-    const backlog = this.#offers.get(id)?.backlog;
+    const registration = this.#registrations.get(id);
+    if (!registration) return;
+    const { backlog } = registration.offer;
     const value = envelope.value();
     const answer = (body: unknown) => link.send({ kind: Kind.CORE, to, id, body: encode(body) });
-    if (to === "fdn.mark") backlog?.addMark(() => answer(value));
-    else if (to === "fdn.holdup" && backlog) answer(backlog.holdup(Number(value)));
+    if (to === "fdn.mark") registration.inTurn(() => backlog.addMark(() => answer(value)));
+    else if (to === "fdn.holdup") answer(backlog.holdup(Number(value)));
   }
 
   #takeItem(envelope: Incoming): void {
@@ -204,32 +283,46 @@ export class Session {
 
   #takeAnswer(envelope: Incoming): void {
     const call = this.#calls.get(envelope.id);
-    const offer = this.#offers.get(envelope.id);
+    const registration = this.#registrations.get(envelope.id);
     if (call) {
       call.answer.put(envelope);
       if (call.answer.isEnded) call.close();
-    } else if (offer && envelope.kind === Kind.REPLY) {
-      offer.onConfirmed(envelope.value());
-    } else if (offer && envelope.kind === Kind.ERROR) {
-      this.#offers.delete(offer.id);
-      offer.onRefused(fromWire(envelope.value()));
+    } else if (registration && envelope.kind === Kind.REPLY) {
+      registration.offer.onConfirmed(registration, envelope.value());
+    } else if (registration && envelope.kind === Kind.END) {
+      this.#end(registration);
+    } else if (registration && envelope.kind === Kind.ERROR) {
+      this.#registrations.delete(envelope.id);
+      registration.offer.onRefused(registration, fromWire(envelope.value()));
+      this.#end(registration);
     } else if (envelope.id === 0 && envelope.kind === Kind.ERROR) {
       this.#events.onWarning(fromWire(envelope.value()));
     }
   }
 
   #serve(link: Link, envelope: Incoming): void {
-    const job = new Job(link, envelope, this.#events.onWarning);
-    const offer = [...this.#offers.values()].find((it) => it.channel === "data" && it.to === envelope.to);
-    if (!offer) {
+    const named = [...this.#registrations.values()].filter(({ offer }) => offer.channel === "data");
+    const registration = named.findLast(({ offer }) => offer.to === envelope.to);
+    if (envelope.kind === Kind.CAST) {
+      this.#deliver(link, registration, envelope);
+      return;
+    }
+    const job = new Job(this, envelope, this.#events.onWarning);
+    if (!registration) {
       job.fail(new FdnError("not_found", `this client does not serve ${envelope.to}`));
       return;
     }
-    const id = envelope.kind === Kind.CALL ? envelope.id : -newId();
-    this.#jobs.set(id, job);
-    void offer.onJob(job).finally(() => {
-      this.#jobs.delete(id);
+    this.#jobs.set(envelope.id, job);
+    registration.inTurn(async () => {
+      await registration.offer.onCall(job);
+      this.#jobs.delete(envelope.id);
       this.#changes.notify();
     });
+  }
+
+  /** Passes on a cast or an event, which needs this session no further. */
+  #deliver(link: Link, registration: Registration | undefined, post: Incoming): void {
+    if (registration?.isWithdrawn) link.onProgress();
+    registration?.inTurn((wasKept) => registration.offer.onPost(post, registration, wasKept));
   }
 }

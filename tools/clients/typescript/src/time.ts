@@ -51,6 +51,14 @@ export function within<T>(what: string, promise: Promise<T>, deadline: number, s
   });
 }
 
+/** Resolves to whether a promise has been fulfilled within `ms`. */
+export function endsWithin(promise: Promise<unknown>, ms: number): Promise<boolean> {
+  return within("a wait", promise, performance.now() + ms).then(
+    () => true,
+    () => false,
+  );
+}
+
 /** Resolves after `ms`, and rejects at the abort. */
 export async function sleep(ms: number, signal?: AbortSignal): Promise<void> {
   await within("a pause", new Promise(() => {}), deadlineOf(ms), signal).catch(() => {});

@@ -32,6 +32,7 @@ export const Meta = {
   MISSED: 17,
   WINDOW: 18,
   REQUEST_STREAM: 19,
+  STAMP: 31,
 } as const;
 
 export type Channel = "coordination" | "data" | "events";
@@ -63,6 +64,13 @@ export const NIL = Uint8Array.of(0xc0);
 export const BODY_BYTES_ASSUMED = 16 * 2 ** 20; // of a node that states no limit
 const NO_META: MetaMap = new Map();
 const WITH_CREDIT: ReadonlySet<number> = new Set([Kind.CALL, Kind.ITEM, Kind.END, Kind.CAST, Kind.EVENT]);
+
+let lastId = Math.floor(Math.random() * 2 ** 30);
+
+/** Returns an id that no call, subscription or service of this process has. */
+export const newId = (): number => ++lastId;
+
+export const isPost = ({ kind }: Outgoing): boolean => kind === Kind.CAST || kind === Kind.EVENT;
 
 export const needsCredit = (kind: number): boolean => WITH_CREDIT.has(kind);
 
