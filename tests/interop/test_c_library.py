@@ -98,7 +98,12 @@ def test_a_plain_copy_builds_and_bounds_its_queue(home: Path, tmp_path: Path) ->
     program = Program([tmp_path / "a.out", f"ipc://{tmp_path}/no-node"], tmp_path / "errors")
     try:
         program.run("publish", "readings", 100)
-        assert program.errors == "fdn: casts or events are dropped: their queue exceeds FDN_QUEUE_BYTES_MAX\n"
+        assert program.close() == 0
+        assert program.errors.splitlines() == [
+            "fdn: dropped 1 event(s) for 'readings': their queue exceeds FDN_QUEUE_BYTES_MAX",
+            "fdn: dropped 98 event(s) for 'readings': their queue exceeds FDN_QUEUE_BYTES_MAX",
+            "fdn: dropped 1 event(s) for 'readings': no node took them before fdn_close",
+        ]
     finally:
         program.end()
 
@@ -136,7 +141,8 @@ def test_a_body_above_the_nodes_limit_is_refused_and_costs_no_connection(home: P
         [node] = cluster.start(1)
         said = shell(f"./a.out {node.endpoint} 2>errors", tmp_path, home)
     assert said == "1 0 1"
-    assert (tmp_path / "errors").read_text().endswith("are dropped: the body exceeds the node's data.frame_bytes_max\n")
+    line = "fdn: dropped 1 event(s) for 'frames': the body exceeds the node's data.frame_bytes_max\n"
+    assert (tmp_path / "errors").read_text() == line
 
 
 PAST_A_HUNG_RECEIVER = """

@@ -7,7 +7,7 @@
 /* What still waits to be sent for this call: dropped, or sent without it. */
 static void disown(call_state *call, bool drop)
 {
-    connection *through = &call->call.client->connections[call->channel];
+    connection *through = call->through;
     queue *lines[] = {&through->exempt, &through->waiting, &through->held};
     for (size_t i = 0; i < sizeof lines / sizeof *lines; i++)
         for (outgoing *entry = lines[i]->first; entry; entry = entry->next)
@@ -19,16 +19,17 @@ static void disown(call_state *call, bool drop)
 
 static void send_for(call_state *call, int64_t kind, const char *to, mp_span body)
 {
-    connection *through = &call->call.client->connections[call->channel];
+    connection *through = call->through;
     fdn_call *owner = kind == ITEM || (kind == END && !call->call.served) ? &call->call : NULL;
     enqueue(through, (envelope){.kind = kind, .to = text_span(to), .id = call->call.id, .body = body}, owner, NEVER);
 }
 
-call_state *new_call(fdn *client, int channel, bool served, uint64_t id, mp_span to)
+call_state *new_call(connection *through, bool served, uint64_t id, mp_span to)
 {
+    fdn *client = through->client;
     call_state *call = mp_room(sizeof *call);
     call->call = (fdn_call){.client = client, .id = id, .served = served, .to = mp_copy(to), .state = call};
-    call->channel = channel;
+    call->through = through;
     call->deadline_at = NEVER;
     call->last = &call->first;
     call->next = client->calls;
@@ -36,12 +37,20 @@ call_state *new_call(fdn *client, int channel, bool served, uint64_t id, mp_span
     return call;
 }
 
-call_state *find_call(fdn *client, int channel, bool served, uint64_t id)
+/* Each node has its own ids for served calls. The ids of this client's calls are unique across its sessions. */
+call_state *find_call(const connection *through, bool served, uint64_t id)
 {
-    for (call_state *call = client->calls; call; call = call->next)
-        if (call->channel == channel && call->call.served == served && call->call.id == id && !call->over && !call->dead)
+    for (call_state *call = through->client->calls; call; call = call->next) {
+        bool is_there = served ? call->through == through : call->through->channel == through->channel;
+        if (is_there && call->call.served == served && call->call.id == id && !call->over && !call->dead)
             return call;
+    }
     return NULL;
+}
+
+bool is_under_way(const call_state *call)
+{
+    return !call->over && !call->dead && (call->call.served ? call->call.wants_answer : call->is_sent);
 }
 
 static void free_call(call_state *call)
@@ -240,10 +249,10 @@ mp_span request_meta(mp_span headers, const uint64_t window[2], bool request_str
     return mp_written(writer);
 }
 
-fdn_call *fdn_begin(fdn *client, const fdn_request *request)
+fdn_call *begin_call(connection *through, const fdn_request *request)
 {
     uint64_t timeout_ms = request->timeout_ms ? request->timeout_ms : CALL_MS;
-    call_state *call = new_call(client, channel_of(request->channel), false, ++client->last_id, text_span(request->to));
+    call_state *call = new_call(through, false, ++through->client->last_id, text_span(request->to));
     mp_writer writer = {0};
     bool windowed = request->window[0] > 0;
     mp_span meta = request_meta(request->headers, windowed ? request->window : NULL, request->request_stream, &writer);
@@ -253,15 +262,20 @@ fdn_call *fdn_begin(fdn *client, const fdn_request *request)
     call->sends = request->request_stream; /* nothing is allowed before CREDIT */
     call->deadline_at = now_ms() + (int64_t)timeout_ms;
     envelope sent = {.kind = CALL, .to = call->call.to, .id = call->call.id, .meta = meta, .body = request->body};
-    enqueue(&client->connections[call->channel], sent, &call->call, call->deadline_at);
+    enqueue(through, sent, &call->call, call->deadline_at);
     mp_free(&writer);
     return &call->call;
+}
+
+fdn_call *fdn_begin(fdn *client, const fdn_request *request)
+{
+    return begin_call(&current(client)->connections[channel_of(request->channel)], request);
 }
 
 bool fdn_item(fdn_call *public_call, mp_span body)
 {
     call_state *call = public_call->state;
-    connection *through = &public_call->client->connections[call->channel];
+    connection *through = call->through;
     call->blocked = !within(call->sent, call->allowed) || through->waiting.size >= QUEUE_MAX;
     if (call->blocked || call->over)
         return false;

@@ -14,9 +14,10 @@
 #define BODY_BYTES_ASSUMED ((uint64_t)16 << 20) /* of a node that states no limit */
 #define FRAME_SLACK (128 << 10)                 /* by which a frame may exceed that limit */
 #define UNREAD_FRAMES_MAX 1000                  /* libzmq's default */
-#define RECEIVE_TURN 256 /* frames of one connection before another has its turn */
+#define LAST_FRAMES_MAX (1 << 20)               /* that are read after the end of a connection */
+#define LINGER_MS 1000                          /* for BYE */
 
-static void forget(outgoing *entry)
+void forget(outgoing *entry)
 {
     release(&entry->envelope.to);
     release(&entry->envelope.meta);
@@ -45,7 +46,7 @@ void push(queue *behind, outgoing *entry)
     behind->bytes += bytes_of(entry);
 }
 
-static outgoing *shift(queue *from)
+outgoing *shift(queue *from)
 {
     outgoing *entry = from->first;
     from->first = entry->next;
@@ -56,21 +57,65 @@ static outgoing *shift(queue *from)
     return entry;
 }
 
-void clear_queue(queue *line)
+void prepend(queue *to, queue *from)
 {
-    while (line->first)
+    if (from->first == NULL)
+        return;
+    *from->last = to->first;
+    to->last = to->first ? to->last : from->last;
+    to->first = from->first;
+    to->size += from->size;
+    to->bytes += from->bytes;
+    *from = (queue){0};
+}
+
+void discard(fdn *client, queue *line, const char *reason)
+{
+    while (line->first) {
+        if (is_post(line->first) && !line->first->dropped)
+            count_drop(client, &line->first->envelope, reason);
         forget(shift(line));
+    }
+}
+
+outgoing *copy_of(envelope original)
+{
+    outgoing *entry = mp_room(sizeof *entry);
+    entry->envelope = original;
+    entry->envelope.to = mp_copy(original.to);
+    entry->envelope.meta = mp_copy(original.meta);
+    entry->envelope.body = mp_copy(original.body);
+    return entry;
+}
+
+static bool has_waiting_items(const connection *of)
+{
+    for (const outgoing *entry = of->waiting.first; entry; entry = entry->next)
+        if (entry->envelope.kind == ITEM || entry->envelope.kind == END)
+            return true;
+    return false;
 }
 
 void enqueue(connection *to, envelope sent, fdn_call *call, int64_t deadline_at)
 {
-    outgoing *entry = mp_room(sizeof *entry);
-    queue *behind = needs_credit(sent.kind) ? &to->waiting : &to->exempt;
-    sent.to = mp_copy(sent.to);
-    sent.meta = mp_copy(sent.meta);
-    sent.body = mp_copy(sent.body);
-    *entry = (outgoing){.call = call, .deadline_at = deadline_at, .envelope = sent};
-    push(behind, entry);
+    outgoing *entry = copy_of(sent);
+    /* A plain UNSUBSCRIBE fails the calls whose items it overtakes. */
+    bool must_follow = sent.kind == UNSUBSCRIBE && sent.to.size == 0 && has_waiting_items(to);
+    entry->call = call;
+    entry->deadline_at = deadline_at;
+    push(needs_credit(sent.kind) || must_follow ? &to->waiting : &to->exempt, entry);
+}
+
+static bool is_ping(const outgoing *entry)
+{
+    return entry->envelope.kind == CALL && equals(entry->envelope.to, text_span(PING));
+}
+
+/* Returns whether an envelope is no post, and no answer of the node tells that it has arrived. */
+static bool needs_confirmation(const envelope *sent)
+{
+    return sent->kind == REPLY || sent->kind == ERROR || sent->kind == ITEM || sent->kind == END ||
+           sent->kind == UNSUBSCRIBE;
 }
 
 /* Hand one envelope to ZeroMQ; false when it does not take it now. */
@@ -92,12 +137,15 @@ bool transmit(connection *to, const outgoing *entry)
     if (taken && needs_credit(sent.kind)) {
         to->sent[0] += 1;
         to->sent[1] += frame.size + beside.size;
-        to->progress_at = now;
         to->transmitted += is_post(entry);
-        spend_allowance(to, entry);
+        if (!is_ping(entry)) {
+            to->progress_at = now;
+            spend_allowance(to, entry);
+        }
         if (sent.kind == CALL && entry->call)
             entry->call->state->is_sent = true;
     }
+    to->has_unconfirmed_answers |= taken && needs_confirmation(&sent);
     mp_free(&frame);
     mp_free(&meta);
     return taken;
@@ -122,7 +170,7 @@ static void refuse(connection *to, outgoing *entry)
     }
     entry->dropped = true;
     if (is_post(entry)) {
-        report(to->client, "casts or events are dropped", text_span(TOO_LARGE));
+        count_drop(to->client, sent, TOO_LARGE);
         to->client->has_losses = true;
         to->transmitted++;
     } else if (entry->call) {
@@ -148,12 +196,38 @@ static queue *next_queue(connection *to)
     return &to->waiting;
 }
 
-void pump(connection *to)
+static void write_former(mp_writer *body, const lost_connection *former)
 {
-    /* The node may have gone while the program was busy. Unsent envelopes then go to the next node. */
-    bool has_unsent = to->waiting.first || to->held.first;
-    if (has_unsent && (has_ended(to) || has_ended(&to->client->connections[COORDINATION])))
+    mp_array(body, 2);
+    mp_raw(body, former->node);
+    mp_uint(body, former->epoch);
+}
+
+/* Names the lost connection before the first message that could overtake its messages: section 6.2. */
+static void name_former(connection *to)
+{
+    mp_writer body = {0};
+    write_former(&body, &to->client->lost[to->channel]);
+    envelope notice = {.kind = CORE, .to = text_span("fdn.moved"), .body = mp_written(&body)};
+    if (transmit(to, &(outgoing){.deadline_at = NEVER, .envelope = notice}))
+        to->naming = NAMING;
+    mp_free(&body);
+}
+
+static void on_former_named(connection *from, mp_span dropped)
+{
+    char what[80];
+    from->naming = NAMED;
+    release(&from->client->lost[from->channel].node);
+    if (mp_number(dropped, 0) == 0)
         return;
+    snprintf(what, sizeof what, "the former node has discarded %" PRIu64 " casts or events", mp_number(dropped, 0));
+    report(from->client, what, text_span("newer messages would overtake them"));
+    from->client->has_losses = true;
+}
+
+static void send_queues(connection *to)
+{
     while (to->state != CLOSED) {
         queue *from = next_queue(to);
         if (from->first == NULL)
@@ -161,7 +235,11 @@ void pump(connection *to)
         /* Before WELCOME nothing goes out but HELLO, which is always the first. */
         if (to->state == GREETING && from->first->envelope.kind != HELLO)
             return;
-        if (from != &to->exempt && !within(to->sent, to->granted))
+        if (to->naming == UNNAMED && to->client->lost[to->channel].node.size == 0)
+            to->naming = NAMED;
+        if (to->naming == UNNAMED && !is_ping(from->first) && (is_post(from->first) || from->first->envelope.kind == CALL))
+            name_former(to);
+        if (from != &to->exempt && (!within(to->sent, to->granted) || to->naming == NAMING))
             return;
         if (to->state == OPEN && from->first->envelope.body.size > to->body_bytes_max && !from->first->dropped)
             refuse(to, from->first);
@@ -171,16 +249,46 @@ void pump(connection *to)
     }
 }
 
+void pump(connection *to)
+{
+    /* The node may have gone while the program was busy. Unsent envelopes then go to the next node. */
+    bool has_unsent = to->waiting.first || to->held.first;
+    if (has_unsent && (has_ended(to) || has_ended(&to->session->connections[COORDINATION])))
+        return;
+    send_queues(to);
+    send_pings(to);
+}
+
+/* Coordination is last, because its end fails a worker's open runs. */
+void say_bye(session *to)
+{
+    mp_writer body = {0};
+    int linger = LINGER_MS;
+    mp_map(&body, 1);
+    mp_str(&body, "reason");
+    mp_str(&body, "done");
+    outgoing bye = {.deadline_at = NEVER, .envelope = {.kind = BYE, .body = mp_written(&body)}};
+    for (int i = CHANNELS - 1; i >= 0; i--)
+        if (to->connections[i].state == OPEN) {
+            zmq_setsockopt(to->connections[i].socket, ZMQ_LINGER, &linger, sizeof linger);
+            transmit(&to->connections[i], &bye);
+        }
+    mp_free(&body);
+}
+
 static void greet(connection *to)
 {
     fdn *client = to->client;
     mp_writer body = {0};
-    mp_map(&body, 7 + (to->former_node.size > 0));
-    if (to->former_node.size > 0) {
+    const lost_connection *former = &client->lost[to->channel];
+    bool is_elsewhere = to->channel != COORDINATION && !equals(former->node, mp_find(to->session->identity, "node"));
+    bool may_wait = is_elsewhere && to->session->connections[COORDINATION].has_handover;
+    to->naming = former->node.size > 0 && may_wait ? UNNAMED : NAMED;
+    bool names_former = former->node.size > 0 && to->naming == NAMED;
+    mp_map(&body, names_former ? 8 : 7);
+    if (names_former) {
         mp_str(&body, "former");
-        mp_array(&body, 2);
-        mp_raw(&body, to->former_node);
-        mp_uint(&body, to->former_epoch);
+        write_former(&body, former);
     }
     mp_str(&body, "versions");
     mp_array(&body, 2);
@@ -199,10 +307,11 @@ static void greet(connection *to)
     mp_str(&body, "epoch");
     mp_uint(&body, to->epoch);
     mp_str(&body, "features");
-    mp_array(&body, 4);
+    mp_array(&body, 5);
     mp_str(&body, "attachments");
     mp_str(&body, "dtypes");
     mp_str(&body, "flows");
+    mp_str(&body, "handover");
     mp_str(&body, "marks");
     mp_str(&body, "role");
     mp_str(&body, "client");
@@ -229,11 +338,14 @@ void dial(connection *to, const char *endpoint, size_t size)
     snprintf(monitor, sizeof monitor, "inproc://monitor-%" PRIu64, ++client->monitors);
     to->endpoint = text_copy(endpoint, size);
     to->state = GREETING;
+    if (to->channel == COORDINATION)
+        to->session->way = client->way;
     to->progress_at = now_ms();
     to->greeting_until = to->progress_at + GREETING_MS;
     to->epoch = ++client->last_epoch;
     to->sent[0] = to->sent[1] = 0;
-    to->deaf = to->takes_attachments = false;
+    to->acknowledged_bytes = 0;
+    to->takes_attachments = client->deaf[to->channel] = false;
     to->socket = zmq_socket(client->context, ZMQ_DEALER);
     /* What is queued for this life of the node must never reach the next. */
     zmq_setsockopt(to->socket, ZMQ_RECONNECT_IVL, &never, sizeof never);
@@ -246,7 +358,7 @@ void dial(connection *to, const char *endpoint, size_t size)
         zmq_setsockopt(to->socket, ZMQ_HEARTBEAT_TIMEOUT, &silence, sizeof silence);
     }
     if (client->node_key_count > 0) {
-        const uint8_t *node = client->node_keys + client->way % client->node_key_count * KEY_SIZE;
+        const uint8_t *node = client->node_keys + to->session->way % client->node_key_count * KEY_SIZE;
         zmq_setsockopt(to->socket, ZMQ_CURVE_SERVERKEY, node, KEY_SIZE);
         zmq_setsockopt(to->socket, ZMQ_CURVE_PUBLICKEY, client->own_key, KEY_SIZE);
         zmq_setsockopt(to->socket, ZMQ_CURVE_SECRETKEY, client->secret, KEY_SIZE);
@@ -264,8 +376,14 @@ void dial(connection *to, const char *endpoint, size_t size)
 
 void shut(connection *gone)
 {
-    clear_queue(&gone->exempt);
+    while (gone->exempt.first)
+        forget(shift(&gone->exempt));
     lift_limits(gone);
+    mp_free(&gone->blocked);
+    mp_free(&gone->held_receivers);
+    gone->is_barrier = gone->has_unconfirmed_answers = false;
+    gone->awaited_ping = 0;
+    gone->posted_before = gone->transmitted;
     for (size_t left = gone->waiting.size; left > 0; left--) {
         outgoing *entry = shift(&gone->waiting);
         if (is_post(entry) || (entry->call && !entry->call->served && !entry->call->state->is_sent))
@@ -298,14 +416,13 @@ static bool has_feature(mp_span welcome, const char *name)
 /* A node with flows bounds what it sends. A full queue here would end the connection while a handler runs for long. */
 void limit_unread(connection *of)
 {
-    int frames = of->has_flows && !of->deaf ? 0 : UNREAD_FRAMES_MAX;
+    int frames = of->has_flows && !of->client->deaf[of->channel] ? 0 : UNREAD_FRAMES_MAX;
     if (of->state == OPEN && of->channel != COORDINATION)
         zmq_setsockopt(of->socket, ZMQ_RCVHWM, &frames, sizeof frames);
 }
 
 static void on_welcome(connection *from, mp_span body)
 {
-    fdn *client = from->client;
     static const uint64_t no_limit[2] = {0, 0};
     from->granted[0] = from->granted[1] = 0;
     read_pair(mp_find(body, "credit"), 0, from->granted);
@@ -316,18 +433,16 @@ static void on_welcome(connection *from, mp_span body)
     from->body_bytes_max = (stated ? stated : BODY_BYTES_ASSUMED) + FRAME_SLACK;
     from->takes_attachments = has_feature(body, "attachments");
     from->has_flows = has_feature(body, "flows");
-    release(&from->former_node);
+    from->has_handover = has_feature(body, "handover");
+    from->has_subscription_end = has_feature(body, "subscription_end");
+    if (from->naming == NAMED)
+        release(&from->client->lost[from->channel].node);
     limit_unread(from);
     if (from->channel != COORDINATION)
         return;
-    release(&client->identity);
-    client->identity = mp_copy(mp_find(body, "identity"));
-    client->up = true;
-    client->pause = REDIAL_MS_MIN;
-    client->tried = 0;
-    client->last_report[0] = 0;
-    release(&client->refusal);
-    client->handlers.connected(client->user, client->identity);
+    release(&from->session->identity);
+    from->session->identity = mp_copy(mp_find(body, "identity"));
+    on_connected(from->session);
 }
 
 static void on_greeting(connection *from, const envelope *heard)
@@ -344,6 +459,17 @@ static void on_greeting(connection *from, const envelope *heard)
         free(text);
         lose(from, "refused");
     }
+}
+
+/* Reads what the node has sent on its other connections, such as receipts and last events, and then leaves it. */
+static void on_end_of(connection *ended, const char *why)
+{
+    uint64_t epoch = ended->epoch;
+    for (int i = DATA; i <= EVENTS; i++)
+        if (i != ended->channel && ended->epoch == epoch)
+            receive(&ended->session->connections[i], LAST_FRAMES_MAX);
+    if (ended->epoch == epoch)
+        lose(ended, why);
 }
 
 /* The first frame is the batch, the others what came beside it. */
@@ -363,20 +489,22 @@ static void on_frames(connection *from, const mp_span *frames, uint32_t count)
         if (from->state == GREETING)
             on_greeting(from, &heard);
         else if (heard.kind == BYE)
-            lose(from, "it said goodbye");
+            on_end_of(from, "it said goodbye");
         else if (heard.kind == CREDIT && heard.to.size == 0) {
             uint64_t epoch[2];
             if (read_pair(heard.body, 0, epoch) && epoch[0] == from->epoch && read_pair(heard.body, 1, totals))
                 raise_totals(from->granted, totals);
-        } else
+        } else if (heard.kind == CORE && equals(heard.to, text_span("fdn.moved")))
+            on_former_named(from, heard.body);
+        else if (!on_ping_answer(from, &heard))
             on_envelope(from, &heard);
         mp_free(&body);
     }
 }
 
-void receive(connection *from)
+void receive(connection *from, int frames_max)
 {
-    for (int i = 0; i < RECEIVE_TURN && from->state != CLOSED && !from->deaf; i++) {
+    for (int i = 0; i < frames_max && from->state != CLOSED && !from->client->deaf[from->channel]; i++) {
         zmq_msg_t parts[1 + ATTACHMENTS_MAX];
         mp_span frames[1 + ATTACHMENTS_MAX];
         uint32_t count = 0;
@@ -395,6 +523,8 @@ void receive(connection *from)
             else
                 zmq_msg_close(part); /* too many: the rest is passed over, and whatever names it is malformed */
         }
+        if (from->state == GREETING)
+            from->descriptor = zmq_msg_get(&parts[0], ZMQ_SRCFD);
         on_frames(from, frames, count);
         while (count > 0)
             zmq_msg_close(&parts[--count]);
@@ -411,7 +541,10 @@ void watch(connection *watched)
         bool denied = event == ZMQ_EVENT_HANDSHAKE_FAILED_AUTH && watched->client->refusal.size == 0;
         if (denied)
             watched->client->refusal = failure_body("denied", text_span("the node does not admit our key"), NULL, false);
-        lose(watched, "the connection was closed");
+        uint64_t epoch = watched->epoch;
+        receive(watched, LAST_FRAMES_MAX);
+        if (watched->epoch == epoch)
+            on_end_of(watched, "the connection was closed");
     }
     zmq_msg_close(&message);
 }

@@ -1,4 +1,4 @@
-/* The client as a whole: it dispatches incoming envelopes, moves to the next node, and polls. */
+/* The client as a whole: it dispatches incoming envelopes, and polls. */
 #include "inside.h"
 
 #include <errno.h>
@@ -9,20 +9,16 @@
 #include <time.h>
 #include <zmq.h>
 
-#define LINGER_MS 1000 /* for BYE; a node that is gone keeps nobody waiting longer */
-#define REDIAL_MS_MAX 1000
+#define RECEIVE_TURN 256 /* frames of one connection before another has its turn */
 
 static const uint64_t REQUEST_WINDOW[2] = {256, 1 << 20};
 
 /* --- what comes in ---------------------------------------------------------------------------------------------- */
 
-static void on_call(connection *from, const envelope *heard)
+static void on_call(connection *from, const registration *made, const envelope *heard)
 {
     fdn *client = from->client;
-    registration *made = client->registrations;
-    while (made && !(made->service && strlen(made->to) == heard->to.size && memcmp(made->to, heard->to.at, heard->to.size) == 0))
-        made = made->next;
-    call_state *call = new_call(client, from->channel, true, heard->id, heard->to);
+    call_state *call = new_call(from, true, heard->id, heard->to);
     fdn_call *served = &call->call;
     served->wants_answer = heard->kind == CALL;
     served->body = mp_copy(heard->body);
@@ -50,8 +46,44 @@ static void on_event(fdn *client, const envelope *heard)
     event.headers = mp_find_integer(heard->meta, META_HEADERS);
     event.origin = mp_find_integer(heard->meta, META_ORIGIN);
     event.missed = mp_number(mp_find_integer(heard->meta, META_MISSED), 0);
-    if (find_registration(client, heard->id))
-        client->handlers.event(client->user, heard->id, &event);
+    client->handlers.event(client->user, heard->id, &event);
+}
+
+/* An ERROR would cost the run of a task or a durable event an attempt. After BYE, it goes to another worker. */
+static bool is_left_to_bye(const fdn *client, const envelope *call)
+{
+    return client->is_closing && call->to.size > strlen("fdn.") && memcmp(call->to.at, "fdn.", strlen("fdn.")) == 0;
+}
+
+void deliver(connection *from, registration *made, const envelope *heard)
+{
+    if (made && heard->kind != CORE && from->client->is_draining)
+        from->progress_at = now_ms();
+    if (heard->kind == CORE)
+        on_flow_notice(from, heard);
+    else if (made == NULL && heard->kind != CALL)
+        drop_unreceived(from, heard);
+    else if (heard->kind == EVENT && !is_second_copy(made, heard))
+        on_event(from->client, heard);
+    else if (heard->kind != EVENT && !is_left_to_bye(from->client, heard))
+        on_call(from, made, heard);
+}
+
+static void deliver_in_turn(connection *from, const envelope *heard)
+{
+    registration *made = find_receiver(from->client, heard);
+    if (made == NULL || !keep(from, made, heard))
+        deliver(from, made, heard);
+}
+
+static void on_notice(connection *from, const envelope *heard)
+{
+    if (equals(heard->to, text_span("fdn.draining")))
+        on_draining(from, heard->body);
+    else if (equals(heard->to, text_span("fdn.mark")))
+        deliver_in_turn(from, heard);
+    else
+        on_flow_notice(from, heard);
 }
 
 static void on_stream_credit(call_state *call, mp_span body)
@@ -74,11 +106,12 @@ static void on_end(call_state *call, mp_span body)
     finish(call, mp_peek(body).type == MP_MAP ? body : (mp_span){0});
 }
 
-static void on_error(fdn *client, call_state *call, const envelope *heard)
+static void on_error(connection *from, call_state *call, const envelope *heard)
 {
+    fdn *client = from->client;
     registration *made = find_registration(client, heard->id);
     if (made)
-        on_registration_error(client, made, heard->body, call != NULL);
+        on_registration_error(from, made, heard->body, call != NULL);
     if (call)
         finish(call, heard->body);
     if (heard->id == 0) {
@@ -87,11 +120,13 @@ static void on_error(fdn *client, call_state *call, const envelope *heard)
     }
 }
 
-static void on_reply(fdn *client, call_state *call, const envelope *heard)
+static void on_reply(connection *from, call_state *call, const envelope *heard)
 {
-    registration *made = find_registration(client, heard->id);
+    registration *made = find_registration(from->client, heard->id);
     if (made)
-        made->was_accepted = made->is_confirmed = true;
+        on_registration_reply(from, made);
+    if (heard->id == from->client->members_call)
+        on_members(from, heard->body);
     if (call) {
         call->over = true;
         came(call, heard->body, false);
@@ -104,23 +139,24 @@ void on_envelope(connection *from, const envelope *heard)
     fdn *client = from->client;
     static const char request[] = "request";
     bool of_request = heard->to.size == strlen(request) && memcmp(heard->to.at, request, heard->to.size) == 0;
-    call_state *ours = find_call(client, from->channel, false, heard->id);
-    call_state *served = find_call(client, from->channel, true, heard->id);
+    call_state *ours = find_call(from, false, heard->id);
+    call_state *served = find_call(from, true, heard->id);
     call_state *reader = of_request ? served : ours;
     switch (heard->kind) {
     case CALL:
     case CAST:
-        on_call(from, heard);
+    case EVENT:
+        deliver_in_turn(from, heard);
         break;
     case CANCEL:
         if (served)
             leave(served, true);
         break;
     case REPLY:
-        on_reply(client, ours, heard);
+        on_reply(from, ours, heard);
         break;
     case ERROR:
-        on_error(client, ours, heard);
+        on_error(from, ours, heard);
         break;
     case ITEM:
         if (reader == NULL)
@@ -134,85 +170,17 @@ void on_envelope(connection *from, const envelope *heard)
         came(reader, heard->body, true);
         break;
     case END:
-        on_end(reader, heard->body);
+        if (!of_request && find_registration(client, heard->id))
+            on_registration_end(from, find_registration(client, heard->id));
+        else
+            on_end(reader, heard->body);
         break;
     case CREDIT:
         on_stream_credit(of_request ? ours : served, heard->body);
         break;
-    case EVENT:
-        on_event(client, heard);
-        break;
     case CORE:
-        on_flow_notice(from, heard);
+        on_notice(from, heard);
         break;
-    }
-}
-
-/* --- connections ------------------------------------------------------------------------------------------------ */
-
-/* Leaves the node after the end of one connection. Sent calls fail, and unsent calls wait for the next node. */
-void lose(connection *lost, const char *why)
-{
-    fdn *client = lost->client;
-    char text[256];
-    if (lost->state == CLOSED)
-        return;
-    snprintf(text, sizeof text, "%s: %s", lost->endpoint, why);
-    bool was_up = client->up;
-    client->up = false;
-    for (int i = 0; i < CHANNELS; i++) {
-        connection *each = &client->connections[i];
-        if (each->state == OPEN && each->has_flows && each->transmitted > 0) {
-            each->former_node = mp_copy(mp_find(client->identity, "node"));
-            each->former_epoch = each->epoch;
-        }
-        shut(each);
-        report_unconfirmed(each, each->transmitted, text);
-    }
-    client->way = (client->way + 1) % client->ways;
-    if (!was_up) {
-        if (client->refusal.size == 0)
-            client->refusal = failure_body("unreachable", text_span(text), NULL, true);
-        if (++client->tried == client->ways) {
-            /* Many clients lose a node at the same moment; they do not come back at the same moment. */
-            client->redial_at = now_ms() + client->pause / 2 + (int64_t)(chance() % (uint64_t)client->pause) / 2;
-            client->pause = client->pause * 2 < REDIAL_MS_MAX ? client->pause * 2 : REDIAL_MS_MAX;
-            client->tried = 0;
-            (client->handlers.unreachable)(client->user, client->refusal); /* C23 has a macro of this name */
-            release(&client->refusal);
-        }
-        return;
-    }
-    client->redial_at = now_ms();
-    for (registration *made = client->registrations; made; made = made->next)
-        made->due_at = 0;
-    client->handlers.lost(client->user, text);
-    for (call_state *call = client->calls; call; call = call->next) {
-        if (call->over || call->dead)
-            continue;
-        if (call->call.served)
-            leave(call, true);
-        else if (call->is_sent)
-            fail_with(call, "unreachable", text, false); /* not retryable, because the call may have run */
-    }
-}
-
-/* Dial what is wanted and not yet there. */
-static void see_to_connections(fdn *client)
-{
-    connection *first = &client->connections[COORDINATION];
-    if (first->state == CLOSED && now_ms() >= client->redial_at) {
-        const char *endpoint = client->endpoints[client->way * client->endpoint_count / client->ways];
-        dial(first, endpoint, strlen(endpoint));
-    }
-    send_registrations(client);
-    for (int i = 0; i < CHANNELS; i++) {
-        connection *other = &client->connections[i];
-        if (!client->up || other->state != CLOSED || (!other->exempt.first && !other->waiting.first))
-            continue;
-        mp_span endpoint = mp_peek(mp_find(mp_find(client->identity, "endpoints"), CHANNEL_NAMES[i])).octets;
-        if (endpoint.size > 0)
-            dial(other, (const char *)endpoint.at, endpoint.size);
     }
 }
 
@@ -226,7 +194,7 @@ static void no_called(void *user, uint64_t id, fdn_call *call) { (void)user, (vo
 static void no_withdrawn(void *user, uint64_t id, mp_span failure) { (void)user, (void)id, (void)failure; }
 static void no_news(fdn_call *call) { (void)call; }
 
-static fdn_handlers with_all(fdn_handlers given)
+fdn_handlers with_all(fdn_handlers given)
 {
     return (fdn_handlers){
         .connected = given.connected ? given.connected : no_connected,
@@ -254,17 +222,14 @@ fdn *fdn_open(const char *cluster, const char *name, const char *const *endpoint
     client->name = text_copy(name, strlen(name));
     client->node = mp_room(size);
     snprintf(client->node, size, "%s-%016" PRIx64, name, chance());
-    while (endpoints[client->endpoint_count])
-        client->endpoint_count++;
-    client->endpoints = mp_room((client->endpoint_count + 1) * sizeof *client->endpoints);
-    for (size_t i = 0; i < client->endpoint_count; i++)
-        client->endpoints[i] = text_copy(endpoints[i], strlen(endpoints[i]));
-    client->ways = client->endpoint_count;
+    use_endpoints(client, endpoints);
+    client->drops_due_at = NEVER;
     client->pause = REDIAL_MS_MIN;
     client->last_id = chance() >> 16; /* a late answer to an earlier life meets nobody */
     client->last_epoch = (uint64_t)time(NULL) * 1000;
-    for (int i = 0; i < CHANNELS; i++)
-        client->connections[i] = (connection){.client = client, .channel = i};
+    for (session *each = client->sessions; each < client->sessions + SESSIONS_MAX; each++)
+        for (int i = 0; i < CHANNELS; i++)
+            each->connections[i] = (connection){.client = client, .session = each, .channel = i};
     return client;
 }
 
@@ -275,77 +240,40 @@ void fdn_use_keys(fdn *client, const uint8_t *own, const uint8_t *secret, const 
     client->node_keys = mp_room(node_count * KEY_SIZE);
     memcpy(client->node_keys, nodes, node_count * KEY_SIZE);
     client->node_key_count = node_count;
-    client->ways = client->endpoint_count * node_count;
-}
-
-void fdn_close(fdn *client)
-{
-    mp_writer body = {0};
-    int linger = LINGER_MS;
-    if (client == NULL)
-        return;
-    client->handlers = with_all((fdn_handlers){0}); /* the program may have freed their state */
-    drain(&client->connections[DATA]);
-    drain(&client->connections[EVENTS]);
-    mp_map(&body, 1);
-    mp_str(&body, "reason");
-    mp_str(&body, "done");
-    for (int i = CHANNELS - 1; i >= 0; i--) { /* coordination is last, because its end fails a worker's open runs */
-        connection *open = &client->connections[i];
-        if (open->state == OPEN) {
-            outgoing bye = {.deadline_at = NEVER, .envelope = {.kind = BYE, .body = mp_written(&body)}};
-            pump(open);
-            zmq_setsockopt(open->socket, ZMQ_LINGER, &linger, sizeof linger);
-            transmit(open, &bye);
-        }
-        shut(open);
-        clear_queue(&open->waiting);
-        release(&open->former_node);
-    }
-    mp_free(&body);
-    zmq_ctx_term(client->context);
-    while (client->calls) {
-        client->calls->dead = true;
-        sweep(client);
-    }
-    while (client->registrations)
-        remove_registration(client, client->registrations->id);
-    for (size_t i = 0; i < client->endpoint_count; i++)
-        free(client->endpoints[i]);
-    free(client->endpoints);
-    free(client->node_keys);
-    free(client->cluster);
-    free(client->name);
-    free(client->node);
-    release(&client->identity);
-    release(&client->refusal);
-    free(client);
+    count_ways(client);
 }
 
 void fdn_listen(fdn *client, const char *channel, bool listening)
 {
-    connection *open = &client->connections[channel_of(channel)];
-    open->deaf = !listening;
-    limit_unread(open);
+    client->deaf[channel_of(channel)] = !listening;
+    EACH_CONNECTION (each, client)
+        limit_unread(each);
 }
 
-static long until_next(const fdn *client, long timeout_ms)
+static int64_t earlier(int64_t one, int64_t other)
 {
-    int64_t now = now_ms(), next = timeout_ms < 0 ? NEVER : now + timeout_ms;
+    return one < other ? one : other;
+}
+
+static long until_next(fdn *client, long timeout_ms)
+{
+    int64_t now = now_ms(), next = earlier(timeout_ms < 0 ? NEVER : now + timeout_ms, client->drops_due_at);
     for (const call_state *call = client->calls; call; call = call->next)
-        if (!call->over && call->deadline_at < next)
-            next = call->deadline_at;
-    for (int i = 0; i < CHANNELS; i++)
-        if (client->connections[i].state == GREETING && client->connections[i].greeting_until < next)
-            next = client->connections[i].greeting_until;
-    for (int i = 0; i < CHANNELS; i++)
-        if (client->connections[i].held.first && client->connections[i].allowances_void_at < next)
-            next = client->connections[i].allowances_void_at;
-    for (const registration *made = client->registrations; made && client->up; made = made->next)
-        if (made->due_at < next)
-            next = made->due_at;
-    if (client->connections[COORDINATION].state == CLOSED && client->redial_at < next)
-        next = client->redial_at;
+        if (!call->over)
+            next = earlier(next, call->deadline_at);
+    EACH_CONNECTION (each, client) {
+        if (each->state == GREETING)
+            next = earlier(next, each->greeting_until);
+        if (each->held.first && each->allowance_count > 0)
+            next = earlier(next, each->allowances_void_at);
+        if (each->is_barrier)
+            next = earlier(next, now + SLICE_MS);
+        next = earlier(next, receipt_due_at(each));
+    }
+    for (const registration *made = client->registrations; made && current(client)->up; made = made->next)
+        next = earlier(next, made->due_at);
+    if (next_to_dial(client))
+        next = earlier(next, client->redial_at);
     return next == NEVER ? -1 : next <= now ? 0 : (long)(next - now);
 }
 
@@ -355,7 +283,7 @@ static bool see_to_calls(fdn *client)
     int64_t now = now_ms();
     bool more = false;
     for (call_state *call = client->calls; call; call = call->next) {
-        connection *through = &client->connections[call->channel];
+        connection *through = call->through;
         if (!call->dead && call->deadline_at <= now)
             late(call);
         if (call->blocked && !call->over && within(call->sent, call->allowed) && through->waiting.size < QUEUE_MAX) {
@@ -373,26 +301,28 @@ static bool see_to_calls(fdn *client)
 static void settle(fdn *client)
 {
     do {
+        see_to_former_sessions(client);
         see_to_connections(client);
-        for (int i = 0; i < CHANNELS; i++)
-            pump(&client->connections[i]);
+        EACH_CONNECTION (each, client)
+            pump(each);
     } while (see_to_calls(client));
+    if (now_ms() >= client->drops_due_at)
+        flush_drops(client);
 }
 
 static bool poll_once(fdn *client, int fd, long timeout_ms)
 {
-    zmq_pollitem_t items[1 + 2 * CHANNELS] = {{.fd = fd, .events = ZMQ_POLLIN}};
-    connection *polled[CHANNELS];
+    zmq_pollitem_t items[1 + 2 * CHANNELS * SESSIONS_MAX] = {{.fd = fd, .events = ZMQ_POLLIN}};
+    connection *polled[CHANNELS * SESSIONS_MAX];
     int count = 0;
     settle(client);
-    for (int i = 0; i < CHANNELS; i++) {
-        connection *open = &client->connections[i];
+    EACH_CONNECTION (open, client) {
         if (open->state == CLOSED)
             continue;
         /* A queue that only waits for credit must not keep us awake. */
-        bool writes = open->exempt.first || (open->waiting.first && within(open->sent, open->granted));
-        writes = writes && open->state == OPEN;
-        short events = (short)((open->deaf ? 0 : ZMQ_POLLIN) | (writes ? ZMQ_POLLOUT : 0));
+        bool has_credit = within(open->sent, open->granted) && open->naming != NAMING;
+        bool writes = open->state == OPEN && (open->exempt.first || (open->waiting.first && has_credit));
+        short events = (short)((client->deaf[open->channel] ? 0 : ZMQ_POLLIN) | (writes ? ZMQ_POLLOUT : 0));
         items[1 + 2 * count] = (zmq_pollitem_t){.socket = open->socket, .events = events};
         items[2 + 2 * count] = (zmq_pollitem_t){.socket = open->monitor, .events = ZMQ_POLLIN};
         polled[count++] = open;
@@ -403,7 +333,7 @@ static bool poll_once(fdn *client, int fd, long timeout_ms)
         void *socket = items[1 + 2 * i].socket;
         /* First what it said, then that it is gone: the last words count. A handler may have closed it by now. */
         if (polled[i]->state != CLOSED && polled[i]->socket == socket)
-            receive(polled[i]);
+            receive(polled[i], RECEIVE_TURN);
         if (polled[i]->state != CLOSED && polled[i]->socket == socket && items[2 + 2 * i].revents)
             watch(polled[i]);
         /* After the reading, because WELCOME may have waited for a program that was busy. */
@@ -421,6 +351,7 @@ bool fdn_poll(fdn *client, int fd, long timeout_ms)
     client->poll_depth++;
     bool is_readable = poll_once(client, fd, timeout_ms);
     client->poll_depth--;
+    client->polled_at = now_ms();
     return is_readable;
 }
 

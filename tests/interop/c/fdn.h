@@ -1,4 +1,5 @@
-/* A client of fdn: calls and is called, streams, publishes and subscribes, and finds another node when its own is lost.
+/* A client of fdn: calls and is called, streams, publishes and subscribes, and finds another node when its own is lost
+ * or stops.
  *
  *     const char *nodes[] = {"tcp://127.0.0.1:7400", NULL};
  *     fdn *client = fdn_open("fdn", "shop", nodes, &(fdn_handlers){0}, NULL);
@@ -33,7 +34,7 @@ typedef struct {
 typedef struct {
     void (*connected)(void *user, mp_span identity);
     void (*unreachable)(void *user, mp_span failure); /* every endpoint was tried; after a pause, they are again */
-    void (*lost)(void *user, const char *why);
+    void (*lost)(void *user, const char *why);        /* events may be missed; a move without a gap calls only `connected` */
     void (*event)(void *user, uint64_t subscription, const fdn_event *event);
     void (*called)(void *user, uint64_t service, fdn_call *call); /* a service of ours */
     void (*withdrawn)(void *user, uint64_t id, mp_span failure);  /* a service or subscription, by the node */
@@ -70,8 +71,14 @@ typedef enum { FDN_NOTHING, FDN_ITEM, FDN_END, FDN_FAILED } fdn_taken;
 /* `endpoints` ends with NULL. Returns NULL without an endpoint. The handlers may be NULL. The first use dials. */
 fdn *fdn_open(const char *cluster, const char *name, const char *const *endpoints, const fdn_handlers *, void *user);
 
-/* Delivers the remaining casts and events, says BYE, and frees the client with its calls. It runs no handler, and no
- * handler may call it. Each channel waits 30 s for a stalled node, or 10 s without a node. */
+/* Ends all services and subscriptions without losing a message. It polls until the nodes have sent their last calls,
+ * casts and events, and the program has answered those calls. No handler may call it. Returns false if it has given up,
+ * after the time limits of `fdn_close`. */
+bool fdn_drain(fdn *client);
+
+/* Waits until the node has confirmed all casts, events and answers, says BYE, and frees the client with its calls. It
+ * runs no handler, and no handler may call it. It waits while the node makes progress, for 30 s without any, and for
+ * 10 s without a node. It reports what is left. */
 void fdn_close(fdn *client);
 
 /* Right after `fdn_open`, in a cluster with keys. All keys have 32 octets; `nodes` are the public ones of the nodes

@@ -1,18 +1,14 @@
 /* Flow control for each receiver, in both directions: sections 6.2 and 6.3 of docs/spec/0001-wire.md.
  *
  * The node names its full receivers, and how many further messages each takes. A message without an allowance moves
- * from `waiting` to `held`, so that it delays no other. Every held message is older than every waiting message. */
+ * from `waiting` to `held`, so that it delays no other. Every held message is older than every waiting message.
+ * A message for a receiver whose earlier messages still wait at a former node is held too: section 6.4. */
 #include "inside.h"
 
 #include <stdlib.h>
 #include <string.h>
 
 #define NOTICE_MS 10000 /* the node repeats its notice each second, so an older notice is void */
-
-static bool equals(mp_span one, mp_span other)
-{
-    return one.size == other.size && (one.size == 0 || memcmp(one.at, other.at, one.size) == 0);
-}
 
 /* Removes the first token from `rest`, with its dot. */
 static mp_span next_token(mp_span *rest)
@@ -50,15 +46,69 @@ static bool needs_allowance(const connection *of, const outgoing *entry)
     return is_post(entry) || (entry->envelope.kind == CALL && of->channel == DATA);
 }
 
+static mp_span without_node(mp_span target)
+{
+    const uint8_t *at = target.size > 0 ? memchr(target.at, '@', target.size) : NULL;
+    return at ? (mp_span){target.at, (size_t)(at - target.at)} : target;
+}
+
+static bool blocks(const connection *former, mp_span target)
+{
+    mp_reader reader = mp_read(mp_written(&former->blocked));
+    mp_head name;
+    if (!former->is_barrier || former->posted == former->posted_before)
+        return false;
+    while (!former->blocks_all && mp_next(&reader, &name))
+        if (former->channel == EVENTS ? matches(name.octets, target)
+                                      : equals(without_node(name.octets), without_node(target)))
+            return true;
+    return former->blocks_all;
+}
+
+/* Returns the connection of the same channel in the session before, or NULL. */
+static const connection *before(const connection *of)
+{
+    fdn *client = of->client;
+    if (of->session == session_at(client, client->oldest))
+        return NULL;
+    return &session_at(client, (uint64_t)(of->session - client->sessions) + SESSIONS_MAX - 1)->connections[of->channel];
+}
+
+static bool is_behind_barrier(const connection *of, mp_span target)
+{
+    for (const connection *former = before(of); former; former = before(former))
+        if (blocks(former, target))
+            return true;
+    return false;
+}
+
+bool has_barrier_before(const connection *of)
+{
+    for (const connection *former = before(of); former; former = before(former))
+        if (former->is_barrier)
+            return true;
+    return false;
+}
+
+void on_barrier_change(connection *former)
+{
+    EACH_CONNECTION (each, former->client)
+        if (each->channel == former->channel && each != former) {
+            return_held(each);
+            if (former->progress_at > each->limited_progress_at)
+                each->limited_progress_at = former->progress_at;
+        }
+}
+
 bool is_limited(const connection *of, mp_span target)
 {
-    return next_allowance(of, target, NULL) != NULL;
+    return next_allowance(of, target, NULL) != NULL || is_behind_barrier(of, target);
 }
 
 bool must_be_held(const connection *of, const outgoing *entry)
 {
     const call_state *call = entry->call ? entry->call->state : NULL;
-    if (of->allowance_count == 0)
+    if (of->allowance_count == 0 && !has_barrier_before(of))
         return false;
     /* The ping of a flush follows all earlier posts, and the end of a request stream follows its CALL. */
     if (call && (call->is_internal || (entry->envelope.kind == END && !call->is_sent)))
@@ -68,7 +118,7 @@ bool must_be_held(const connection *of, const outgoing *entry)
     for (allowance *each = NULL; (each = next_allowance(of, entry->envelope.to, each));)
         if (each->left == 0)
             return true;
-    return false;
+    return is_behind_barrier(of, entry->envelope.to);
 }
 
 void hold(connection *of, outgoing *entry)
@@ -90,17 +140,9 @@ void spend_allowance(connection *of, const outgoing *entry)
     }
 }
 
-static void return_held(connection *of)
+void return_held(connection *of)
 {
-    queue *held = &of->held, *waiting = &of->waiting;
-    if (held->first == NULL)
-        return;
-    *held->last = waiting->first;
-    waiting->last = waiting->first ? waiting->last : held->last;
-    waiting->first = held->first;
-    waiting->size += held->size;
-    waiting->bytes += held->bytes;
-    *held = (queue){0};
+    prepend(&of->waiting, &of->held);
 }
 
 static void forget_allowances(connection *of)

@@ -11,18 +11,14 @@
 #define FDN_QUEUE_BYTES_MAX ((size_t)256 << 20) /* of the envelopes that wait for one channel's credit, or for allowances */
 #endif
 #define PROGRESS_MS 1000 /* a post waits for a connection that has made progress within this time */
-#define STALL_MS 30000   /* the longest wait for a node that gives no credit */
-#define OUTAGE_MS 10000  /* the longest wait of `fdn_close` for any node */
 
-void report_unconfirmed(connection *of, uint64_t until, const char *why)
+void report_unconfirmed(connection *of, const char *why)
 {
-    char what[80];
-    if (until <= of->settled)
-        return;
     const char *noun = of->channel == EVENTS ? "events" : "casts";
-    snprintf(what, sizeof what, "%" PRIu64 " %s may not have arrived", until - of->settled, noun);
-    report(of->client, what, text_span(why));
-    of->settled = until;
+    if (of->transmitted <= of->settled)
+        return;
+    fprintf(stderr, "fdn: %" PRIu64 " %s may not have arrived: %s\n", of->transmitted - of->settled, noun, why);
+    of->settled = of->transmitted;
     of->client->has_losses = true;
 }
 
@@ -44,50 +40,70 @@ static size_t backlog_of(const connection *to, mp_span target)
 
 static bool makes_progress(const connection *to, mp_span target, int64_t within_ms)
 {
-    const connection *active = to->client->up ? to : &to->client->connections[COORDINATION];
+    const connection *active = to->session->up ? to : &to->session->connections[COORDINATION];
     int64_t progress_at = is_limited(to, target) ? to->limited_progress_at : active->progress_at;
     return active->state != CLOSED && now_ms() < progress_at + within_ms;
 }
 
-/* Polls until at most `bytes` wait, or until the way to the target has stalled for `within_ms`. */
-static void send_down_to(connection *to, mp_span target, size_t bytes, int64_t within_ms)
+static connection *way_of(fdn *client, int channel)
 {
-    fdn_poll(to->client, -1, 0);
-    while (backlog_of(to, target) > bytes && makes_progress(to, target, within_ms))
-        fdn_poll(to->client, -1, SLICE_MS);
+    return &current(client)->connections[channel];
 }
 
-static void post(connection *to, int64_t kind, const char *name, mp_span body, mp_span headers)
+/* Returns whether a former node is about to confirm its last messages, after which it can stop. */
+static bool is_moving(fdn *client)
 {
-    fdn *client = to->client;
-    mp_span target = text_span(name);
+    EACH_CONNECTION (each, client)
+        if (each->session != current(client) && each->session->up && now_ms() < each->progress_at + PROGRESS_MS)
+            return true;
+    return false;
+}
+
+/* Polls until at most `bytes` wait, or until the way to the target has stalled for `within_ms`. */
+static void send_down_to(fdn *client, int channel, mp_span target, size_t bytes, int64_t within_ms)
+{
+    fdn_poll(client, -1, 0);
+    while (true) {
+        const connection *to = way_of(client, channel);
+        if (!is_moving(client) && (backlog_of(to, target) <= bytes || !makes_progress(to, target, within_ms)))
+            return;
+        fdn_poll(client, -1, SLICE_MS);
+    }
+}
+
+static void post(fdn *client, int channel, envelope sent, mp_span headers)
+{
     bool is_in_handler = client->poll_depth > 0;
-    if (backlog_of(to, target) > FDN_QUEUE_BYTES_MAX && !is_in_handler)
-        send_down_to(to, target, FDN_QUEUE_BYTES_MAX, STALL_MS);
-    if (backlog_of(to, target) > FDN_QUEUE_BYTES_MAX) {
-        report(client, "casts or events are dropped", text_span("their queue exceeds FDN_QUEUE_BYTES_MAX"));
+    bool may_poll = !is_in_handler && !awaits_input(client);
+    if (may_poll && now_ms() >= client->polled_at + SLICE_MS) /* the node may have said that it stops */
+        fdn_poll(client, -1, 0);
+    if (backlog_of(way_of(client, channel), sent.to) > FDN_QUEUE_BYTES_MAX && !is_in_handler)
+        send_down_to(client, channel, sent.to, FDN_QUEUE_BYTES_MAX, STALL_MS);
+    connection *to = way_of(client, channel);
+    if (backlog_of(to, sent.to) > FDN_QUEUE_BYTES_MAX) {
+        count_drop(client, &sent, "their queue exceeds FDN_QUEUE_BYTES_MAX");
         client->has_losses = true;
         return;
     }
     mp_writer writer = {0};
-    mp_span meta = request_meta(headers, NULL, false, &writer);
-    enqueue(to, (envelope){.kind = kind, .to = target, .meta = meta, .body = body}, NULL, NEVER);
+    sent.meta = request_meta(headers, NULL, false, &writer);
+    enqueue(to, sent, NULL, NEVER);
     mp_free(&writer);
     to->posted++;
-    if (is_in_handler || awaits_input(client))
-        pump(to);
+    if (may_poll)
+        send_down_to(client, channel, sent.to, 0, PROGRESS_MS);
     else
-        send_down_to(to, target, 0, PROGRESS_MS);
+        pump(to);
 }
 
 void fdn_cast(fdn *client, const char *to, mp_span body, mp_span headers)
 {
-    post(&client->connections[DATA], CAST, to, body, headers);
+    post(client, DATA, (envelope){.kind = CAST, .to = text_span(to), .body = body}, headers);
 }
 
 void fdn_publish(fdn *client, const char *subject, mp_span body, mp_span headers)
 {
-    post(&client->connections[EVENTS], EVENT, subject, body, headers);
+    post(client, EVENTS, (envelope){.kind = EVENT, .to = text_span(subject), .body = body}, headers);
 }
 
 /* Returns whether all earlier posts of the channel are settled. The ping waits behind them, also through a failover. */
@@ -97,30 +113,25 @@ static bool confirm(connection *of, uint64_t timeout_ms)
     mp_span answer;
     if (of->settled == posted)
         return true;
-    fdn_request request = {.to = "fdn.node.ping", .channel = CHANNEL_NAMES[of->channel], .timeout_ms = timeout_ms};
-    fdn_call *ping = fdn_begin(of->client, &request);
+    fdn_call *ping = begin_call(of, &(fdn_request){.to = PING, .timeout_ms = timeout_ms});
     ping->state->is_internal = true;
-    if (fdn_wait(ping, &answer) == FDN_ITEM && of->settled < posted)
-        of->settled = posted;
+    bool is_answered = fdn_wait(ping, &answer) == FDN_ITEM;
     fdn_done(ping);
+    if (posted > of->posted) /* a lost former session has passed its unsent posts to the current one */
+        posted = of->posted;
+    if (is_answered && of->settled < posted && posted <= of->transmitted)
+        of->settled = posted;
     return of->settled >= posted;
 }
 
 bool fdn_flush(fdn *client, uint64_t timeout_ms)
 {
-    for (int channel = DATA; channel <= EVENTS; channel++)
-        if (!confirm(&client->connections[channel], timeout_ms ? timeout_ms : STALL_MS))
-            return false;
+    for (uint64_t number = client->oldest; number <= client->newest; number++)
+        for (int channel = DATA; channel <= EVENTS; channel++)
+            if (!confirm(&session_at(client, number)->connections[channel], timeout_ms ? timeout_ms : STALL_MS))
+                return false;
     bool had_losses = client->has_losses;
     client->has_losses = false;
+    flush_drops(client);
     return !had_losses;
-}
-
-void drain(connection *of)
-{
-    uint64_t before;
-    do
-        before = of->transmitted;
-    while (!confirm(of, of->client->up ? STALL_MS : OUTAGE_MS) && of->transmitted > before);
-    report_unconfirmed(of, of->posted, "no node confirmed them before fdn_close");
 }

@@ -36,6 +36,11 @@ mp_span text_span(const char *text)
     return (mp_span){(const uint8_t *)text, strlen(text)};
 }
 
+bool equals(mp_span one, mp_span other)
+{
+    return one.size == other.size && (one.size == 0 || memcmp(one.at, other.at, one.size) == 0);
+}
+
 void release(mp_span *span)
 {
     free((void *)span->at);

@@ -1,0 +1,274 @@
+"""The TypeScript package and the C library lose nothing at an orderly stop: their own, or that of their node.
+
+`programs/stops.*` takes ROLE NAME SIZE COUNT PAUSE_MS TIMEOUT_MS ENDPOINT... It prints the number of each message
+that it has sent or handled. A sender with the count 0, and each receiver, go on until they read `close` or `drain`.
+"""
+
+import contextlib
+import itertools
+import re
+import subprocess
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from fdn.hosting.processes.launcher import launch
+from fdn.testing import ProcessCluster, eventually
+from tests.interop.peers import C_FLAGS, HERE, PATIENCE_S, PATIENT, build, c_objects
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+SENDERS = ("cast", "publish", "call")
+RECEIVERS = ("subscribe", "group", "serve", "work", "consume")
+
+
+class Run:
+    """One running program."""
+
+    def __init__(self, command, folder: Path, role: str, name: str) -> None:
+        self.role = role
+        self.name = name
+        self._output = folder / f"{name}.out"
+        self._errors = folder / f"{name}.errors"
+        with self._output.open("w") as output, self._errors.open("w") as errors:
+            self.process = launch(command, stdin=subprocess.PIPE, stdout=output, stderr=errors, bufsize=0)
+        eventually(f"{name} is ready", lambda: "ready" in self._output.read_text(), PATIENCE_S)
+
+    @property
+    def numbers(self) -> list[int]:
+        return [int(line) for line in re.findall(r"^(\d+)\n", self._output.read_text(), re.MULTILINE)]
+
+    @property
+    def errors(self) -> str:
+        return self._errors.read_text()
+
+    def stop(self, how: str = "close") -> None:
+        self.process.communicate(f"{how}\n".encode(), 2 * PATIENCE_S)
+        assert self.process.wait() == 0, self.errors
+
+
+def dropped(log: str, name: str) -> int:
+    return sum(map(int, re.findall(rf"dropped (\d+) \w+\(s\) for '{name}'", log)))
+
+
+@pytest.fixture(scope="module", params=["typescript", "c"])
+def program(request, prepared, tmp_path_factory):
+    peer = prepared(request.param)
+    if request.param == "typescript":
+        return ("node", HERE / "programs/stops.mjs", Path(peer[-1]).parent / "node_modules/fdn-client/dist/index.js")
+    binary = tmp_path_factory.mktemp("stops") / "stops"
+    objects = c_objects(Path(peer[0]).parent)
+    build("cc", *C_FLAGS, f"-I{HERE / 'c'}", "-o", binary, HERE / "programs/stops.c", *objects, "-lzmq")
+    return (binary,)
+
+
+@pytest.fixture
+def run(program, tmp_path):
+    with contextlib.ExitStack() as stack:
+
+        def run(role, node, *, size=10, count=0, pause_ms=0, timeout_ms=60_000, name=None):
+            name = name or role
+            numbers = map(str, (size, count, pause_ms, timeout_ms))
+            started = Run([*program, role, name, *numbers, node.endpoint], tmp_path, role, name)
+            stack.callback(started.process.close)
+            return started
+
+        yield run
+
+
+@pytest.fixture
+def cluster():
+    with ProcessCluster(environment=PATIENT, faults=True) as cluster:  # the proxy keeps a node's address
+        yield cluster
+
+
+def listen(script, role, pause=lambda: None) -> list[int]:
+    """Receive what the program with a sender's role sends."""
+    heard = []
+
+    def take(message):
+        pause()
+        heard.append(message[0])
+
+    if role == "publish":
+        script.subscribe(role, lambda event: take(event.payload))
+    else:
+        script.serve(role, take, concurrency=1)
+    return heard
+
+
+def send(script, role, number) -> None:
+    """Send to the program with a receiver's role."""
+    message = [number, b""]
+    if role == "serve":
+        (script.cast if number % 10 else script.call)(role, message)
+    elif role == "work":
+        script.submit(role, message=message)
+    else:
+        script.publish(role, message, durable=role == "consume")
+
+
+@contextlib.contextmanager
+def traffic(script, receivers) -> Iterator[list[int]]:
+    """Send to each receiver until the block ends, and yield the numbers so far."""
+    sent, failures, has_ended = [], [], threading.Event()
+
+    def send_all():
+        try:
+            for number in itertools.takewhile(lambda _: not has_ended.wait(0.002), itertools.count()):
+                for receiver in receivers:
+                    send(script, receiver.role, number)
+                sent.append(number)
+        except Exception as error:
+            failures.append(error)
+
+    thread = threading.Thread(target=send_all)
+    thread.start()
+    try:
+        yield sent
+    finally:
+        has_ended.set()
+        thread.join()
+    assert not failures
+
+
+def goes_on(*counted) -> None:
+    before = [len(numbers()) for numbers in counted]
+    grown = lambda: all(len(numbers()) > count + 20 for numbers, count in zip(counted, before, strict=True))  # noqa: E731
+    eventually("the traffic goes on", grown, PATIENCE_S)
+
+
+# -- the program stops
+
+
+@pytest.mark.parametrize(("role", "size", "count"), [("cast", 100, 20_000), ("publish", 6_000_000, 1)])
+def test_a_close_outlasts_its_timeout_on_a_slow_link(run, cluster, role, size, count):
+    [node] = cluster.start(1)
+    with node.client(PATIENCE_S) as script:
+        heard = listen(script, role)
+        cluster._change("", node.name, bytes_per_s=500_000 if size > 100 else 2_000_000)
+        sender = run(role, node, size=size, count=count, timeout_ms=2000)
+        sender.stop()
+        assert sender.errors == ""
+        cluster.heal()
+        eventually("every message arrives", lambda: heard == [*range(count)], PATIENCE_S)
+
+
+@pytest.mark.parametrize("role", ["subscribe", "group", "serve"])
+@pytest.mark.parametrize("how", ["drain", "close"])
+def test_a_backlog_is_handled_by_a_drain_and_counted_by_a_close(run, cluster, role, how):
+    count = 3000
+    [node] = cluster.start(1)
+    receiver = run(role, node, pause_ms=1)
+    with node.client(PATIENCE_S) as script:
+        for number in range(count):
+            (script.cast if role == "serve" else script.publish)(role, [number, b""])
+        script.flush()
+    receiver.stop(how)
+    node.stop()
+    handled = receiver.numbers
+    assert handled == [*range(len(handled))]
+    if how == "drain":
+        assert (len(handled), receiver.errors) == (count, "")
+    else:
+        assert len(handled) + dropped(receiver.errors + node.log, role) == count, receiver.errors
+
+
+def test_a_close_counts_the_messages_that_a_frozen_node_has_not_taken(run):
+    with ProcessCluster(environment={"FDN_DATA__CREDIT_MESSAGES": "64"}) as cluster:
+        [node] = cluster.start(1)
+        with node.client(PATIENCE_S) as script:
+            heard = listen(script, "cast")
+            sender = run("cast", node, pause_ms=2)
+            goes_on(lambda: heard)
+            node.pause()
+            for _ in range(6):
+                goes_on(lambda: sender.numbers)
+            sender.stop()
+            unconfirmed = sum(map(int, re.findall(r"(\d+) casts .*may not have arrived", sender.errors)))
+            transmitted = len(sender.numbers) - dropped(sender.errors, "cast")
+            assert transmitted - unconfirmed <= len(heard) <= transmitted < len(sender.numbers)
+            node.resume()
+
+
+# -- the node stops
+
+
+@pytest.mark.parametrize("node_count", [1, 2])
+def test_senders_lose_nothing_when_their_node_restarts(run, cluster, node_count):
+    nodes = cluster.start(node_count)
+    has_begun, is_stopping = threading.Event(), threading.Event()
+
+    def long(message):
+        has_begun.set()
+        is_stopping.wait(PATIENCE_S)
+        time.sleep(2)  # the call outlasts the move
+
+    with nodes[-1].client(PATIENCE_S) as script:
+        heard = {role: listen(script, role) for role in SENDERS}
+        script.serve("long", long)
+        senders = [run(role, nodes[0], pause_ms=2) for role in SENDERS]
+        caller = run("call", nodes[0], count=1, name="long")
+        assert has_begun.wait(PATIENCE_S)
+        goes_on(*(lambda numbers=numbers: numbers for numbers in heard.values()))
+        is_stopping.set()
+        nodes[0].restart()
+        goes_on(*(lambda numbers=numbers: numbers for numbers in heard.values()))
+        for sender in (*senders, caller):
+            sender.stop()
+            assert sender.errors == ""
+        for sender in senders:
+            eventually("the last message arrives", lambda it=sender: heard[it.role][-1:] == it.numbers[-1:], PATIENCE_S)
+            assert heard[sender.role] == sender.numbers, sender.role
+
+
+@pytest.mark.parametrize("node_count", [1, 3])
+def test_receivers_miss_nothing_when_the_nodes_restart_in_turn(run, cluster, node_count):
+    nodes = cluster.start(node_count)
+    with nodes[-1].client(PATIENCE_S) as script:
+        script.streams.create("stored", "consume", copies=node_count)
+        receivers = [run(role, nodes[0]) for role in RECEIVERS]
+        with traffic(script, receivers) as sent:
+            for node in nodes:
+                goes_on(lambda: sent)
+                node.restart()
+            goes_on(lambda: sent)
+        for receiver in receivers:
+            with contextlib.suppress(AssertionError):
+                eventually("the last message arrives", lambda it=receiver: sent[-1] in it.numbers, PATIENCE_S)
+            receiver.stop("drain")
+            handled = sorted(receiver.numbers) if receiver.role == "work" else receiver.numbers
+            assert handled == sent, receiver.role
+            assert node_count == 1 or receiver.errors == ""
+
+
+@pytest.mark.parametrize("program", ["c"], indirect=True)
+def test_a_sensor_reports_few_possible_losses_after_a_crash(run, cluster):
+    first, second = cluster.start(2)
+    with second.client(PATIENCE_S) as script:
+        heard = listen(script, "publish")
+        sensor = run("publish", first, pause_ms=5)
+        eventually("the sensor has run for a while", lambda: len(heard) > 700, PATIENCE_S)
+        first.kill()
+        first.start()
+        goes_on(lambda: heard)
+        sensor.stop()
+        eventually("the last event arrives", lambda: heard[-1] == sensor.numbers[-1], PATIENCE_S)
+        reported = sum(map(int, re.findall(r"(\d+) events may not have arrived", sensor.errors)))
+        assert len(sensor.numbers) - len(heard) <= reported < 256
+
+
+@pytest.mark.parametrize("program", ["typescript"], indirect=True)
+def test_an_exit_without_close_counts_the_backlog(run, cluster):
+    [node] = cluster.start(1)
+    receiver = run("serve", node, pause_ms=600_000)
+    with node.client(PATIENCE_S) as script:
+        for number in range(100):
+            script.cast("serve", [number, b""])
+        with pytest.raises(TimeoutError):
+            script.call("serve", [100, b""], timeout=1)  # it follows the casts
+        receiver.stop("exit")
+    assert dropped(receiver.errors, "serve") == 100
