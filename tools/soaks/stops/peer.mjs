@@ -120,8 +120,8 @@ async function drain({ handle, loop }) {
 async function stop() {
   await finish((flow) => !flow.handle && !POSTS.includes(flow.verb));
   await Promise.all(running.filter((it) => it.handle && (how === "drain" || REQUESTS.includes(it.verb))).map(drain));
-  for (const flow of last) await flow.send();
   await finish(() => true);
+  for (const flow of last) await flow.send();
   await (how === "with" ? client[Symbol.asyncDispose]() : client.close());
   process.stdin.destroy(); // nothing else may keep the process alive
 }

@@ -187,9 +187,9 @@ class _Program:
             drains = [getattr(handle, "drain", None) or handle.withdraw for handle in drained]
             for started in [self._start(self._call(drain)) for drain in drains]:
                 await self._join(started)
+        await self._finish("cast", "event", "group")
         for flow in self._last:
             await self._send(flow)
-        await self._finish("cast", "event", "group")
         for flow, task in self._running:
             if flow.verb == "lock" and not self._blocks:  # as a web application's lifespan ends its job
                 task.cancel()

@@ -59,7 +59,8 @@ class _Flow:
                 _write("sent", self._name, number)
                 if self._verb == "call" and not self._await_reply(socket, number):
                     break
-                time.sleep(self._pace_ms / 1000)
+                if self._pace_ms:
+                    time.sleep(self._pace_ms / 1000)
         _write("done", self._name)
 
     def _await_reply(self, socket: "zmq.Socket[bytes]", number: int) -> bool:

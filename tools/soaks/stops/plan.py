@@ -242,7 +242,7 @@ def _last_flows(row: _Row, rng: random.Random) -> list[Flow]:
     if row.who != SENDER:  # a sender awaits its own calls before it stops
         flows.append(Flow(verb="call", role="long_call", count=1, pause_ms=_LONG_CALL_MS))
     if row.backlog in _STORED:
-        count = 1500 if row.sender == PLAIN and row.who == SENDER else 100  # beyond a bridge's high-water mark
+        count = 2500 if row.sender == PLAIN and row.who == SENDER else 100  # beyond a bridge's high-water mark
         flows.append(Flow(verb=row.backlog, role="backlog", size=100, count=count, pause_ms=_BACKLOG_MS // count))
     elif row.backlog:
         count = 1500 if row.receiver in MEMBERS else 500  # beyond a member's full flow, and within a client's queue
