@@ -52,16 +52,28 @@ class _Flow:
         with self._open({"call": zmq.REQ, "event": zmq.XPUB}.get(self._verb, zmq.PUSH)) as socket:
             if self._verb == "event":
                 socket.recv()  # the bridge's subscription
-            for number in range(self._count) if self._count else itertools.count():
-                if _is_ending.is_set() and not self._count:
-                    break
-                socket.send(self._message(number))
-                _write("sent", self._name, number)
-                if self._verb == "call" and not self._await_reply(socket, number):
-                    break
-                if self._pace_ms:
-                    time.sleep(self._pace_ms / 1000)
+            if self._count and self._verb != "call":
+                self._send_burst(socket)
+            else:
+                self._send_in_turn(socket)
         _write("done", self._name)
+
+    def _send_burst(self, socket: "zmq.Socket[bytes]") -> None:
+        """Send without a pause. ZeroMQ then writes large batches, and the kernel accepts many messages."""
+        for message in [self._message(number) for number in range(self._count)]:
+            socket.send(message)
+        for number in range(self._count):
+            _write("sent", self._name, number)
+
+    def _send_in_turn(self, socket: "zmq.Socket[bytes]") -> None:
+        for number in range(self._count) if self._count else itertools.count():
+            if _is_ending.is_set() and not self._count:
+                break
+            socket.send(self._message(number))
+            _write("sent", self._name, number)
+            if self._verb == "call" and not self._await_reply(socket, number):
+                break
+            time.sleep(self._pace_ms / 1000)
 
     def _await_reply(self, socket: "zmq.Socket[bytes]", number: int) -> bool:
         for _ in range(_REPLY_MS // _POLL_MS):

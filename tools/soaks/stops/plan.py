@@ -242,7 +242,7 @@ def _last_flows(row: _Row, rng: random.Random) -> list[Flow]:
     if row.who != SENDER:  # a sender awaits its own calls before it stops
         flows.append(Flow(verb="call", role="long_call", count=1, pause_ms=_LONG_CALL_MS))
     if row.backlog in _STORED:
-        count = 2500 if row.sender == PLAIN and row.who == SENDER else 100  # beyond a bridge's high-water mark
+        count = 1400 if row.sender == PLAIN and row.who == SENDER else 100  # beyond a bridge's high-water mark
         flows.append(Flow(verb=row.backlog, role="backlog", size=100, count=count, pause_ms=_BACKLOG_MS // count))
     elif row.backlog:
         count = 1500 if row.receiver in MEMBERS else 500  # beyond a member's full flow, and within a client's queue
@@ -259,6 +259,7 @@ def _last_flows(row: _Row, rng: random.Random) -> list[Flow]:
             )
         )
     if row.large:
+        count = 3 if row.how == "exit" and not row.is_slow else 1  # some chunks must still wait in the socket
         size = _SLOW_LARGE if row.is_slow else _BRIDGED_LARGE if PLAIN in (row.sender, row.receiver) else _LARGE
-        flows.append(Flow(verb=row.large, role="large", delivery=_delivery(row.large, row), size=size, count=1))
+        flows.append(Flow(verb=row.large, role="large", delivery=_delivery(row.large, row), size=size, count=count))
     return flows
