@@ -87,6 +87,7 @@ _log = logging.getLogger(__name__)
 # the longest wait of a start for the members' offers, for their acknowledgements, or for the first health checks
 _SETTLE_TIMEOUT_S = 1.0
 _DRAIN_ANNOUNCE_TIMEOUT_S = 2.0  # the longest wait of a draining node for the members to acknowledge the drain
+_GOODBYE_SHARE = 0.1
 _FLUSH_POLL_S = 0.005  # between two polls of the send queues during a drain
 _CLOSE_TIMEOUT_S_MIN = 0.5  # each component's time to close after another has used up `stop_timeout_s`
 _running: "weakref.WeakSet[Node]" = weakref.WeakSet()
@@ -266,11 +267,11 @@ class Node(
         - `timers`: running timers finish.
         - `consumers`: the handlers of durable subscriptions finish. Only a node that uses streams has this stage.
         - `jobs`: workers finish their queue items, and get no more. Only a node that uses queues has this stage.
-        - `calls`: running calls, casts and streams finish.
-        - `clients`: requests that this node forwards for clients finish.
+        - `calls`: the messages that members have routed here arrive. Running calls, casts and streams finish.
+        - `clients`: clients move to other members. Requests that this node forwards for them finish.
         - `events`: subscription handlers finish.
         - `deliveries`: receivers acknowledge this node's messages.
-        - `sends`: the send queues empty.
+        - `sends`: the send queues empty, and the members confirm that they have read everything.
 
         Finally, the node hands waiting at-least-once messages to other members. It still handles late messages, such
         as a call that names it. If the node stops during such a call, the caller gets `Cancelled`.
@@ -281,6 +282,7 @@ class Node(
         """
         self._check_running()
         self._draining = True
+        self._hands_over |= self._has_successor()
         consumers = self._begin_draining_queues()
         report = await drain(
             self._drain_stages(consumers), self.settings.drain_timeout_s, self._loop, self._on_stage_ended
@@ -619,33 +621,29 @@ class Node(
             unaware[:] = await self._announce(min(_DRAIN_ANNOUNCE_TIMEOUT_S, self.settings.drain_timeout_s / 2))
             self._host.post(self._control.notify_clients_of_drain)
 
+        async def drain_calls() -> None:
+            await self._arrivals.of_all()
+            self._events.keep_for_clients()
+            await self._dispatcher.drain()
+
         async def drain_clients() -> None:
-            if clients.built is not None:
-                await clients.built.drain()
-
-        async def drain_deliveries() -> None:
-            if acked.built is not None:
-                await acked.built.drain()
-
-        async def drain_handlers() -> None:
-            # Event handlers and cast handlers may each create work for the other kind.
-            await self._events.drain()
-            while self._dispatcher.unfinished or self._events.handling:
-                await self._dispatcher.drain()
-                await self._events.drain()
-
-        async def flush_sends() -> None:
-            while self._data.links.queued():
-                await self._caller.sleep(_FLUSH_POLL_S)
+            if clients.built is None:
+                return
+            if self._hands_over:
+                await clients.built.goodbyes.wait_gone(self.settings.drain_timeout_s / 2)
+                # The members have sent further messages for those clients, which a handler here may share.
+                await self._announce(None)
+                await self._arrivals.of_all()
+            await clients.built.drain()
 
         kernel_stages = (
             # Each stage has a name, a function that waits for its work, and one that counts the work that is left.
             Stage("members", notify_members, lambda: len(unaware)),
-            Stage("calls", self._dispatcher.drain, lambda: self._dispatcher.unfinished),
+            Stage("calls", drain_calls, lambda: self._dispatcher.unfinished),
             Stage("clients", drain_clients, lambda: 0 if clients.built is None else clients.built.unfinished),
-            Stage("events", drain_handlers, lambda: self._events.handling),
-            Stage("deliveries", drain_deliveries, lambda: 0 if acked.built is None else acked.built.unacked),
-            Stage("sends", flush_sends, self._data.links.queued),
+            Stage("events", self._drain_handlers, lambda: self._events.handling),
+            Stage("deliveries", self._drain_deliveries, lambda: 0 if acked.built is None else acked.built.unacked),
+            Stage("sends", self._flush_sends, self._data.links.queued),
         )
         parts, stages = self._parts, []
         for stage in kernel_stages:
@@ -659,6 +657,36 @@ class Node(
                 stages.append(Stage("jobs", consumers.drain, consumers.unfinished))
             stages.append(stage)
         return tuple(stages)
+
+    async def _drain_handlers(self) -> None:
+        # Event handlers and cast handlers may each create work for the other kind.
+        await self._events.drain()
+        while self._dispatcher.unfinished or self._events.handling:
+            await self._dispatcher.drain()
+            await self._events.drain()
+
+    async def _drain_deliveries(self) -> None:
+        if self._acked.built is not None:
+            await self._acked.built.drain()
+
+    async def _flush_sends(self) -> None:
+        while self._data.links.queued():
+            await self._caller.sleep(_FLUSH_POLL_S)
+        await self._barrier.confirm_links()
+
+    async def _take_last_messages(self) -> None:
+        """Make the remaining clients stop sending, and finish the messages that they have sent until then."""
+        self._host.post(self._control.notify_clients_of_stop)
+        if (clients := self._clients.built) is not None and clients.fence.sessions:
+            await clients.goodbyes.wait_leaving()
+            await clients.drain()
+            await self._drain_handlers()
+            await self._drain_deliveries()
+
+    async def _say_goodbye(self) -> None:
+        """Wait until the clients and the members have confirmed this node's last messages."""
+        clients = self._clients.built
+        await asyncio.gather(self._flush_sends(), *(() if clients is None else (clients.see_off(),)))
 
     def _on_stage_ended(self, stage: DrainStage) -> None:
         self._facts.publish(
@@ -678,11 +706,16 @@ class Node(
     async def _stop(self) -> None:
         """Drain, exit the lifespans, leave the cluster, and close all components."""
         if self._state == "running" and self._conflict is None:  # a duplicate must not announce that the member leaves
+            drain_ends_at = self._loop.time() + self.settings.drain_timeout_s
+            # Each of the two last waits gets the rest of the drain's time, or else a share of `stop_timeout_s`.
+            least_s = _GOODBYE_SHARE * self.settings.stop_timeout_s
             await self.drain()
+            await done_within(max(drain_ends_at - self._loop.time(), least_s), self._take_last_messages())
             if not await done_within(self.settings.stop_timeout_s, self._lifespans.leave()):
                 _log.error("a lifespan did not exit within stop_timeout_s=%g", self.settings.stop_timeout_s)
             if self._runner.submissions:
                 await asyncio.wait(self._runner.submissions, timeout=self.settings.stop_timeout_s)
+            await done_within(max(drain_ends_at - self._loop.time(), least_s), self._say_goodbye())
             await self._parts.leave()
             await self._host.call(lambda: self._control.leave("stopped"))
         await self._tear_down()

@@ -34,11 +34,13 @@ from fdn import __version__
 from fdn.assembly.lazy import Closer, Lazy
 from fdn.blobs.blob_store import NodeBlobStore
 from fdn.blobs.held_blobs import blob_requests
+from fdn.calls.arrivals import Arrivals
 from fdn.calls.caller import Caller
 from fdn.calls.client_handover import CLIENT_MOVED
 from fdn.calls.client_liveness import BEGUN
 from fdn.calls.frame_router import FrameRouter, by_channel
 from fdn.calls.retry import Retry
+from fdn.calls.send_barrier import SendBarrier
 from fdn.calls.stream_calls import StreamCaller
 from fdn.errors import Error, Unreachable
 from fdn.events.delivery.wire_format import HANDLED, SEQUENCE_BITS
@@ -69,8 +71,9 @@ from fdn.runtime.diagnostics.journal import Journal
 from fdn.runtime.diagnostics.log_ring import LOG_RING
 from fdn.runtime.links.greeter import Greeter, fingerprint
 from fdn.runtime.links.plane_limits import control_limits, data_limits
-from fdn.runtime.links.sessions import Session
+from fdn.runtime.links.sessions import HANDOVER, Session
 from fdn.runtime.loops.fork import ForkGuard
+from fdn.runtime.loops.loop_call import run_there
 from fdn.runtime.loops.plane_thread import InlinePlane, PlaneHost, PlaneThread
 from fdn.runtime.membership.identity import NodeIdentity
 from fdn.runtime.membership.machine_load import is_busy, is_overloaded
@@ -99,6 +102,7 @@ if TYPE_CHECKING:
     from fdn.calls.gateway import Gateway
     from fdn.events.delivery.acked_delivery import AckedDelivery
     from fdn.messages.offers import Interest
+    from fdn.messages.record_acks import Receivers
     from fdn.registry.resilience.resilient_caller import ResilientCaller
     from fdn.warnings.problems import Problem
 
@@ -178,12 +182,14 @@ class Assembly:
         # The node's endpoints by channel name; empty before the start.
         self._endpoints: dict[str, str] = {}
         self._draining = False
+        self._hands_over = False  # whether this node drains, and its clients can move to another member
         self._has_drained_for_stop = False
         self._announcer = RecordAnnouncer(
             compose=lambda: self._own_services.compose(self._dispatcher.offers().services),
             compose_one=lambda service: self._own_services.compose_one(service),
             interests=lambda: self._events.interests(),
             of_clients=self._offers_of_clients,
+            moving=self._moving_offers,
             send=self._send_offers,
             apply_here=lambda *change: self._on_instances(self._directory.put_unpublished(self.id, *change)),
         )
@@ -209,7 +215,7 @@ class Assembly:
             node_identity: The identity under which the node runs.
             stop_soon: Called on the control plane's loop when `fdn leave` requests a stop.
         """
-        from fdn.messages.record_acks import KNOWS, RecordAcks
+        from fdn.messages.record_acks import FLUSHED, KNOWS, RecordAcks
         from fdn.registry.system.diagnostics import diagnostics
         from fdn.registry.system.introspection import introspection_handlers
         from fdn.runtime.control.control_plane import ControlPlane, features
@@ -284,10 +290,14 @@ class Assembly:
         self._closers.append(lambda: self._host.run(close_control()))
         self._control = await self._host.call(make_control)
         self._control.requests.hooks = self._changes.request_hooks()
-        self._record_acks = RecordAcks(self._control, self._host.loop, self._wait_for_user_loop)
+        self._record_acks = RecordAcks(self._control, self._host.loop, self._wait_for_user_loop, self._flush_to)
         self._control.requests.handlers = introspection_handlers(
             self._control, settings, __version__, lambda: self._endpoints, stop_soon, self._clock.describe
-        ) | {KNOWS: self._record_acks.on_request, **topology_handlers(self._control)}
+        ) | {
+            KNOWS: self._record_acks.on_request,
+            FLUSHED: self._record_acks.on_flush_request,
+            **topology_handlers(self._control),
+        }
         self._control.requests.handlers |= diagnostics(
             self._control, self._loop, lambda: self._endpoints, lambda: self._data.stats(), self._work_stats, self._ping
         )
@@ -300,7 +310,7 @@ class Assembly:
             identity,
             settings_digest,
             credit,
-            features=(*DATA_FEATURES, HANDLED, MATCH, CAST_RUNS, EVENT_RUNS, HEADER_RUNS, "subscription_end"),
+            features=(*DATA_FEATURES, HANDLED, MATCH, CAST_RUNS, EVENT_RUNS, HEADER_RUNS, "subscription_end", HANDOVER),
             probe=self._shared_memory.checked_probe,
             sees=self._shared_memory.sees,
             bulk=settings.data.bulk_window_bytes,
@@ -450,6 +460,9 @@ class Assembly:
         )
         self._streams = StreamCaller(self._caller, node_identity.node, settings, self._loop)
         self._closers.append(self._close_streams)
+        self._barrier = SendBarrier(self._caller, self._data.links)
+        self._arrivals = Arrivals(node_identity.node, self._barrier, self._flush_members, settings.drain_timeout_s)
+        self._closers.append(self._arrivals.close)
         self._clients.add_closer(lambda clients: clients.close_probe())
         self._clients.add_closer(lambda clients: clients.close_flows())
         self._clients.add_closer(lambda clients: clients.calls.close())
@@ -493,6 +506,7 @@ class Assembly:
             self._observer,
         )
         self._closers.append(self._events.close)
+        self._events.flush_members = self._arrivals.of_pattern
         self._events.balance_groups(self._load_balancer.balance_group)
         self._first_sequence = self._rng.getrandbits(SEQUENCE_BITS)
         self._acked.add_closer(lambda acked: acked.close())
@@ -659,7 +673,15 @@ class Assembly:
     def _build_client_gateways(self) -> "ClientGateways":
         from fdn.assembly.client_gateways import ClientGateways
 
-        return ClientGateways(self._kernel, self._holdups, self._acked.get, self._announce, self._has_successor)
+        return ClientGateways(
+            self._kernel,
+            self._holdups,
+            self._barrier,
+            self._arrivals,
+            self._acked.get,
+            self._announce,
+            self._has_successor,
+        )
 
     def _build_acked_delivery(self) -> "AckedDelivery":
         from fdn.events.delivery.acked_delivery import AckedDelivery
@@ -680,6 +702,7 @@ class Assembly:
             is_stopping=self._has_drained_for_stop,
         )
         acked.on_view(self._view)
+        self._barrier.sources.append(acked.unsent)
         self._events.on_acked_event = self._dispatcher.on_numbered = acked.intake.on_message
         return acked
 
@@ -735,6 +758,13 @@ class Assembly:
         clients = self._clients.built
         return ((), ()) if clients is None else (clients.services.names(), clients.events.subscriptions.interests())
 
+    def _moving_offers(self) -> "tuple[Collection[str], Collection[Interest]]":
+        """Return the names and the interests of the clients that have yet to move from this draining node."""
+        clients = self._clients.built
+        if clients is None or not self._hands_over:
+            return (), ()
+        return clients.services.moving_names(), clients.events.subscriptions.moving_interests()
+
     def _has_successor(self) -> bool:
         """Return whether this node is draining, and another member could take over its clients."""
         others = (it for it in self._view.members.values() if it.reachable and not it.me)
@@ -763,6 +793,15 @@ class Assembly:
         """
         self._announcer.publish(only_interests=only_interests)
         return () if timeout_s is None else await self._host.run(self._record_acks.wait_confirmed(timeout_s))
+
+    async def _flush_members(self, services: "Receivers", patterns: "Receivers", timeout_s: float) -> None:
+        """Wait until the members' earlier messages for some receivers of this node have arrived."""
+        senders = self._data.connected_members()
+        await self._host.run(self._record_acks.wait_flushed(services, patterns, senders, timeout_s))
+
+    async def _flush_to(self, node: str, services: "Receivers", patterns: "Receivers") -> None:
+        """Pass the send barrier for another member. Runs on the control plane's loop."""
+        await run_there(self._loop, self._barrier.flush_to(node, services, patterns))
 
     async def _wait_for_user_loop(self) -> None:
         """Wait until the user's loop has run all callbacks posted to it so far. Runs on the control plane's loop."""

@@ -5,6 +5,8 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING
 
 from fdn.assembly.kernel import Kernel
+from fdn.calls.arrivals import Arrivals
+from fdn.calls.client_goodbyes import SILENCE_S, ClientGoodbyes
 from fdn.calls.client_handover import ClientHandover
 from fdn.calls.client_probe import ClientProbe
 from fdn.calls.client_services import ClientServices
@@ -12,6 +14,7 @@ from fdn.calls.flow_queues import FlowQueues
 from fdn.calls.frame_router import by_channel
 from fdn.calls.gateway import Gateway
 from fdn.calls.late_subscribers import LateSubscribers
+from fdn.calls.send_barrier import SendBarrier
 from fdn.calls.stall_fence import StallFence
 from fdn.events.gateway import EventGateway
 from fdn.handlers.holdup_watch import HoldupWatch
@@ -44,6 +47,8 @@ class ClientGateways:
         self,
         kernel: Kernel,
         holdups: HoldupWatch,
+        barrier: SendBarrier,
+        arrivals: Arrivals,
         acked_delivery: Callable[[], "AckedDelivery"],
         announce: Callable[[float], Awaitable[tuple[str, ...]]],
         has_successor: Callable[[], bool],
@@ -55,7 +60,11 @@ class ClientGateways:
         self.probe = ClientProbe(kernel.data.give_up, loop)
         self.fence = StallFence(lambda: len(kernel.view().members) > 1, loop)
         self.queues = FlowQueues(self.fence, kernel.recorder, settings.links.sessions_max, loop)
-        self.handover = ClientHandover(node, kernel.caller, kernel.data.links, self.queues)
+        barrier.sources.append(self.queues.unsent)
+        self.handover = ClientHandover(
+            node, kernel.caller, kernel.data.links, self.queues, barrier, kernel.events.publisher.flows.patterns_of
+        )
+        self.goodbyes = ClientGoodbyes(self.fence.sessions, self._sent_to, kernel.data.give_up, loop)
         self.calls = Gateway(
             kernel.caller,
             kernel.streams,
@@ -75,6 +84,7 @@ class ClientGateways:
             settings,
             loop,
             announce,
+            arrivals.of_service,
             kernel.data.give_up,
             self._is_offered_elsewhere,
             self._make_workers,
@@ -105,6 +115,12 @@ class ClientGateways:
             await self.events.drain()
             await self.queues.drain()
 
+    async def see_off(self) -> None:
+        """Send the remaining messages to the clients with `handover`, and wait for their BYE."""
+        self.services.drain_all()
+        self.events.subscriptions.drain_all()
+        await self.goodbyes.wait_gone(SILENCE_S)
+
     def session_closed(self, session: Session) -> None:
         """Notify every component that a client's session has ended."""
         self.queues.session_closed(session)
@@ -124,6 +140,14 @@ class ClientGateways:
     async def close_probe(self) -> None:
         """Stop probing the clients."""
         self.probe.close()
+
+    def _sent_to(self) -> dict[Session, int | None]:
+        """See `ClientGoodbyes`."""
+        sent: dict[Session, int | None] = dict.fromkeys(self.services.working_sessions(), 0)
+        for session, window in (*self.services.windows(), *self.events.subscriptions.windows()):
+            before, progress = sent.get(session, 0), window.progress
+            sent[session] = None if before is None or progress is None else before + progress
+        return sent
 
     def _is_offered_elsewhere(self, name: str) -> bool:
         return any(it.node != self._kernel.identity.node for it in self._kernel.directory.index.serving(name))

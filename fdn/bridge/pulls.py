@@ -106,8 +106,9 @@ class _Member:
         finally:
             socket.received += events.dropped - counted + events.pending
             socket.drop(SLOW, events.dropped - counted)
+            socket.drops.count += events.pending  # the client logs them when the subscription closes
             # `frames` is set if one more event was taken and not sent.
-            socket.drop("the PULL or the bridge has ended", events.pending + bool(frames))
+            socket.drop("the PULL or the bridge has ended", 1 if frames else 0)
 
     def _set_full(self, is_full: bool) -> None:
         if is_full != self._is_full:

@@ -25,7 +25,6 @@ import random
 from typing import Any, Final
 
 from fdn.bridge.bodies import MessageParts, within_size_limit
-from fdn.bridge.bridge_end import STOPPING
 from fdn.bridge.replier_shedding import LoadShedder
 from fdn.bridge.request_connections import RequestConnections
 from fdn.bridge.sockets import BridgeSocket
@@ -101,10 +100,8 @@ class _Repliers:
             _log.info("%s offers %s", socket, self._options.name)
             try:
                 await socket.run_while(service.wait(), lambda: socket.is_writable)
-                if self._options.use == "work":  # a withdrawal spares running tasks, but fails running calls
-                    await service.withdraw()
-                while socket.is_stopping and service.running:  # noqa: ASYNC110  # a service has no event for that
-                    await asyncio.sleep(0.01)
+                if socket.is_stopping:
+                    await service.drain()
             finally:
                 socket.received += service.dropped
                 socket.drops.count += service.dropped  # the client has logged them
@@ -161,10 +158,8 @@ class _Repliers:
         return await self._client.work(run)
 
     def _admit(self) -> None:
-        """Refuse a call while the bridge stops, or if the program could not reply before the call's deadline."""
+        """Refuse a call if the program could not reply before the call's deadline."""
         socket = self._socket
-        if socket.is_stopping:
-            raise Unreachable(STOPPING, hint="call again")
         scope = get_scope()
         if not self._shedder.admits(len(self._open), scope.deadline_at if scope else 0.0, socket.loop.time()):
             socket.warn("the program is overloaded, and requests that would outlive their timeout are refused")
@@ -175,7 +170,7 @@ class _Repliers:
         socket = self._socket
         socket.received += 1
         try:
-            if (socket.is_stopping or self._shedder.is_shedding) and self._options.use == "serve":
+            if self._shedder.is_shedding and self._options.use == "serve":
                 self._admit()
             number = b"%d" % next(self._numbers)
             body = socket.body.write(payload)

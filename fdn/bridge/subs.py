@@ -12,7 +12,6 @@ import logging
 from typing import Any, Final
 
 from fdn.bridge.bodies import MessageParts, frames_of, pattern_of
-from fdn.bridge.bridge_end import STOPPING
 from fdn.bridge.sockets import BridgeSocket
 from fdn.client.client import Client
 from fdn.client.streams import ClientSubscription
@@ -139,7 +138,7 @@ class _Subs:
                     self._forget(pattern)
                 if socket.is_stopping:
                     socket.received += events.pending
-                    socket.drop(STOPPING, events.pending)
+                    socket.drops.count += events.pending  # the client logs them when the subscription closes
 
     async def _drain_at_stop(self, events: ClientSubscription) -> None:
         """End a subscription when the bridge stops. Its feed then forwards the events that were under way."""

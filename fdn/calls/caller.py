@@ -626,7 +626,11 @@ class Caller(PendingCalls):
                     connection = await self._data_links.link(node, channel).wait_open()
             except TimeoutError:
                 raise DeadlineExceeded(f"the {channel} link to node {node} did not open in time") from None
-        call_id, future = self._send_call(PING, node, connection, None, None, deadline_at)
+        await self.ping_over(node, connection, deadline_at - self._loop.time())
+
+    async def ping_over(self, node: str, connection: Connection | None, timeout_s: float) -> None:
+        """Act as `ping` on one open connection. None stands for this node."""
+        call_id, future = self._send_call(PING, node, connection, None, None, self._loop.time() + timeout_s)
         try:
             await future
         except (asyncio.CancelledError, GeneratorExit):

@@ -1,27 +1,31 @@
 """Keeps the order of a client's messages when the client moves to another node.
 
-There are two cases. A client leaves a stopping node only after its forwarded messages have arrived: see `when_arrived`.
-A client that has lost its connection names that connection in its next HELLO. The new node notifies the former node,
-and delays its welcome until the former node has dropped the client's queued messages. Wire format: spec 0001, section
-6.2.
+There are two cases. A client that leaves a draining node holds its new messages back until the earlier ones have
+arrived: see `report_waiting` and `when_arrived`. A client that has lost its connection names that connection at its
+next node. That node notifies the former node, and lets the client go on when the former node has dropped the client's
+queued messages. Wire format: spec 0001, sections 6.2 and 6.4.
 """
 
 import asyncio
+import collections
 import contextlib
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from fdn.calls.caller import Caller
+from fdn.calls.send_barrier import SendBarrier
 from fdn.errors import Error
+from fdn.messages.offers import decode_offers
 from fdn.messages.payloads import encode
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.links.link import Link
 from fdn.runtime.links.sessions import Session
-from fdn.scopes.background import TaskSet, cancel_all, settle
+from fdn.scopes.background import TaskSet, cancel_all
+from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind
 
 if TYPE_CHECKING:
@@ -32,97 +36,164 @@ __all__ = ("CLIENT_MOVED", "ClientHandover")
 CLIENT_MOVED: Final = "fdn.moved"  # the `to` of the CORE that names a client's lost connection, and of its reply
 # the timeout of the former node's reply; a frozen node fences its clients by itself
 _FORMER_NODE_TIMEOUT_S: Final = 0.25
-_FLUSH_TIMEOUT_S: Final = 0.75  # less than a client waits before it resumes sending through a draining node
+_FLUSH_TIMEOUT_S: Final = 0.75  # less than a client without `handover` waits before it resumes sending
+_REPORT_S: Final = 0.2  # how long a report waits for the client's messages to leave
+_REPORTED_RECEIVERS_MAX: Final = 1024  # a longer report is nil, which means any receiver
 _POLL_S: Final = 0.01
-_moved_decoder = msgspec.msgpack.Decoder(tuple[str, int] | None)
+# A notice holds an id and the epoch of the former connection. Its reply holds the number of dropped messages.
+_moved_decoder = msgspec.msgpack.Decoder(tuple[str, int] | int | None)
 
 
 class ClientHandover:
-    """Both sides of a client's move: the new node's and the former node's. It runs on the data plane's loop."""
+    """Both sides of a client's move: the new node's and the former node's. It runs on the data plane's loop.
 
-    def __init__(self, node: str, caller: Caller, links: DataLinks, queues: "FlowQueues") -> None:
+    Args:
+        patterns_of: Returns the subscribed patterns that match a subject.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        caller: Caller,
+        links: DataLinks,
+        queues: "FlowQueues",
+        barrier: SendBarrier,
+        patterns_of: Callable[[str], Iterable[str]],
+    ) -> None:
         self._node = node
         self._caller = caller
         self._links = links
         self._queues = queues
+        self._barrier = barrier
+        self._patterns_of = patterns_of
         # the awaited replies of former nodes, by the id of the notice
-        self._replies: dict[int, asyncio.Future[None]] = {}
-        self._callbacks: list[Callable[[], object]] = []
+        self._replies: dict[int, asyncio.Future[int]] = {}
+        self._notifying: set[Session] = set()  # the sessions whose notice to a former node is in flight
+        self._reports: dict[Session, int] = {}  # the id of each session's ping that awaits its report
+        self._callbacks: list[Callable[[Sequence[Link]], object]] = []
         self._tasks = TaskSet("fdn-handover")
 
     def before_welcome(self, session: Session, welcome: Callable[[], object]) -> None:
-        """Call `welcome` when no message of the client's former connection can arrive any more."""
+        """Call `welcome` when no message of the client's former connection can overtake its newer ones."""
         if not session.is_client or session.hello.former is None:
             welcome()
-            return
-        # The node of the client's lost connection, and the epoch that identifies that connection.
-        node, epoch = session.hello.former
-        if node == self._node:
-            self._queues.on_moved(session.peer, session.channel, epoch)
-            welcome()
         else:
-            self._tasks.spawn(self._notify_former_node(session, node, epoch, welcome))
+            self._on_former_named(session, *session.hello.former, welcome)
 
     def on_notice(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """Handle a member's notice that a client has moved to it, or the reply to this node's own notice."""
-        if not isinstance(origin, Session) or origin.is_client:
+        """Handle a client that names its lost connection, a member's notice of such a move, or the reply to ours."""
+        if not isinstance(origin, Session):
             return
         try:
             moved = _moved_decoder.decode(envelope.body)
         except (msgspec.DecodeError, UnicodeError):
             origin.listener.count_unexpected(origin.source, 1)
             return
-        # A reply has no body. A notice holds the client's id and the epoch of its former connection.
-        if moved is None:
-            settle(self._replies.get(envelope.id))
-        else:
-            self._queues.on_moved(moved[0], origin.channel, moved[1])
-            self.when_arrived(functools.partial(origin.reply, Envelope(Kind.CORE, CLIENT_MOVED, envelope.id)))
+        if origin.is_client:
+            if isinstance(moved, tuple) and origin.has_handover and origin not in self._notifying:
+                self._on_former_named(origin, moved[0], moved[1], lambda: None)
+        elif isinstance(moved, tuple):
+            dropped = self._queues.on_moved(moved[0], origin.channel, moved[1])
+            # A node of 0.5.0 understands only nil, and otherwise waits for its timeout.
+            reply = Envelope(Kind.CORE, CLIENT_MOVED, envelope.id, 0, None, encode(dropped or None))
+            self.when_arrived(lambda late: origin.reply(reply))
+        elif (awaited := self._replies.get(envelope.id)) is not None and not awaited.done():
+            awaited.set_result(moved or 0)
 
-    def when_arrived(self, callback: Callable[[], object]) -> None:
-        """Call `callback` after `arrived`. Concurrent callers share one round of pings."""
+    def report_waiting(self, session: Session, call_id: int) -> None:
+        """Reply to a leaving client with the receivers for which its messages still wait. Only the last ping counts."""
+        session.is_leaving = True
+        if session not in self._reports:
+            self._tasks.spawn(self._report(session))
+        self._reports[session] = call_id
+
+    def when_arrived(self, callback: Callable[[Sequence[Link]], object]) -> None:
+        """Call `callback` with the result of `arrived`. Concurrent callers share one round of pings."""
         self._callbacks.append(callback)
         if len(self._callbacks) == 1:
             self._tasks.spawn(self._call_back())
 
-    async def arrived(self) -> None:
-        """Return when the members have read all messages that are on the links now, or after `_FLUSH_TIMEOUT_S`."""
-        members = self._links.view.members
-        links = [
-            it for it in self._links.all_links() if it.connection and it.peer in members and members[it.peer].reachable
-        ]
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_FLUSH_TIMEOUT_S):
-                await asyncio.gather(*map(self._confirm, links))
+    async def arrived(self) -> list[Link]:
+        """Wait briefly until the members have read all that is on the links now. Return the links that are late."""
+        return await self._barrier.confirm_links(_FLUSH_TIMEOUT_S)
 
     async def close(self) -> None:
         """Cancel the notices and the rounds of pings that are in flight."""
         await cancel_all(*self._tasks)
 
+    def _on_former_named(self, session: Session, node: str, epoch: int, welcome: Callable[[], object]) -> None:
+        """Handle the node of a client's lost connection, and the epoch that identifies that connection."""
+        if node == self._node:
+            self._queues.on_reconnected(session, epoch)
+            self._let_go_on(session, welcome, 0)
+        else:
+            self._notifying.add(session)
+            self._tasks.spawn(self._notify_former_node(session, node, epoch, welcome))
+
     async def _notify_former_node(self, session: Session, node: str, epoch: int, welcome: Callable[[], object]) -> None:
-        """Notify a client's former node of the move, wait briefly for its reply, and then call `welcome`."""
+        """Notify a client's former node of the move, and wait briefly for its reply."""
         number = self._caller.next_id()
         reply = self._replies[number] = asyncio.get_running_loop().create_future()
+        dropped: int | None = None
         try:
-            with contextlib.suppress(Error, TimeoutError):
+            with contextlib.suppress(TimeoutError):
                 link = self._links.link(node, session.channel)
                 link.send_exempt(Envelope(Kind.CORE, CLIENT_MOVED, number, 0, None, encode((session.peer, epoch))))
                 async with asyncio.timeout(_FORMER_NODE_TIMEOUT_S):
                     await link.wait_open()  # raises at once if the node's process has ended
-                    await reply
+                    dropped = await reply
+        except Error:
+            dropped = 0
         finally:
             del self._replies[number]
+            self._notifying.discard(session)
+        self._let_go_on(session, welcome, dropped)
+
+    def _let_go_on(self, session: Session, welcome: Callable[[], object], dropped: int | None) -> None:
         welcome()
+        if session.has_handover:
+            session.reply(Envelope(Kind.CORE, CLIENT_MOVED, 0, 0, None, encode(dropped)))
 
     async def _call_back(self) -> None:
         callbacks, self._callbacks = self._callbacks, []
-        await self.arrived()
+        late = await self.arrived()
         for callback in callbacks:
-            callback()
+            callback(late)
 
-    async def _confirm(self, link: Link) -> None:
-        """Ping over a link. The reply proves that the peer has read the link's earlier messages."""
-        while link.connection is not None and link.connection.stats().transfers:  # a ping would overtake their chunks
+    async def _report(self, session: Session) -> None:
+        loop = asyncio.get_running_loop()
+        ends_at = loop.time() + _REPORT_S
+        while loop.time() < ends_at and next(self._waiting_targets(session), None) is not None:
             await self._caller.sleep(_POLL_S)
-        with contextlib.suppress(Error):  # a lost link delivers nothing late
-            await self._caller.ping(link.peer, link.channel, _FLUSH_TIMEOUT_S)
+        # Count first, and confirm the links afterwards: a message that leaves a queue meanwhile may still be in flight.
+        waiting = collections.Counter(self._waiting_targets(session))
+        self.when_arrived(functools.partial(self._send_report, session, waiting))
+
+    def _waiting_targets(self, session: Session) -> Iterator[str]:
+        """Yield the target or subject of each message on this node that a client's newer messages might overtake."""
+        yield from (it.envelope.to for it in self._queues.messages_of(session) if it.turn is None)
+        for unsent in self._barrier.unsent():
+            if unsent.channel is session.channel and not self._queues.is_message(unsent.key):
+                yield unsent.to
+
+    def _send_report(self, session: Session, waiting: collections.Counter[str], late: Sequence[Link]) -> None:
+        receivers: collections.Counter[str] = collections.Counter()
+        for to, count in waiting.items():
+            names = [to.partition("@")[0]] if session.channel is Channel.DATA else {to, *self._patterns_of(to)}
+            receivers.update(dict.fromkeys(sorted(names), count))
+        for link in late:
+            if link.channel is session.channel:
+                receivers.update(self._receivers_on(link))
+        body = dict(receivers) if len(receivers) <= _REPORTED_RECEIVERS_MAX else None
+        session.reply(Envelope(Kind.REPLY, "", self._reports.pop(session), 0, None, encode(body)))
+
+    def _receivers_on(self, link: Link) -> list[str]:
+        """Return the targets or patterns that a link's node offers."""
+        encoded = self._links.view.offers.get(link.peer)
+        if not encoded:
+            return []
+        offers = decode_offers(encoded)
+        if link.channel is Channel.EVENTS:
+            return [interest.pattern for interest in offers.interests]
+        services = (*offers.services, *offers.aside)
+        return [f"{it.name}.{method}" if method else it.name for it in services for method in it.methods or ("",)]

@@ -9,6 +9,7 @@ acknowledgement. A *holdup* is a running handler that blocks queued messages. Se
 """
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from typing import TYPE_CHECKING, Any, Final
@@ -41,6 +42,7 @@ __all__ = ("ClientServiceOptions", "ClientServices")
 
 _log = logging.getLogger("fdn.messaging.client_services")
 _HEALTH_CHECK_S: Final = 0.25  # between two checks for other instances of a name whose clients are blocked
+_DRAIN_POLL_S: Final = 0.005
 
 
 class ClientServiceOptions(msgspec.Struct, frozen=True):
@@ -65,6 +67,7 @@ class ClientServices:
 
     Args:
         announce: Announces this node's services to the cluster, and returns within the given timeout.
+        arrived: Returns when the calls and casts that were routed to a name on this node have arrived.
         end_session: Ends a client's session, with a reason.
         is_offered_elsewhere: Returns whether another member offers a name.
         make_workers: Called for the first client that runs tasks or handles durable events.
@@ -79,6 +82,7 @@ class ClientServices:
         settings: Settings,
         loop: asyncio.AbstractEventLoop,
         announce: Callable[[float], Awaitable[object]],
+        arrived: Callable[[str], Awaitable[None]],
         end_session: Callable[[Session, str], None],
         is_offered_elsewhere: Callable[[str], bool],
         make_workers: "Callable[[], ClientWorkers]",
@@ -93,6 +97,7 @@ class ClientServices:
         self._node = node
         self._loop = loop
         self._announce = announce
+        self._arrived = arrived
         self._end_session = end_session
         self._announce_s = settings.events.subscribe_timeout_s
         self._max = settings.calls.client_services_max
@@ -115,6 +120,25 @@ class ClientServices:
         """Return the names that clients serve."""
         return self._served.keys()
 
+    def moving_names(self) -> set[str]:
+        """Return the names of the clients that can move to another node without a failed call."""
+        return {name for (session, _), name in self._by_number.items() if session.has_handover}
+
+    def windows(self) -> Iterator[tuple[Session, ClientWindow]]:
+        """Yield the session and the send window of each registration."""
+        return ((session, window) for (session, _), window in self._windows.items())
+
+    def working_sessions(self) -> list[Session]:
+        """Return the sessions of the clients that run tasks or handle durable events."""
+        return [worker.session for worker in self._workers.all] if self._workers else []
+
+    def drain_all(self) -> None:
+        """Drain the services and workers of the clients with `handover`, because this node stops."""
+        workers = sorted(self._workers.all if self._workers else (), key=lambda it: (it.peer, it.number))
+        for session, number in (*self._by_number, *((it.session, it.number) for it in workers if not it.is_leaving)):
+            if session.has_handover:
+                self._drain(session, number)
+
     def on_subscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Handle a client's SUBSCRIBE, which registers a service, or a worker for tasks or durable events."""
         if not isinstance(origin, Session) or not origin.is_client:
@@ -135,12 +159,14 @@ class ClientServices:
             self._start(self._announce_new())
 
     def on_unsubscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """Handle a client's UNSUBSCRIBE, which withdraws a service or a worker."""
-        if isinstance(origin, Session):
+        """Handle a client's UNSUBSCRIBE: withdraw a service or a worker, or drain it if `to` is "drain"."""
+        if not isinstance(origin, Session):
+            return
+        if envelope.to == "drain":
+            self._drain(origin, envelope.id)
+        else:
             self._remove(origin, envelope.id)
-            for worker in self._workers.of(origin) if self._workers else ():
-                if worker.number == envelope.id:
-                    worker.leave()
+            self._end_worker(origin, envelope.id)
 
     def on_begun(self, origin: Origin, envelope: Envelope) -> None:
         """Handle a worker's announcement that a run has begun."""
@@ -213,12 +239,13 @@ class ClientServices:
         cancel(self._health_timer)
         is_changed = is_any_blocked = False
         for name, served in self._served.items():
-            is_blocked = all(it.is_blocked for it in served.providers)
+            is_blocked = bool(served.providers) and all(it.is_blocked for it in served.providers)
             is_any_blocked |= is_blocked
             is_avoided = is_blocked and self._is_offered_elsewhere(name)
             reason = "the event loop or the handler of its client is blocked" if is_avoided else ""
-            is_changed |= reason != served.service.unhealthy_reason
+            is_changed |= (reason, served.is_draining) != (served.service.unhealthy_reason, served.service.is_draining)
             served.service.unhealthy_reason = reason
+            served.service.is_draining = served.is_draining
         if is_changed:
             self._start(self._announce_health())
         self._health_timer = self._loop.call_later(_HEALTH_CHECK_S, self._check_health) if is_any_blocked else None
@@ -262,6 +289,7 @@ class ClientServices:
         self._by_number[session, number] = name
         self._probe.watch(session)
         served.service.unhealthy_reason = ""
+        served.service.is_draining = False
         served.wake_all()
 
     def _offer(self, name: str, options: ClientServiceOptions) -> ServingClients:
@@ -295,6 +323,51 @@ class ClientServices:
         for session, number in added:
             session.reply(Envelope(Kind.REPLY, "", number))
 
+    def _end_worker(self, session: Session, number: int) -> None:
+        for worker in self._workers.of(session) if self._workers else ():
+            if worker.number == number:
+                worker.leave()
+
+    def _drain(self, session: Session, number: int) -> None:
+        """Begin to drain a registration. A worker has no backlog here, so its END follows at once."""
+        if (name := self._by_number.get((session, number))) is None:
+            self._end_worker(session, number)
+            session.reply(Envelope(Kind.END, "", number))
+        elif not (provider := _provider_of(served := self._served[name], session, number)).is_draining:
+            provider.is_draining = True
+            self._start(self._finish_drain(name, served, provider))
+
+    async def _finish_drain(self, name: str, served: ServingClients, provider: ServingClient) -> None:
+        """Send a client the jobs that no other client of this node takes, and then END."""
+        while provider in served.providers:
+            if served.is_draining:
+                served.service.is_draining = True
+                with contextlib.suppress(Error):  # a record that is too large reaches no member
+                    await self._announce(self._announce_s)
+                await self._arrived(name)
+            was_last = served.is_draining
+            while True:
+                await asyncio.sleep(_DRAIN_POLL_S)  # also lets a job's new task take its first step
+                if provider not in served.providers or not self._has_jobs_for(name, served, provider):
+                    break
+            # The other clients may have begun to drain meanwhile. The last one waits for the members' messages.
+            if provider in served.providers and (was_last or not served.is_draining):
+                served.providers.remove(provider)
+                served.finishing.append(provider)
+                served.wake_all()
+        outlet = provider.session.outlet()
+        with contextlib.suppress(Unreachable):
+            while provider in served.finishing and not outlet.try_send(Envelope(Kind.END, "", provider.number)):
+                await outlet.wait_capacity()
+
+    def _has_jobs_for(self, name: str, served: ServingClients, provider: ServingClient) -> bool:
+        """Return whether a draining client may still be sent a job."""
+        if not served.is_draining:
+            return provider.is_full or provider.opening > 0
+        jobs = self._dispatcher.workers_of(name)
+        assert jobs is not None
+        return bool(served.sending or (jobs.unsent if isinstance(jobs, ClientJobs) else jobs.queued))
+
     def _remove(self, session: Session, number: int) -> None:
         """Remove a registration, and fail its calls. Withdraw the name with its last provider."""
         name = self._by_number.pop((session, number), None)
@@ -303,14 +376,14 @@ class ClientServices:
         self._probe.release(session)
         self._windows.pop((session, number)).close()
         served = self._served[name]
-        provider = next(p for p in served.providers if p.session is session and p.number == number)
-        served.providers.remove(provider)
+        provider = _provider_of(served, session, number)
+        (served.providers if provider in served.providers else served.finishing).remove(provider)
         gone = Unreachable(f"client {session.peer} serves {name} no longer", hint="call again", maybe_carried_out=True)
         # Switched calls are not in `provider.calls`. Promoting them puts them there, so that the loop below fails them.
         self._streams.switch.promote(lambda call: call.callee is session)
         for call in sorted(provider.calls, key=lambda it: it.call_id):
             self._streams.fail(call, gone)
-        if served.providers:
+        if served.providers or served.finishing:
             self._on_liveness()
             return
         served.wake_all()  # the waiting calls find that no provider is left
@@ -335,6 +408,10 @@ class ClientServices:
 
     def _fail(self, session: Session, number: int, error: Error) -> None:
         session.reply(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error, node=self._node))))
+
+
+def _provider_of(served: ServingClients, session: Session, number: int) -> ServingClient:
+    return next(it for it in (*served.providers, *served.finishing) if it.session is session and it.number == number)
 
 
 async def _placeholder_handler(body: msgspec.Raw) -> None:

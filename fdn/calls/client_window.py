@@ -74,6 +74,11 @@ class ClientWindow:
         # the last report: waiting messages, seconds of holdup, and the handler's source line
         self._last_report = (0, 0.0, "")
 
+    @property
+    def progress(self) -> int | None:
+        """The bytes sent so far, or None while further messages wait for the window."""
+        return None if self.is_closed else self._sent
+
     def on_sent(self, size: int, messages: int = 1) -> None:
         """Count messages that have left for the client."""
         self._messages += messages

@@ -16,6 +16,7 @@ from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.lanes import Lanes
 from fdn.runtime.data.outlets import Outlet
 from fdn.runtime.data.send_options import SendOptions
+from fdn.runtime.data.unsent import ANY_TARGET
 from fdn.runtime.links.link import Link
 from fdn.transports.channel import Channel
 from fdn.transports.transport import Connection
@@ -89,6 +90,7 @@ class Connector:
         self.may_overfill: Callable[[str], bool] = lambda target: False
         self._node = node
         self._data_links = data_links
+        self._senders = data_links.senders
         self._loop = loop
         self._refuses = refuses
 
@@ -105,6 +107,12 @@ class Connector:
             Overloaded: The instance is full, and the sender does not wait.
             Unreachable: No node of the route can be dialled.
         """
+        with self._senders.waiting(Channel.DATA, route.nodes, route.to):
+            return await self._reach(route, first, avoid, deadline_at, options)
+
+    async def _reach(
+        self, route: Route, first: str, avoid: Sequence[str], deadline_at: float, options: SendOptions | None
+    ) -> tuple[str, Connection | None]:
         failure: Unreachable | None = None
         avoided = list(avoid)
         node = first
@@ -151,7 +159,8 @@ class Connector:
         lanes = self._data_links.lanes(node, Channel.DATA)
         try:
             async with asyncio.timeout_at(deadline_at):
-                link, connection = await lanes.reach(options, 0 if body is None else len(body), called)
+                with self._senders.waiting(Channel.DATA, (node,), ANY_TARGET):
+                    link, connection = await lanes.reach(options, 0 if body is None else len(body), called)
         except TimeoutError:
             raise self._no_credit(node) from None
         return link, LaneSender(lanes, connection, options)
@@ -171,7 +180,8 @@ class Connector:
             raise Overloaded(f"the queue to node {node} is full (data.when_full)", hint=_BACKPRESSURE_HINT, node=node)
         try:
             async with asyncio.timeout_at(deadline_at):
-                await connection.wait_capacity(size)
+                with self._senders.waiting(Channel.DATA, (node,), ANY_TARGET):
+                    await connection.wait_capacity(size)
         except TimeoutError:
             raise self._no_credit(node) from None
         link = self.links.get(node)

@@ -25,6 +25,7 @@ from fdn.handlers.worker_tasks import yield_to_loop
 from fdn.messages.conflation import series_of
 from fdn.messages.message_metrics import Recorder
 from fdn.runtime.data.data_plane import OVERTAKEN, NoTicket, Ticket
+from fdn.runtime.data.unsent import Unsent
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import cancel_all, settle, start_task
 from fdn.transports.channel import Channel
@@ -50,12 +51,14 @@ class FlowKeys(NamedTuple):
         path: The keys of the first stage.
         receivers: The keys of the second stage.
         is_blocked: Returns whether a receiver is full now.
+        node: The node to which an event is routed. Empty for a call or cast, and until an event has its route.
     """
 
     path: tuple[Hashable, ...]
     receivers: tuple[Hashable, ...] = ()
     # `bool()` is False, so by default no receiver is full.
     is_blocked: Callable[[], bool] = bool
+    node: str = ""
 
 
 class WaitingMessage:
@@ -92,12 +95,14 @@ class _SessionBacklog:
 
     Attributes:
         latest: The messages with `latest=`, which a newer message replaces, by flow, target and conflation name.
+        sessions: The client's connections that share these messages, oldest first. A reconnection adds one.
         size: Estimated bytes of memory.
     """
 
-    __slots__ = ("count", "latest", "on_empty", "queues", "size", "tasks")
+    __slots__ = ("count", "latest", "on_empty", "queues", "sessions", "size", "tasks")
 
-    def __init__(self) -> None:
+    def __init__(self, session: Session) -> None:
+        self.sessions = [session]
         self.queues: dict[Hashable, collections.deque[WaitingMessage]] = {}
         self.latest: dict[Hashable, WaitingMessage] = {}
         self.tasks: set[asyncio.Task[None]] = set()
@@ -165,11 +170,27 @@ class FlowQueues:
     @property
     def count(self) -> int:
         """The number of waiting messages."""
-        return sum(backlog.count for backlog in self.backlogs.values())
+        return sum(backlog.count for backlog in self._distinct_backlogs())
 
     def count_of(self, session: Session) -> int:
         """Return the number of one session's waiting messages."""
         return self.backlogs[session].count if session in self.backlogs else 0
+
+    def messages_of(self, session: Session) -> Iterable[WaitingMessage]:
+        """Return one session's waiting messages."""
+        return self.backlogs[session].messages() if session in self.backlogs else ()
+
+    @staticmethod
+    def is_message(key: object) -> bool:
+        """Return whether the key of an `Unsent` stands for a message in these queues."""
+        return isinstance(key, WaitingMessage)
+
+    def unsent(self) -> Iterator[Unsent]:
+        """Yield the waiting events whose node is chosen. A waiting cast chooses its node only when it leaves."""
+        for backlog in self._distinct_backlogs():
+            for message in backlog.messages():
+                if message.flow.node and message.turn is None:
+                    yield Unsent(message, Channel.EVENTS, (message.flow.node,), message.envelope.to)
 
     def must_wait(self, session: Session, flow: FlowKeys) -> bool:
         """Return whether a message of this flow must wait behind an earlier message."""
@@ -183,7 +204,7 @@ class FlowQueues:
             if message.send is not None:
                 self._report(message, _STOPPED)
             return
-        backlog = self.backlogs.get(session) or self.backlogs.setdefault(session, _SessionBacklog())
+        backlog = self.backlogs.get(session) or self.backlogs.setdefault(session, _SessionBacklog(session))
         message.arrived_at = self._loop.time()
         # Keep the sender's credit until `_forget` or `_drop` releases the ticket.
         message.ticket.held += 1
@@ -225,21 +246,32 @@ class FlowQueues:
         self.fence.session_closed(session)
         if session not in self.backlogs:
             return
-        if session.has_moved:
+        if session.has_moved and session is self.backlogs[session].sessions[-1]:
             self._drop(session, OVERTAKEN)
             return
         self._departed[session] = None
         size = sum(self.backlogs[each].size for each in self._departed)
         while len(self._departed) > self._departed_max or (size > _DEPARTED_BYTES_MAX and len(self._departed) > 1):
-            oldest = next(iter(self._departed))
-            size -= self.backlogs[oldest].size
-            self._drop(oldest, _DEPARTED)
+            oldest = self.backlogs[next(iter(self._departed))]
+            size -= oldest.size * sum(each in self._departed for each in oldest.sessions)
+            self._drop(oldest.sessions[0], _DEPARTED)
 
-    def on_moved(self, client: str, channel: Channel, epoch: int) -> None:
-        """Drop the queued and future messages of a client's former connection, which `epoch` identifies."""
-        for session in (*self.fence.sessions, *self._departed):
-            if session.peer == client and session.channel is channel and session.hello.epoch == epoch:
-                self._abandon(session)
+    def on_moved(self, client: str, channel: Channel, epoch: int) -> int:
+        """Drop the queued and future messages of a client's former connection. Return the number of queued ones."""
+        before = self._recorder.drops.count
+        for session in self._sessions_of(client, channel, epoch):
+            self._abandon(session)
+        return self._recorder.drops.count - before
+
+    def on_reconnected(self, session: Session, epoch: int) -> None:
+        """Keep the queued messages of a client's former connection ahead of its new ones. Drop the unread ones."""
+        for former in self._sessions_of(session.peer, session.channel, epoch):
+            if former is session:
+                continue
+            former.has_moved = True
+            if (backlog := self.backlogs.get(former)) is not None and session not in self.backlogs:
+                backlog.sessions.append(session)
+                self.backlogs[session] = backlog
 
     async def drain(self) -> None:
         """Return when no message waits. The caller must set a timeout."""
@@ -251,19 +283,32 @@ class FlowQueues:
         self._is_closed = True
         self.fence.close()
         tasks = self._tasks()
-        for session in list(self.backlogs):
-            self._drop(session, _STOPPED)
+        for backlog in self._distinct_backlogs():
+            self._drop(backlog.sessions[0], _STOPPED)
         await cancel_all(*tasks)
 
     def _tasks(self) -> list[asyncio.Task[None]]:
-        return [task for backlog in self.backlogs.values() for task in backlog.tasks]
+        return [task for backlog in self._distinct_backlogs() for task in backlog.tasks]
+
+    def _distinct_backlogs(self) -> list[_SessionBacklog]:
+        return list(dict.fromkeys(self.backlogs.values()))
+
+    def _sessions_of(self, client: str, channel: Channel, epoch: int) -> list[Session]:
+        """Return the open or departed sessions of the connection that `epoch` identifies."""
+        sessions = (*self.fence.sessions, *self._departed)
+        return [it for it in sessions if it.peer == client and it.channel is channel and it.hello.epoch == epoch]
+
+    def _remove(self, backlog: _SessionBacklog) -> None:
+        for session in backlog.sessions:
+            del self.backlogs[session]
+            self._departed.pop(session, None)
 
     def _withdraw(self, session: Session, backlog: _SessionBacklog, marker: WaitingMessage, _: object) -> None:
         """Remove the marker of an abandoned call. Otherwise retried calls would fill a blocked flow."""
         # A marker without keys has left already, and a marker at the head has a task that removes it.
         if self.backlogs.get(session) is backlog and marker.keys and not backlog.is_first(marker):
             following = backlog.leave(marker)
-            self._forget(session, backlog, marker)
+            self._forget(backlog, marker)
             for message in following:
                 self._start(session, backlog, message)
 
@@ -311,7 +356,7 @@ class FlowQueues:
                 # after a marker, yield so that its call is sent first
                 sends_left = 0 if message.turn is not None else sends_left - 1
                 following = backlog.leave(message)
-                self._forget(session, backlog, message)
+                self._forget(backlog, message)
             if not following:
                 return
             message, *others = following
@@ -331,23 +376,21 @@ class FlowQueues:
             except Exception as fault:  # a bug in fdn must cost one message, not the whole flow
                 self._report(message, repr(fault))
 
-    def _forget(self, session: Session, backlog: _SessionBacklog, message: WaitingMessage) -> None:
+    def _forget(self, backlog: _SessionBacklog, message: WaitingMessage) -> None:
         backlog.count -= 1
         backlog.size -= _size_of(message)
         if not backlog.count:
-            del self.backlogs[session]
-            self._departed.pop(session, None)
+            self._remove(backlog)
             backlog.on_empty()
         message.ticket.release()
 
     def _abandon(self, session: Session) -> None:
         session.has_moved = True
-        if session in self.backlogs:
+        if session in self.backlogs and session is self.backlogs[session].sessions[-1]:
             self._drop(session, OVERTAKEN)
 
     def _drop(self, session: Session, reason: str) -> None:
-        backlog = self.backlogs.pop(session)
-        self._departed.pop(session, None)
+        self._remove(backlog := self.backlogs[session])
         for task in backlog.tasks:
             task.cancel()
         for message in backlog.messages():

@@ -296,8 +296,13 @@ class Gateway:
     def reply_when_sent(self, origin: Origin, call_id: int) -> None:
         """Reply to a client's ping when its messages have reached their nodes. A later ping replaces a waiting ping."""
         assert isinstance(origin, Session)
-        reply = functools.partial(origin.reply, Envelope(_REPLY, "", call_id))
-        self._queues.when_empty(origin, functools.partial(self._handover.when_arrived, reply))
+        reply = Envelope(_REPLY, "", call_id)
+        self._queues.when_empty(origin, lambda: self._handover.when_arrived(lambda late: origin.reply(reply)))
+
+    def report_waiting(self, origin: Origin, call_id: int) -> None:
+        """See `ClientHandover.report_waiting`."""
+        assert isinstance(origin, Session)
+        self._handover.report_waiting(origin, call_id)
 
     def cancel(self, origin: Origin, call_id: int) -> None:
         """Cancel a call that its client has abandoned."""

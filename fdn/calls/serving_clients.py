@@ -49,6 +49,8 @@ class ServingClient:
         running: The number of its open calls, plus the jobs that are being sent to it.
         calls: The calls that await its reply, except the switched ones.
         is_full: Whether a cast waits for capacity on its connection. No later job may overtake that cast.
+        opening: The number of calls that wait for capacity on its connection.
+        is_draining: Whether it gets jobs only while no other client of this node serves the name.
         refill_at: The value of `running` at which waiting jobs are sent at once, or None. See `fdn.calls.client_jobs`.
     """
 
@@ -60,6 +62,8 @@ class ServingClient:
     running: int = 0
     calls: set[OpenCall] = dataclasses.field(default_factory=set)
     is_full: bool = False
+    opening: int = 0
+    is_draining: bool = False
     refill_at: int | None = None
 
     def __post_init__(self) -> None:
@@ -83,6 +87,9 @@ class ServingClients:
         end_session: Ends a client's session, with a reason.
 
     Attributes:
+        providers: The clients that get jobs.
+        finishing: The drained clients, which get no further job, and may still reply.
+        sending: The number of tasks that have yet to send their job.
         on_capacity: Called when a provider may have capacity that no task waits for.
         waiters: The futures of the tasks that wait until a provider has capacity, oldest first.
     """
@@ -94,6 +101,8 @@ class ServingClients:
         self, streams: StreamCaller, node: str, drops: DropLog, end_session: Callable[[Session, str], None]
     ) -> None:
         self.providers: list[ServingClient] = []
+        self.finishing: list[ServingClient] = []
+        self.sending = 0
         self.on_capacity: Callable[[], None] = lambda: None
         self._streams = streams
         self._node = node
@@ -107,6 +116,11 @@ class ServingClients:
         """The number of tasks that wait for a client with capacity."""
         return sum(not waiter.done() for waiter in self.waiters)
 
+    @property
+    def is_draining(self) -> bool:
+        """Whether all clients drain, so that callers must choose other nodes."""
+        return all(it.is_draining for it in self.providers)
+
     def acquire(self) -> ServingClient | None:
         """Choose the least loaded client, and count a job for it until `release`. Return None if none has capacity."""
         providers = self.providers
@@ -114,7 +128,8 @@ class ServingClients:
             return None
         provider = providers[0]
         if len(providers) > 1:
-            provider = min([it for it in providers if not it.is_blocked] or providers, key=ServingClient.load)
+            staying = [it for it in providers if not it.is_draining] or providers
+            provider = min([it for it in staying if not it.is_blocked] or staying, key=ServingClient.load)
         if provider.running >= provider.concurrency or provider.is_full or provider.window.is_closed:
             return None
         if provider is not providers[-1]:  # move it to the end, so that clients with equal loads take turns
@@ -149,25 +164,44 @@ class ServingClients:
             provider: The result of `acquire`, if a client has been chosen already.
             call: The call, if it has been sent to that provider.
         """
+        if call is None:
+            self.sending += 1
+            try:
+                provider, call = await self._send(job, provider)
+            finally:
+                self.sending -= 1
+        if provider is None or call is None:
+            return None
+        assert isinstance(job, CallJob)
+        try:
+            return await self._relay_reply(provider, job, call)
+        finally:
+            self.release(provider)
+
+    async def _send(self, job: Job, provider: ServingClient | None) -> tuple[ServingClient | None, OpenCall | None]:
+        """Send a job to a client. For a call, return that client, which still counts the job, and the open call."""
         # `finally` clears `provider`, so each further pass chooses again. The loop ends when no client is left.
         while provider := provider or await self._wait_acquire():
+            call = None
             try:
-                if call is None and not await self._confirm_available(provider):
+                if not await self._confirm_available(provider):
                     continue
                 if isinstance(job, CallJob):
-                    return await self._relay_reply(provider, job, call or await self._open(provider, job))
+                    call = await self._open(provider, job)
+                    return provider, call
                 await self._forward_cast(provider, job)
-                return None
+                return None, None
             except _Untaken:
                 self._end_session(provider.session, "it accepts no messages")
             finally:
-                self.release(provider)
+                if call is None:
+                    self.release(provider)
                 provider = None
         gone = f"no client serves {job.envelope.to!r} any more"
         if job.is_call:
             raise no_longer_served(gone)
         self._drops.report("cast", job.envelope.to, gone)
-        return None
+        return None, None
 
     async def _wait_acquire(self) -> ServingClient | None:
         """Return the result of `acquire` once a client has capacity, or None if no client is left."""
@@ -198,12 +232,15 @@ class ServingClients:
 
     async def _open(self, provider: ServingClient, job: CallJob) -> OpenCall:
         items = None if job.incoming is None else RequestItems(job.incoming, _raw)
+        provider.opening += 1
         try:
             call = await self._streams.open_to_client(
                 provider.session, job.envelope.to, job.envelope.body, items, _meta_of(job), job.deadline_at
             )
         except Unreachable as untaken:
             raise _Untaken from untaken
+        finally:
+            provider.opening -= 1
         provider.window.on_sent(len(job.envelope.body))
         # The call is sent, so release the sender's credit if the job has kept it.
         job.release_kept()

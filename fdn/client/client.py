@@ -67,7 +67,8 @@ _ONE_WAY_BATCH: Final = 320
 # messages of one loop iteration that are sent early; further ones fill the send queue, so that their sender waits and
 # the loop runs
 _EARLY_MAX: Final = 1024
-_EXIT_S: Final = 1.0  # how long the program's exit waits for a client whose loop runs on another thread
+_EXIT_S: Final = 1.0  # how long the program's exit waits for a client's loop that runs on another thread
+_EXITS: Final = "the program exits"
 # The clients that are bound to a loop, for `_after_fork` and `_close_at_exit`.
 _open: weakref.WeakSet[Client] = weakref.WeakSet()
 
@@ -113,7 +114,10 @@ class Client(ClientMethods):
 
     @staticmethod
     def _sender_id() -> object:
-        return load_asyncio().current_task()
+        try:
+            return load_asyncio().current_task()
+        except RuntimeError:  # the program exits, and its loop has ended
+            return None
 
     def _set_up(self) -> None:
         self._direct = self._direct_calls(Client)
@@ -159,13 +163,18 @@ class Client(ClientMethods):
         await self._run_steps(self._operations.connect())
 
     async def close(self) -> None:
-        """Send the queued messages, and disconnect. Repeated calls are harmless. A later request reconnects."""
+        """Wait until the node has all casts and events, and disconnect. Repeated calls are harmless.
+
+        The wait lasts while the node makes progress, and for at most the client's timeout without any. The client logs
+        the number of messages that remain. That includes the backlog of its services and subscriptions, unless `drain`
+        has finished it. A later request reconnects.
+        """
         if self._loop is None or self._pid != os.getpid():
             return
         try:
             while self._durable_subscriptions:
                 await self._durable_subscriptions.pop()._abort()
-            await self._run_steps(self._operations.drain())
+            await self._run_steps(self._stops.say_goodbye())
         finally:  # also when `close` is cancelled
             try:
                 await self._shut_down()
@@ -190,6 +199,10 @@ class Client(ClientMethods):
         import asyncio
 
         await asyncio.gather(*tasks, return_exceptions=True)
+        self._core.log_drops()  # also the casts whose handlers were just cancelled
+        self._closing = True
+        self._push()
+        self._closing = False
         while (context := self._sockets.release()) is not None:  # a call in flight may have dialled again
             await _terminate(self._loop or asyncio.get_running_loop(), context)
         _open.discard(self)
@@ -573,8 +586,8 @@ class Client(ClientMethods):
         self._pump_all()
 
     def _watch(self, descriptor: int) -> None:
-        assert self._loop is not None
-        self._loop.add_reader(descriptor, self._pump, self._sockets.pump, (descriptor,))
+        if self._loop is not None:  # otherwise `_close_now` polls
+            self._loop.add_reader(descriptor, self._pump, self._sockets.pump, (descriptor,))
 
     def _unwatch(self, descriptor: int) -> None:
         if self._loop is not None and not self._loop.is_closed():
@@ -589,8 +602,10 @@ class Client(ClientMethods):
 
     def _start_job(self, effect: StartJob) -> None:
         """Start a job. A plain `def` runs inline, and any other handler runs in a task."""
-        assert self._loop is not None
         job = effect.job
+        if self._loop is None:  # the program exits
+            self._core.abandon(job, _EXITS, self._clock())
+            return
         handler: Handler = job.service.handler
         if handler.is_async or handler.is_generator or handler.wraps_async:
             if self._jobs is None:
@@ -664,25 +679,62 @@ os.register_at_fork(after_in_child=_after_fork)
 
 @atexit.register
 def _close_at_exit() -> None:
-    """Close the clients that are still open when the program exits, without letting the exit hang."""
+    """Close the clients that are still open when the program exits. Ctrl-C ends the wait for their nodes."""
+    waits = True
     for client in list(_open):
         if client._pid != os.getpid():
             continue
-        loop, done = client._loop, threading.Event()
-        # the loop runs on a daemon thread, and ZeroMQ's sockets are not thread-safe
-        if loop is not None and loop.is_running():
-            with contextlib.suppress(RuntimeError):  # the loop has just closed
-                loop.call_soon_threadsafe(_close_now, client, done)
-            if done.wait(_EXIT_S) or loop.is_running():
-                continue
-        client._loop = None
-        _close_now(client, done)
+        loop, begun, done = client._loop, threading.Event(), threading.Event()
+        try:
+            # the loop runs on a daemon thread, and ZeroMQ's sockets are not thread-safe
+            if loop is not None and loop.is_running():
+                with contextlib.suppress(RuntimeError):  # the loop has just closed
+                    loop.call_soon_threadsafe(_close_now, client, waits, begun, done)
+                if begun.wait(_EXIT_S):
+                    done.wait()
+                if begun.is_set() or loop.is_running():
+                    continue
+            _close_now(client, waits, begun, done)
+        except KeyboardInterrupt:
+            waits = False
 
 
-def _close_now(client: Client, done: threading.Event) -> None:
-    """Send the queued messages and BYE, close the sockets, and set `done`."""
-    client._sockets.push()
-    client._core.close()
-    client._sockets.push()
-    client._sockets.close()
-    done.set()
+def _close_now(client: Client, waits: bool, begun: threading.Event, done: threading.Event) -> None:
+    """Close a client without its event loop, and block meanwhile."""
+    begun.set()
+    for descriptor in client._sockets.descriptors:
+        client._unwatch(descriptor)
+    client._loop = None
+    try:
+        client._core.discard_backlogs()
+        for job in client._jobs.unfinished() if client._jobs else ():
+            client._core.abandon(job, _EXITS, client._clock())
+        if waits and not client._in_memory:  # a node in memory has ended with the loop
+            _run_blocking(client, client._stops.say_goodbye(runs_handlers=False))
+    finally:
+        try:
+            client._sockets.push()
+            client._core.close()
+            client._sockets.push()
+            client._sockets.close()
+        finally:
+            done.set()
+
+
+def _run_blocking(client: Client, steps: Steps[None]) -> None:
+    """Run an operation by polling the sockets, because the client's event loop has ended."""
+    import select
+
+    with contextlib.closing(steps):
+        for wait in steps:
+            fired: list[None] = []
+            wait.signal.add(functools.partial(fired.append, None))
+            while True:
+                has_more = client._sockets.pump()
+                until = min(wait.until, client._core.next_deadline() or wait.until)
+                if fired or client._clock() >= wait.until:
+                    break
+                poll = select.poll()
+                for descriptor in client._sockets.descriptors:
+                    poll.register(descriptor, select.POLLIN)
+                poll.poll(0 if has_more else 1000 * min(max(0.0, until - client._clock()), _EXIT_S) + 1)

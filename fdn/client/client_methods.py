@@ -14,7 +14,14 @@ from fdn.client.decoded import Decoded
 from fdn.client.driver import Driver, converter
 from fdn.client.scopes import meta_of, remaining_s
 from fdn.client.shared_methods import SharedCoordinationMethods
-from fdn.events.handler_options import OrderedBy, SubscribeOptions, check_concurrency, limited_handler
+from fdn.errors import ConfigError
+from fdn.events.handler_options import (
+    OrderedBy,
+    SubscribeOptions,
+    check_concurrency,
+    limited_handler,
+    own_subscription_var,
+)
 from fdn.messages.retries_argument import subscription_retries
 from fdn.system_requests.api_variants import add_handles
 from fdn.values.durations import Duration, to_seconds
@@ -57,8 +64,6 @@ class CoordinationDriver(Driver, Generic[_Claim]):
     _BLOCKS = True
 
     if TYPE_CHECKING:
-        # Each client implements it: it runs a coroutine function in a task or on a thread.
-        _in_background: Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
 
         def call(
             self, target: str, payload: Any = None, *, timeout: Duration | None = None, channel: str = "data"
@@ -231,6 +236,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         handler: Callable[[ClientEvent[Decoded]], Any] | None = None,
         *,
         payload: TypeForm[Decoded] | None = None,
+        on_gap: Callable[[], object] | None = None,
         **options: Unpack[SubscribeOptions],
     ) -> ClientSubscription[Decoded]: ...
 
@@ -262,6 +268,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         since: Moment | None = None,
         backoff: Duration | None = None,
         handler_timeout: Duration | None = None,
+        on_gap: Callable[[], object] | None = None,
     ) -> ClientSubscription | DurableSubscription[Any]:
         """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`.
 
@@ -287,6 +294,8 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             backoff: A durable subscription's first pause after a failure. None is 0.5 s.
             handler_timeout: The time limit of one run. A run beyond it fails with `WorkerTimeout`. `fdn.Client` cancels
                 its `async def`; on `fdn.sync.Client`, the thread goes on beside the next run.
+            on_gap: A function without arguments that runs as soon as events may have been missed, for example to clear
+                a cache. After a lost connection, it runs at once, and again when the subscription is restored.
 
         Raises:
             ConfigError: The pattern, the handler or an option is invalid.
@@ -296,6 +305,8 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         handler = limited_handler(pattern, handler, handler_timeout, max(1, concurrency) if self._BLOCKS else 0)
         concurrency_options: dict[str, Any] = {"concurrency": concurrency, "ordered_by": ordered_by}
         if durable or since is not None or backoff is not None:
+            if on_gap is not None:
+                raise ConfigError("on_gap= with a durable subscription", hint="omit it: the stream keeps the events")
             options = {"queue": queue, "retries": retries, "durable": durable, "since": since, "backoff": backoff}
             opening = self._subscribe_durably(
                 pattern, handler, payload=payload, timeout=timeout, **options, **concurrency_options
@@ -304,9 +315,27 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         check_concurrency(handler, concurrency, ordered_by)
         retries = subscription_retries(retries, handler)
         convert = None if payload is None else converter(payload)
-        inbox = await resolved(self._run_steps(self._operations.subscribe(pattern, queue, timeout)))
+        notify: Callable[[], object] = bool
+        if on_gap is not None:
+            from fdn.client.gap_notices import GapNotices
+
+            notify = GapNotices(self, pattern, on_gap).notify
+        inbox = await resolved(self._run_steps(self._operations.subscribe(pattern, queue, timeout, notify)))
         inbox.has_handler = handler is not None
         return self._SUBSCRIPTION(self, inbox, handler, retries, convert, **concurrency_options)
+
+    async def drain(self) -> None:
+        """End all services, workers and subscriptions without loss. Return when their handlers have finished.
+
+        Call it before `close`. Iterators can still read their queued events, and the client can still send.
+        """
+        for subscription in list(self._durable_subscriptions):
+            await resolved(subscription.drain())
+        service = self._own_service()
+        own = service or getattr(own_subscription_var.get(), "_inbox", None)
+        await self._await_steps(self._stops.drain_all(own))
+        if service is not None:
+            await self._drain_service(service)
 
     async def ping(self, channel: str = "data", timeout: Duration | None = None) -> float:
         """Return the round-trip time to the connected node on one channel, in seconds."""

@@ -24,7 +24,6 @@ An *allowance* is the number of further messages that the node accepts for a ful
 or cast.
 """
 
-import contextlib
 import functools
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
@@ -114,7 +113,7 @@ class ClientOperations:
         self.timeout_s = timeout_s
         self._clock = clock
         self.closed = False  # true from the user's `close` until an operation dials again
-        # by owner, the operations that `drain` runs before the client disconnects
+        # by owner, the operations that `ClientStops.say_goodbye` runs before the client disconnects
         self.close_hooks: dict[object, Callable[[], Steps[None]]] = {}
         self._rand = rand
         self._connection = core.connection
@@ -287,7 +286,7 @@ class ClientOperations:
         if target not in self._samples.settled:
             self._samples.inspect(target, payload, self._warn)
         body, headers = encode(payload), headers_of(headers)
-        link = yield from self._wait_sendable("data", self._deadline_at(None), target)
+        link = yield from self._wait_sendable_one_way("data", target)
         if send_options and Meta.MATCH in send_options:
             _check_match(link)
         self.core.cast(target, body, headers, send_options)
@@ -353,7 +352,7 @@ class ClientOperations:
         Return False if the call has ended, or its deadline has passed.
         """
         body = encode(value)
-        send_queue = self._connection.links[pending.channel].send_queue
+        send_queue = self.core.link_of(pending).send_queue
         while not pending.over and not (pending.request.may_send and not send_queue.full):
             if self._clock() >= pending.deadline_at:
                 return False
@@ -392,12 +391,14 @@ class ClientOperations:
         valid_subject(subject)
         body, headers = encode(payload), headers_of(headers)
         if not self._can_send_now("events", subject):
-            yield from self._wait_sendable("events", self._deadline_at(None), subject)
+            yield from self._wait_sendable_one_way("events", subject)
         if (
             not self.core.stream_changes
             # No id and no redelivery. None means that no stream stores the subject.
             or (yield from self._store(subject, body, headers, send_options, None, False)) is None
         ):
+            if self._connection.links["events"].fences:  # the client has moved while it asked for the streams
+                yield from self._wait_sendable_one_way("events", subject)
             self.core.publish(subject, body, headers, send_options)
             if self.core.failover.due_at:
                 self._warn_if_cut_off()
@@ -461,6 +462,7 @@ class ClientOperations:
             # A number from 1 to 2**63 - 1.
             sequence = self.core.new_number() & _SEQUENCE_MASK or 1
             send_options = {**(send_options or {}), Meta.ORIGIN: self.core.node, Meta.SEQUENCE: sequence}
+        yield from self._wait_unfenced("events", subject)
         deadline_at = self._deadline_at(None)
         yield from self._wait_sendable("events", deadline_at, subject)
         # The last argument, `redelivers`, requests at-least-once delivery. The result is None if no stream stores the
@@ -628,14 +630,21 @@ class ClientOperations:
         """Wait until the node has received all published events. Raise if any was refused or may be lost."""
         deadline_at = self._deadline_at(timeout)
         yield from self._wait_sendable("events", deadline_at)
-        flush = _Flush(self.core, deadline_at)
-        self.core.call(flush, encode(None))
+        # A former node may still have to confirm its share.
+        links = [it for it in self.core.links() if it.name == "events" and it.ready]
+        pings = [
+            self.core.confirm(it) for it in links if it is links[-1] or it.send_queue.unconfirmed or len(it.send_queue)
+        ]
         try:
-            yield from self.wait_for_reply(flush)
+            for ping in pings:
+                ping.deadline_at = deadline_at
+                yield from self.wait_for_reply(ping)
         finally:
-            self.core.forget(flush)
-        # The reply confirms only the events that were sent before the flush.
-        self.core.events_unconfirmed -= flush.events
+            for ping in pings:
+                self.core.forget(ping)
+        if self.core.overtaken:
+            self.core.warn(self.core.overtaken)
+            self.core.overtaken = ""
         if self.core.denied is not None:
             denied, self.core.denied = self.core.denied, None
             raise denied
@@ -647,7 +656,9 @@ class ClientOperations:
                 maybe_carried_out=True,
             )
 
-    def subscribe(self, pattern: str, queue: str, timeout: Duration | None) -> Steps[Inbox]:
+    def subscribe(
+        self, pattern: str, queue: str, timeout: Duration | None, on_gap: Callable[[], object] = bool
+    ) -> Steps[Inbox]:
         """Subscribe, and return the subscription's inbox when the node has confirmed it."""
         timeout = to_seconds("timeout", timeout)
         valid_pattern(pattern)
@@ -655,6 +666,7 @@ class ClientOperations:
         deadline_at = self._deadline_at(None) + (_SUBSCRIBE_S if timeout is None else timeout)
         yield from self._wait_sendable("events", deadline_at)
         inbox = Inbox(pattern, queue, self.core.new_number(), None if timeout is None else int(timeout * 1000))
+        inbox.on_gap = on_gap
         self.core.subscribe(inbox)
         try:
             yield from self._wait_confirmed(inbox, f"subscribing to {pattern}", deadline_at)
@@ -662,25 +674,6 @@ class ClientOperations:
             self.core.unsubscribe(inbox)
             raise
         return inbox
-
-    def drain_inbox(self, inbox: Inbox) -> Steps[None]:
-        """Drain a subscription: stop further events, and wait until the last one is in the inbox."""
-        link = self._connection.links["events"]
-        if link.ready and inbox.expects_events:
-            with contextlib.suppress(Unreachable):  # the core logs a lost connection
-                yield from self.ping("events", None)  # the drain must not overtake this client's own events
-        self.core.drain(inbox)
-        if inbox.expects_events and not link.ends_subscriptions:
-            self.core.warn_once(f"{link.endpoint} is too old to drain a subscription, so events in flight may be lost")
-            with contextlib.suppress(Unreachable):
-                yield from self.ping("events", None)  # the ping's reply follows the last event
-            inbox.on_drained()
-        deadline_at = self._deadline_at(None) + _SUBSCRIBE_S
-        while inbox.expects_events:
-            if self._clock() >= deadline_at:
-                late = f"draining {inbox.pattern}: no answer from {self._connection.endpoint} in time"
-                raise DeadlineExceeded(late, hint="drain again, or close the subscription")
-            yield Wait(inbox.signal, deadline_at)
 
     def next_event(self, inbox: Inbox, until: float) -> Steps[ClientEvent | object | None]:
         """Return the next event, None at the time `until`, or `END` after a close or a drain."""
@@ -741,7 +734,7 @@ class ClientOperations:
 
     def put_reply(self, job: ClientJob, value: Any) -> Steps[bool]:
         """Send one item of a reply stream, after waiting for credit. Return False if the job is over."""
-        send_queue = self._connection.links["data"].send_queue
+        send_queue = job.link.send_queue
         try:
             send_queue.check_size(body := encode(value))
         except Error as error:
@@ -754,18 +747,6 @@ class ClientOperations:
         self.core.reply_item(job, body)
         return True
 
-    # -- closing
-
-    def drain(self) -> Steps[None]:
-        """Run the close hooks, and wait until the send queues are empty, the node is lost, or the timeout passes."""
-        until = self._deadline_at(None)
-        while self.close_hooks and self._connection.phase is Phase.READY and self._clock() < until:
-            with contextlib.suppress(Error):
-                yield from self.close_hooks.popitem()[1]()
-        for link in self._connection.links.values():
-            while len(link.send_queue) and self._connection.phase is Phase.READY and self._clock() < until:
-                yield Wait(link.send_queue.space_freed, until)
-
     # -- waiting
 
     def _can_send_now(self, channel: str, target: str) -> bool:
@@ -774,7 +755,31 @@ class ClientOperations:
         # `allowances.left` is empty while the node reports no full receiver.
         if link.allowances.left and (type(target) is not str or link.allowances.full_receivers(target)):
             return False
-        return link.ready and self._connection.phase is _READY and link.send_queue.admits(self._sender)
+        return (
+            link.ready and not link.fences and self._connection.phase is _READY and link.send_queue.admits(self._sender)
+        )
+
+    def _wait_sendable_one_way(self, channel: str, target: str) -> Steps[ClientLink]:
+        """Act as `_wait_sendable` for a cast or event, whose timeout does not run while a former node progresses."""
+        yield from self._wait_unfenced(channel, target)
+        return (yield from self._wait_sendable(channel, self._deadline_at(None), target))
+
+    def _wait_unfenced(self, channel: str, target: str, deadline_at: float = 0.0) -> Steps[None]:
+        """Wait until no earlier message for a target waits at a former node.
+
+        Without `deadline_at`, the client's timeout limits the time without progress.
+        """
+        progress, until = None, deadline_at
+        while fence := next((it for it in self._connection.links[channel].fences if it.holds(target)), None):
+            if not deadline_at and progress != (progress := (fence, fence.progress, self.core.credit_granted())):
+                until = self._deadline_at(None)
+            if self._clock() >= until:
+                raise DeadlineExceeded(
+                    f"earlier messages for {target!r} still wait at the node that this client has left",
+                    hint="nothing was sent; send fewer, or allow more time. `fdn problems` names a receiver that hangs",
+                )
+            yield Wait(fence.changed, until)
+            self._check_open()
 
     def _wait_sendable(self, channel: str, deadline_at: float, target: str = "") -> Steps[ClientLink]:
         """Connect if necessary, and return the channel's link when a message to `target` may be queued.
@@ -783,6 +788,9 @@ class ClientOperations:
         """
         while True:
             link = yield from self._wait_writable(channel, deadline_at)
+            if target and any(fence.holds(target) for fence in link.fences):
+                yield from self._wait_unfenced(channel, target, deadline_at)
+                continue
             allowances = link.allowances
             if not target or not allowances.left:
                 return link
@@ -810,6 +818,10 @@ class ClientOperations:
                 if self._connection.failed_rounds != failed_rounds and self._connection.fails_fast:
                     raise self._connection.failure()  # before `ensure_channel`, which would begin a new round
                 link = self._connection.ensure_channel(channel, self._clock())
+                if link.send_queue is not send_queue:  # the client has moved
+                    if waiter is not None:
+                        send_queue.remove_waiter(waiter)
+                    send_queue, waiter = link.send_queue, None
                 usable = link.ready and self._connection.phase is _READY
                 if usable and waiter is not None and not send_queue.full:
                     # This sender has waited for its turn, so `admits` lets it pass the other waiters.
@@ -895,19 +907,6 @@ def _check_match(link: ClientLink) -> None:
             f"{link.endpoint} does not support match= from clients on channel {link.name}",
             hint="upgrade that node, or name the instance as TARGET@NODE",
         )
-
-
-class _Flush(Pending):
-    """A ping that follows the published events. It records how many events were sent before it."""
-
-    def __init__(self, core: Core, deadline_at: float) -> None:
-        super().__init__(_PING, "events", core.new_number(), deadline_at)
-        self.events = 0
-        self._core = core
-
-    def on_sent(self) -> None:
-        super().on_sent()
-        self.events = self._core.events_unconfirmed
 
 
 class _CallRetries:

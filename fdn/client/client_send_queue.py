@@ -27,11 +27,13 @@ from fdn.client.signals import Signal
 from fdn.errors import Error, Overloaded
 from fdn.messages.conflation import Series, series_of
 
-__all__ = ("ClientSendQueue", "ConnectionCredit", "QueuedEnvelope")
+__all__ = ("PING", "ClientSendQueue", "ConnectionCredit", "QueuedEnvelope")
 
+PING: Final = "fdn.node.ping"
 _NEEDS_CREDIT: Final = frozenset({Kind.CALL, Kind.ITEM, Kind.END, Kind.CAST, Kind.EVENT})
-# The kinds that begin new work. Only they are held back by `pause`, and survive a lost connection.
+# The kinds that begin new work. Only they survive a lost connection.
 _OPENING_KINDS: Final = frozenset({Kind.CALL, Kind.CAST, Kind.EVENT})
+_ONE_WAY_KINDS: Final = frozenset({Kind.CAST, Kind.EVENT})
 _ENVELOPES_MAX: Final = 512  # the most messages in one batch
 _BATCH_BYTES_MAX: Final = 64 * 1024
 _RUN_BYTES_MAX: Final = 16 * 1024  # a node forwards a RUN of this size to a client without splitting it
@@ -49,20 +51,23 @@ class ConnectionCredit:
     Args:
         granted: The messages and bytes that the WELCOME grants; (0, 0) is no limit.
         epoch: The epoch of the HELLO. Credit for another epoch is ignored.
+
+    Attributes:
+        granted: The messages and bytes granted so far.
     """
 
     def __init__(self, granted: tuple[int, int], epoch: int) -> None:
-        self._granted = granted
+        self.granted = granted
         self._epoch = epoch
-        # Messages and bytes, like `_granted`.
+        # Messages and bytes, like `granted`.
         self._sent = (0, 0)
 
     @property
     def spent(self) -> bool:
         """Whether the credit is used up."""
-        if self._granted == (0, 0):
+        if self.granted == (0, 0):
             return False
-        return self._sent[0] >= self._granted[0] or self._sent[1] >= self._granted[1]
+        return self._sent[0] >= self.granted[0] or self._sent[1] >= self.granted[1]
 
     def spend(self, messages: int, size: int) -> None:
         """Count a sent frame with `messages` messages and `size` bytes."""
@@ -72,7 +77,7 @@ class ConnectionCredit:
         """Raise the totals to those in a received CREDIT."""
         match body:
             case [int(epoch), int(messages), int(size)] if epoch == self._epoch:
-                self._granted = (max(self._granted[0], messages), max(self._granted[1], size))
+                self.granted = (max(self.granted[0], messages), max(self.granted[1], size))
 
 
 class QueuedEnvelope:
@@ -123,18 +128,19 @@ class ClientSendQueue:
     Data messages need credit, and wait in one queue. Control messages and single replies need none, and overtake them
     in a second queue. A chunked message always needs credit.
 
-    `_data_count` and `_data_bytes` count every body in the `run` of every entry in `_data` and `_held_back`. A
-    cancelled or expired entry stays queued, and counted, until it reaches the head.
+    `_data_count` and `_data_bytes` count every body in the `run` of every entry in `_data`. A cancelled
+    or expired entry stays queued, and counted, until it reaches the head.
 
-    `put_plain` and `put_with_headers` append to the entry `_open`. So code that queues another data message, pauses the
-    queue or builds a batch must clear `_open`. Otherwise a message would overtake another, leave despite the pause, or
-    be lost.
+    `put_plain` and `put_with_headers` append to the entry `_open`. So code that queues another data message or builds
+    a batch must clear `_open`. Otherwise a message would overtake another, or be lost.
 
     Attributes:
         space_freed: Fires when the queue has free space again, and when it has become empty.
         waiters: The signals of the senders that wait for free space, oldest first.
         last_served: The task or thread whose turn came last. It may go on sending although other senders wait.
         has_one_way: Whether a cast or an event was ever queued.
+        one_way_sent: The number of sent casts and events that get no acknowledgement of their own.
+        one_way_settled: How many of them a ping has confirmed, or a lost connection has taken with it.
         is_throttled: Whether the overload throttle stalls the messages that need credit.
         takes_runs: Whether the connected node accepts RUN envelopes on this channel.
         takes_header_runs: Whether the node also accepts a RUN with headers.
@@ -144,11 +150,8 @@ class ClientSendQueue:
 
     def __init__(self) -> None:
         self._data: collections.deque[QueuedEnvelope] = collections.deque()
-        # New calls, casts and events wait here between `pause` and `resume`.
-        self._held_back: collections.deque[QueuedEnvelope] = collections.deque()
-        self._is_paused = False
         self._control: collections.deque[QueuedEnvelope] = collections.deque()
-        self._data_count = self._data_bytes = 0  # the messages in `_data` and `_held_back`, and their bytes
+        self._data_count = self._data_bytes = 0  # the messages in `_data`, and their bytes
         self._open: QueuedEnvelope | None = None  # the last entry, while further messages may join it
         self._open_free_bytes = 0  # the bytes that may still join `_open`
         self._open_headers_bytes = 0  # the size of its headers, which each message repeats if the RUN is split
@@ -156,6 +159,7 @@ class ClientSendQueue:
         self.waiters: collections.OrderedDict[Signal, None] = collections.OrderedDict()
         self.last_served: object = None
         self.has_one_way = False
+        self.one_way_sent = self.one_way_settled = 0
         self.takes_runs = self.takes_header_runs = False
         self.is_throttled = False
         self.superseded = 0
@@ -172,6 +176,21 @@ class ClientSendQueue:
     def full(self) -> bool:
         """Whether a sender must wait for free space."""
         return self._data_count >= _WAITING_MAX or self._data_bytes >= _WAITING_BYTES_MAX
+
+    @property
+    def unconfirmed(self) -> int:
+        """The number of sent casts and events that may not have reached the node yet."""
+        return self.one_way_sent - self.one_way_settled
+
+    @property
+    def has_queued_one_way(self) -> bool:
+        """Whether a cast or event waits for which no sender waits."""
+        return any(not each.number and not each.dropped for each in self._data)
+
+    @property
+    def has_queued_message(self) -> bool:
+        """Whether a call, cast or event waits that is no ping."""
+        return any(each.kind in _OPENING_KINDS and each.to != PING for each in self._data)
 
     def admits(self, sender: Callable[[], object]) -> bool:
         """Return whether the current task or thread, which `sender` identifies, may queue a message now."""
@@ -200,9 +219,8 @@ class ClientSendQueue:
         if is_chunked and self._latest:
             self._latest.pop(series_of("", outgoing.to, outgoing.meta) or _NO_SERIES, None)
         if outgoing.kind in _NEEDS_CREDIT or is_chunked:
-            # Only casts and unacknowledged events have the number 0.
-            self.has_one_way |= not outgoing.number
-            (self._held_back if self._is_paused and outgoing.kind in _OPENING_KINDS else self._data).append(outgoing)
+            self.has_one_way |= outgoing.kind in _ONE_WAY_KINDS
+            self._data.append(outgoing)
             self._data_count += 1
             self._data_bytes += len(outgoing.body)
             self._open = None
@@ -233,7 +251,7 @@ class ClientSendQueue:
         self._chunks = ChunkWriter(welcome)
         self._transfers.clear()
         self._latest.clear()  # under the new limits, a value may need chunks, and can then not be replaced
-        too_large = [each for each in (*self._data, *self._held_back) if len(each.body) > limits.body_bytes_max]
+        too_large = [each for each in self._data if len(each.body) > limits.body_bytes_max]
         for each in too_large:
             each.dropped = True
         return [(each, limits.refusal(len(each.body))) for each in too_large]
@@ -254,7 +272,7 @@ class ClientSendQueue:
         hint = "send fewer at once, or try again later"
         return [(refused, Overloaded(f"the node took no more large messages: {grant_or_reason}", hint=hint))]
 
-    def put_plain(self, kind: int, to: str, body: bytes, on_sent: Callable[[], object] | None = None) -> None:
+    def put_plain(self, kind: int, to: str, body: bytes) -> None:
         """Queue a cast or event without meta. A channel carries only one of the two kinds."""
         last, size = self._open, len(body)
         if (
@@ -269,12 +287,10 @@ class ClientSendQueue:
             self._data_count += 1
             self._data_bytes += size
         else:
-            self.put(last := QueuedEnvelope(kind, to, 0, body, on_sent=on_sent))
+            self.put(last := QueuedEnvelope(kind, to, 0, body))
             self._open, self._open_free_bytes = last, _RUN_BYTES_MAX - size
 
-    def put_with_headers(
-        self, kind: int, to: str, body: bytes, headers: Mapping[str, str], on_sent: Callable[[], object] | None = None
-    ) -> None:
+    def put_with_headers(self, kind: int, to: str, body: bytes, headers: Mapping[str, str]) -> None:
         """Queue a cast or event whose meta holds only headers."""
         last = self._open
         size = len(body) + self._open_headers_bytes
@@ -290,21 +306,25 @@ class ClientSendQueue:
             self._data_count += 1
             self._data_bytes += len(body)
         else:
-            self.put(last := QueuedEnvelope(kind, to, 0, body, meta={Meta.HEADERS: {**headers}}, on_sent=on_sent))
+            self.put(last := QueuedEnvelope(kind, to, 0, body, meta={Meta.HEADERS: {**headers}}))
             self._open = last
             self._open_free_bytes = _RUN_BYTES_MAX - len(body)
             self._open_headers_bytes = sum(map(len, (*headers, *headers.values())))
 
-    def pause(self) -> None:
-        """Hold back new calls, casts and events until `resume` or the next connection. Open streams go on."""
-        self._is_paused = True
-        self._open = None
+    def adopt(self, former: "ClientSendQueue") -> bool:
+        """Put the unsent messages of a lost former connection at the head. Return whether there were any."""
+        unsent = former.clear()
+        position = 1 if self._chunks.offset else 0  # a transfer in progress stays first
+        for each in reversed(unsent):
+            self._data.insert(position, each)
+            self._data_count += len(each.run)
+            self._data_bytes += sum(map(len, each.run))
+            self.has_one_way |= each.kind in _ONE_WAY_KINDS
+        return bool(unsent)
 
-    def resume(self) -> None:
-        """Release the messages that `pause` has held back. Idempotent."""
-        self._is_paused = False
-        self._data.extend(self._held_back)
-        self._held_back.clear()
+    def wake_all(self) -> None:
+        """Wake every waiting sender."""
+        self._wake(len(self.waiters))
 
     def ready(self, credit: ConnectionCredit) -> bool:
         """Return whether a frame may be sent now."""
@@ -329,16 +349,16 @@ class ClientSendQueue:
 
     def on_lost(self) -> None:
         """Keep only the unsent calls, casts and events. All other messages belong to the lost connection."""
-        self.resume()
+        self.one_way_settled = self.one_way_sent
         self._control.clear()
         self._data = collections.deque(each for each in self._data if each.kind in _OPENING_KINDS)
         self._data_count = sum(len(each.run) for each in self._data)
         self._data_bytes = sum(len(body) for each in self._data for body in each.run)
-        self._wake(len(self.waiters))
+        self.wake_all()
 
     def clear(self) -> list[QueuedEnvelope]:
         """Empty both queues. Return the envelopes that have waited for credit."""
-        self.resume()
+        self.one_way_settled = self.one_way_sent
         unsent = list(self._data)
         self._data.clear()
         self._control.clear()
@@ -346,7 +366,7 @@ class ClientSendQueue:
         self._chunks.offset = 0
         self._data_count = self._data_bytes = 0
         self._open = None
-        self._wake(len(self.waiters))
+        self.wake_all()
         return unsent
 
     def _is_stalled(self) -> bool:
@@ -379,6 +399,7 @@ class ClientSendQueue:
             frame = chunks.end(first.kind, first.to, first.number, first.left_ms(now), first.meta)
             if first.on_sent is not None:
                 first.on_sent()
+            self.one_way_sent += not first.number
         credit.spend(1, len(frame))
         return frame
 
@@ -424,6 +445,8 @@ class ClientSendQueue:
                 size += sum(map(len, several))
             if each.on_sent is not None:
                 each.on_sent()
+            elif not each.number and credit is not None:  # only casts and unacknowledged events have the number 0
+                self.one_way_sent += messages
         if not envelopes:
             return None
         frame = batch(envelopes)

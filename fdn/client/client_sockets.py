@@ -10,17 +10,28 @@ Each such reading is a system call, so a wake-up checks only the socket whose de
 import contextlib
 import os
 import struct
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterator
 from typing import TYPE_CHECKING, Final, cast
 
 import zmq
 
 from fdn.client.addresses import host_name
-from fdn.client.connection import PROBE, ClientConnection, ClientLink, CloseSocket, DrainSockets, LogNotice, OpenSocket
+from fdn.client.connection import (
+    PROBE,
+    ClientConnection,
+    ClientLink,
+    CloseSocket,
+    DrainSockets,
+    LogNotice,
+    OpenSocket,
+    SetAside,
+)
 from fdn.client.core import CancelJob, Core, StartJob
 from fdn.errors import Denied, Error, Unreachable
 
 if TYPE_CHECKING:
+    import socket
+
     from fdn.client.client_keys import ClientKeys
     from fdn.client.name_lookup import NameLookup
 
@@ -34,7 +45,8 @@ _POLLOUT: Final = int(zmq.POLLOUT)
 _SEND_ORDER: Final = ("coordination", "events", "data", PROBE)
 # The time limit of the handshake in `_lacks_keys`.
 _PROBE_MS: Final = 500
-# How long a closed socket may still send its queued messages.
+_BYTES_ACKED: Final = struct.Struct("=120xQ")  # `tcpi_bytes_acked` in the kernel's `TCP_INFO`
+# How long a closed socket may still send its BYE.
 _LINGER_MS: Final = 250
 # The reconnect interval that means "never". libzmq's own value, -1, closes the whole endpoint with its connection. That
 # would discard the unread messages, such as the last reply of a stopping node.
@@ -121,25 +133,41 @@ class _ChannelSocket:
         self._connection = value if event == zmq.EVENT_CONNECTED else -1
         return int(event)
 
+    def acknowledged_bytes(self) -> int:
+        """Return the bytes that the node's kernel has acknowledged, or 0 where this kernel does not tell."""
+        with contextlib.suppress(OSError, AttributeError, struct.error), self._tcp_connection() as connection:
+            import socket
+
+            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED.size)
+            return int(_BYTES_ACKED.unpack(info)[0])
+        return 0
+
     def discard_unsent(self) -> None:
         """Make `close` reset the TCP connection, which discards its unsent bytes.
 
         Otherwise the kernel would deliver them when a partition heals, after newer messages of the next connection.
         """
-        if self._connection < 0 or self.has_monitor_event or not self.endpoint.startswith("tcp:"):
-            return
-        import socket
+        with contextlib.suppress(OSError), self._tcp_connection() as connection:
+            import socket
 
-        with contextlib.suppress(OSError):
-            connection = socket.socket(fileno=self._connection)
-            try:
-                # libzmq may just have closed the descriptor, and another socket may have it
-                if self.endpoint.endswith(f":{connection.getpeername()[1]}"):
-                    # Linger on, with 0 seconds: closing then sends a reset.
-                    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-            finally:
-                # libzmq still owns the descriptor, so Python must not close it.
-                connection.detach()
+            # Linger on, with 0 seconds: closing then sends a reset.
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+    @contextlib.contextmanager
+    def _tcp_connection(self) -> "Iterator[socket.socket]":
+        """Borrow libzmq's TCP connection. Raise `OSError` if there is none."""
+        import socket  # imported late, because it would slow the start of a script
+
+        if self._connection < 0 or self.has_monitor_event or not self.endpoint.startswith("tcp:"):
+            raise OSError("no TCP connection")
+        connection = socket.socket(fileno=self._connection)
+        try:
+            # libzmq may just have closed the descriptor, and another socket may have it
+            if not self.endpoint.endswith(f":{connection.getpeername()[1]}"):
+                raise OSError("another connection")
+            yield connection
+        finally:
+            connection.detach()  # libzmq still owns the descriptor, so Python must not close it
 
     def close(self, linger_ms: int = 0) -> None:
         self.socket.disable_monitor()
@@ -183,9 +211,11 @@ class ClientSockets:
         self._blocks = blocks
         self._context: zmq.Context[zmq.Socket[bytes]] | None = None
         connection, probe = core.connection, core.failover.probe_connection
-        # By socket name: a channel's name, or `PROBE` for the second connection of the partition failover.
+        # By socket name: a channel's name, `PROBE` for the second connection of the partition failover, or a prefix
+        # and a channel's name for the connection to a former node.
         self._connections: dict[str, ClientConnection] = dict.fromkeys(connection.links, connection) | {PROBE: probe}
         self._links = connection.links | {PROBE: probe.links["coordination"]}
+        self._send_order: tuple[str, ...] = _SEND_ORDER
         # The open sockets, by socket name.
         self._open: dict[str, _ChannelSocket] = {}
         self._unread: set[str] = set()  # the sockets that must be read again, although their edge is consumed
@@ -223,7 +253,7 @@ class ClientSockets:
         now = self._clock()
         self._core.tick(now)
         self._run_effects()
-        for name in _SEND_ORDER:
+        for name in self._send_order:
             if (
                 (channel_socket := self._open.get(name)) is not None
                 and not channel_socket.is_full
@@ -236,6 +266,17 @@ class ClientSockets:
     def is_idle(self) -> bool:
         """Whether only `release` is left to do, because no node was reached, or the node is gone for good."""
         return self._context is not None and not self._open and self._core.next_deadline() is None
+
+    @property
+    def descriptors(self) -> list[int]:
+        """The descriptors that a driver must poll."""
+        of_sockets = (descriptor for each in self._open.values() for descriptor in each.descriptors)
+        return [*of_sockets, *(lookup.descriptor for lookup in self._lookups.values())]
+
+    def acknowledged_bytes(self) -> int:
+        """Return the bytes that the nodes' kernels have acknowledged on the `data` and `events` connections."""
+        sockets = (each for name, each in self._open.items() if self._links[name].name != "coordination")
+        return sum(each.acknowledged_bytes() for each in sockets if type(each) is _ChannelSocket)
 
     def release(self) -> "zmq.Context[zmq.Socket[bytes]] | None":
         """Close all sockets, and return the context, if there is one.
@@ -298,7 +339,8 @@ class ClientSockets:
                 if isinstance(frame, bytes):
                     channel_socket.socket.send(frame, zmq.NOBLOCK)
                 else:
-                    channel_socket.socket.send_multipart(frame, zmq.NOBLOCK, copy=False)
+                    # A copy, because pyzmq frees a borrowed buffer on a thread that ends before fdn's exit hook.
+                    channel_socket.socket.send_multipart(frame, zmq.NOBLOCK, copy=True)
             except zmq.Again:
                 link.put_back(frame)
                 channel_socket.is_full = True
@@ -341,7 +383,21 @@ class ClientSockets:
         now = self._clock()
         for name, channel_socket in tuple(self._open.items()):
             self._receive_all(channel_socket, name)
-        self._core.connection.on_sockets_drained(now)
+        for connection in dict.fromkeys(self._connections.values()):
+            connection.on_sockets_drained(now)
+
+    def _set_aside(self, prefix: str, former: ClientConnection) -> None:
+        """Give the sockets of a former node their own names, and forget the names of earlier ones that have closed."""
+        for name in [it for it in self._links if it not in _SEND_ORDER and it not in self._open]:
+            del self._links[name], self._connections[name]
+        for channel, link in former.links.items():
+            if self._links[channel] is link:
+                self._open[prefix + channel] = self._open.pop(channel)
+                self._links[prefix + channel], self._connections[prefix + channel] = link, former
+                self._unread.discard(channel)
+                self._unread.add(prefix + channel)
+        self._links |= self._core.connection.links
+        self._send_order = tuple(sorted(self._links, key=lambda name: _SEND_ORDER.index(name.rpartition(" ")[2])))
 
     def _run_effects(self) -> None:
         """Carry out the core's effects until none is left."""
@@ -356,10 +412,13 @@ class ClientSockets:
                         if (
                             # `former` is set after a lost connection.
                             self._links[channel].former
+                            and bye_frame is None
                             and type(channel_socket := self._open.get(channel)) is _ChannelSocket
                         ):
                             channel_socket.discard_unsent()
                         self._close_socket(channel, bye_frame, _LINGER_MS if bye_frame else 0)
+                    case SetAside(prefix, former):
+                        self._set_aside(prefix, former)
                     case DrainSockets():
                         self._drain_sockets()
                     case LogNotice():

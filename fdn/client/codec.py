@@ -100,6 +100,7 @@ class Meta:
     MATCH: Final = 28
     EXPIRES_MS: Final = 29
     LATEST: Final = 30
+    STAMP: Final = 31
 
 
 class ReceivedEnvelope(NamedTuple):

@@ -77,12 +77,15 @@ class ConcurrentRuns:
         await self._wait(lambda: self._running < self._concurrency and not self.order.full)
 
     async def finish(self) -> None:
-        """Wait for the end of all runs. The end of the subscription has dropped the events that remain."""
+        """Wait for the end of all runs."""
         await self._wait(lambda: not self._running)
-        if dropped := len(self.order.clear()):
-            self._reader._log.warning(
-                "the subscription to %s ends with %d unhandled event(s)", self._reader.pattern, dropped
-            )
+
+    def drop_held(self) -> None:
+        """Drop and count the events that still wait for their keys, because the subscription has ended."""
+        with self._lock:
+            held = self.order.clear()
+        if held:
+            self._reader._on_unhandled([event for event, _ in held])
 
     def holdup(self, waiting: int) -> Holdup | None:
         """Return the run that blocks other events, or None.

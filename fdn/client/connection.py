@@ -8,6 +8,7 @@
     LEAVING  ──> WAITING     the connection was shorter
     LEAVING  ──> IDLE        the client does not reconnect
     WAITING  ──> DIALLING    the backoff has passed
+    READY    ──> DIALLING    the client moves, and `set_aside` gives the open links to a second connection
 
 A *round* dials each known address in turn, on the `coordination` channel. The `data` and `events` channels are dialled
 on first use. A failure of any channel ends the whole connection, because the client should not stay with such a node.
@@ -24,7 +25,7 @@ Wire format: `docs/spec/0001-wire.md`, sections 3 and 5.
 
 import enum
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from fdn.client.addresses import SeedAddresses, host_name
 from fdn.client.attachment_decoding import FEATURE
@@ -37,18 +38,25 @@ from fdn.errors import ConfigError, Denied, Error, Unreachable, VersionMismatch,
 from fdn.messages.allowances import Allowances
 from fdn.values.dtypes import FEATURE as DTYPES
 
+if TYPE_CHECKING:
+    from fdn.client.fence import Fence
+    from fdn.client.serving import ClientJob
+
 __all__ = (
     "ATTEMPT_S_MAX",
     "CHANNELS",
+    "MOVED",
     "PROBE",
     "ClientConnection",
     "ClientLink",
     "CloseSocket",
+    "ConnectionEffect",
     "ConnectionListener",
     "DrainSockets",
     "LogNotice",
     "OpenSocket",
     "Phase",
+    "SetAside",
 )
 
 CHANNELS: Final = ("coordination", "data", "events")
@@ -70,6 +78,9 @@ ATTEMPT_S_MAX: Final = 30.0  # per address, so that a silent address yields to t
 _ADDRESS_S_MIN: Final = 0.25
 _BYE: Final = batch([envelope(Kind.BYE, "", 0, 0, None, encode({"reason": "closed"}))])
 _BYE_MOVED: Final = batch([envelope(Kind.BYE, "", 0, 0, None, encode({"reason": "closed", "code": "moved"}))])
+MOVED: Final = "fdn.moved"  # the `to` of the CORE that names a lost connection, and of the node's answer
+_HANDOVER: Final = "handover"  # the feature with which a client leaves a draining node without a gap
+_NO_CREDIT: Final = ConnectionCredit((0, 1), 0)
 _FLOWS: Final = "flows"  # the feature of flow control for each receiver; see `Allowances`
 # The `to` of the CORE envelope in which the node reports full receivers.
 _ALLOWANCES: Final = "fdn.flows"
@@ -113,6 +124,13 @@ class CloseSocket(NamedTuple):
     bye_frame: bytes | None
 
 
+class SetAside(NamedTuple):
+    """Effect: the sockets of the ready links of `connection` belong to it, and their names begin with `prefix`."""
+
+    prefix: str
+    connection: "ClientConnection"
+
+
 class DrainSockets(NamedTuple):
     """Effect: read all received messages from every socket, then call `ClientConnection.on_sockets_drained`."""
 
@@ -124,6 +142,9 @@ class LogNotice(NamedTuple):
     is_warning: bool
 
 
+ConnectionEffect = OpenSocket | CloseSocket | SetAside | DrainSockets | LogNotice
+
+
 class ClientLink:
     """The state of one channel to the node. Its send queue outlives connections.
 
@@ -131,7 +152,12 @@ class ClientLink:
         allowances: The limits that the node has set for full receivers.
         has_flows: Whether the node keeps a separate queue for each flow.
         epoch: The number that the HELLO has given to this channel's current connection.
-        former: The node id and the epoch of the lost connection, whose messages may still wait at that node; or None.
+        former: The node id and the epoch of a lost connection, whose messages may still wait at that node; or None.
+            The link sends no message until its node has answered the name of that connection.
+        fences: The fences of former nodes, which hold new messages back.
+        jobs: By the node's request id, the incoming calls that run or wait. Casts have the id 0, and are not listed.
+        has_receivers: Whether this connection has carried a SUBSCRIBE, and so perhaps replies and reports.
+        has_handover: Whether the node has the feature `handover`.
         dialled: Whether the channel has a socket.
         ready: Whether the node has sent WELCOME.
         supports_match: Whether the node applies `match` on this channel.
@@ -152,6 +178,10 @@ class ClientLink:
         self.credit = ConnectionCredit((0, 0), 0)
         self.epoch = 0
         self.former: tuple[str, int] | None = None
+        self.is_former_named = False
+        self.fences: list[Fence] = []
+        self.jobs: dict[int, ClientJob] = {}
+        self.has_receivers = self.has_handover = False
         self.dialled = False
         self.ready = False
         self.supports_match = self.has_streams = self.ends_subscriptions = self.has_flows = False
@@ -173,7 +203,20 @@ class ClientLink:
         if self._unsent is not None:
             frame, self._unsent = self._unsent, None
             return frame
-        return self.send_queue.next_batch(self.credit, now) if self.ready else None
+        if not self.ready:
+            return None
+        if self.former is None or not self.send_queue.has_queued_message:
+            return self.send_queue.next_batch(self.credit, now)
+        if not self.is_former_named:
+            self.is_former_named = True
+            self.send_queue.put(QueuedEnvelope(Kind.CORE, MOVED, 0, encode(self.former)))
+        return self.send_queue.next_batch(_NO_CREDIT, now)
+
+    def name_former(self, former: tuple[str, int]) -> None:
+        """Remember a lost connection, unless an earlier one is still unnamed, or the node cannot be told any more."""
+        if self.former is None and (self.has_handover or not self.ready):
+            self.former = former
+            self.is_former_named = False
 
     def put_back(self, frame: bytes | Frames) -> None:
         """Put back a frame that the socket has not accepted, so that `next_frame` returns it again."""
@@ -200,7 +243,9 @@ class ClientLink:
     def on_welcome(self, granted: tuple[int, int]) -> None:
         """Mark the link as ready, with the initial credit of the node's WELCOME."""
         self.ready = True
-        self.former = None
+        self.has_receivers = False
+        if self.is_former_named or not self.has_handover:
+            self.former = None
         self.credit = ConnectionCredit(granted, self.epoch)
 
     def end(self) -> None:
@@ -223,7 +268,7 @@ class ConnectionListener:
     def on_lost(self, error: Error, now: float) -> None:
         """Handle the loss of the connection, and of every message in flight on it."""
 
-    def on_envelope(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
+    def on_envelope(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
         """Handle an envelope that has arrived after the handshake."""
 
 
@@ -260,7 +305,7 @@ class ClientConnection:
         reconnect: bool,
         epoch: int,
         listener: ConnectionListener,
-        emit: Callable[[OpenSocket | CloseSocket | DrainSockets | LogNotice], object],
+        emit: "Callable[[ConnectionEffect], object]",
     ) -> None:
         self.addresses = addresses
         self.timeout_s = timeout_s
@@ -345,13 +390,50 @@ class ClientConnection:
 
         It has one socket, named `PROBE`, and logs nothing.
         """
+        return self._make_secondary(listener, lambda channel: PROBE)
 
-        def emit(effect: OpenSocket | CloseSocket | DrainSockets | LogNotice) -> None:
+    def set_aside(self, listener: ConnectionListener, why: str, now: float, is_warning: bool) -> "ClientConnection":
+        """Give the ready links to a second connection, which is returned, and connect to another node."""
+        prefix = f"{self._epoch} "
+        former = self._make_secondary(listener, prefix.__add__)
+        former.phase, former.node, former.endpoint = Phase.READY, self.node, self.endpoint
+        for name, link in list(self.links.items()):
+            if link.ready:
+                former.links[name] = link
+                self.links[name] = successor = ClientLink(name)
+                successor.former, successor.fences = link.former, link.fences
+                successor.has_streams = link.has_streams
+                successor.send_queue.superseded = link.send_queue.superseded
+                link.send_queue.is_throttled = False
+                link.send_queue.wake_all()
+                link.allowances.clear()
+        self._emit(SetAside(prefix, former))
+        self._close_sockets(None)
+        self.addresses.on_lost(self.endpoint)
+        self._begin_round(now)
+        self._failures = []
+        self._emit(LogNotice(f"{why}; trying {len(self.addresses.next_round())} addresses", is_warning))
+        self.changed.fire()
+        return former
+
+    def leave(self, why: str, now: float) -> None:
+        """Send BYE on a second connection, and report its end to the listener."""
+        self._is_draining_sockets = False
+        self._close_sockets(_BYE)
+        self._lose(why, now)
+
+    def _make_secondary(self, listener: ConnectionListener, socket_name: Callable[[str], str]) -> "ClientConnection":
+        """Return a connection that has sockets of its own, never reconnects, and logs nothing."""
+
+        def emit(effect: ConnectionEffect) -> None:
             if isinstance(effect, OpenSocket | CloseSocket):
-                self._emit(effect._replace(channel=PROBE))
+                self._emit(effect._replace(channel=socket_name(effect.channel)))
+            elif isinstance(effect, DrainSockets):
+                self._emit(effect)
 
         return ClientConnection(
-            self.addresses,
+            # `float` stands in for the source of random numbers: it always returns 0.0.
+            SeedAddresses((), float),
             cluster=self._cluster,
             identity=self._identity,
             timeout_s=self.timeout_s,
@@ -364,7 +446,6 @@ class ClientConnection:
     def probe(self, endpoint: str, main: "ClientConnection", timeout_s: float, now: float) -> None:
         """Close this connection, and dial `endpoint` with the cluster name of the main connection `main`."""
         self.disconnect()
-        # `float` stands in for the source of random numbers: it always returns 0.0.
         self.addresses, self._cluster, self.timeout_s = SeedAddresses([endpoint], float), main._cluster, timeout_s
         self._begin_round(now)
 
@@ -379,7 +460,7 @@ class ClientConnection:
         self.received += len(envelopes)
         for received in envelopes:
             if link.ready and received.kind not in _CONNECTION_KINDS:
-                self._listener.on_envelope(channel, received, now)
+                self._listener.on_envelope(link, received, now)
             elif not link.dialled:
                 return  # an earlier envelope of this frame has closed the link
             elif not link.ready:
@@ -392,8 +473,11 @@ class ClientConnection:
                 self._on_bulk_credit(link, received, now)
             elif received.kind == Kind.CORE and received.to == _ALLOWANCES:
                 link.allowances.on_notice(received.body, now)
+            elif received.kind == Kind.CORE and received.to == MOVED:
+                link.former = None if link.is_former_named else link.former
+                self._listener.on_envelope(link, received, now)
             else:
-                self._listener.on_envelope(channel, received, now)
+                self._listener.on_envelope(link, received, now)
 
     def on_lost(self, channel: str, now: float, error: Error | None = None) -> None:
         """Handle a TCP connection that was refused or has ended.
@@ -510,7 +594,7 @@ class ClientConnection:
     def _dial(self, link: ClientLink, endpoint: str, now: float, seconds: float) -> None:
         self._epoch += 1
         runs = _RUNS["events"], _HEADER_RUNS, _CAST_RUNS
-        hello = {
+        hello: dict[str, Any] = {
             "versions": _VERSIONS,
             "cluster": self._cluster,
             "identity": self._identity,
@@ -519,7 +603,13 @@ class ClientConnection:
             "role": "client",
             "features": [FEATURE, CHUNKS, DTYPES, "handled", "begun", "marks", _FLOWS, *runs],
         }
-        if link.former is not None:
+        if self._reconnect:
+            hello["features"].append(_HANDOVER)
+        # Another node with `handover` learns the name only before a newer message, so that the older ones survive.
+        link.is_former_named = link.former is not None and (
+            link.former[0] == self.node.get("node") or not self.links["coordination"].has_handover
+        )
+        if link.is_former_named:
             hello["former"] = link.former
         frame = batch([envelope(Kind.HELLO, "", 0, 0, None, encode(hello))])
         link.begin(endpoint, self._epoch, frame, now + seconds)
@@ -569,6 +659,7 @@ class ClientConnection:
     def _on_handshake_reply(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
         """Handle the node's reply to a HELLO: a WELCOME, or a refusal."""
         where, body = link.endpoint, received.body if isinstance(received.body, dict) else {}
+        link.has_handover = isinstance(features := body.get("features"), list) and _HANDOVER in features
         if received.kind == Kind.REFUSED:
             self._refused(link, _refusal(where, body), now)
         elif received.kind != Kind.WELCOME:
@@ -586,7 +677,7 @@ class ClientConnection:
             self._channel_failure = None
             # `_RUNS` and the other names are features that the node lists in its WELCOME. Missing credit becomes (0,
             # 0), which is no limit.
-            link.supports_match = isinstance(features := body.get("features"), list) and "match" in features
+            link.supports_match = isinstance(features, list) and "match" in features
             link.has_streams = isinstance(features, list) and "streams" in features
             link.send_queue.takes_runs = isinstance(features, list) and _RUNS[link.name] in features
             header_runs = _CAST_RUNS if link.name == "data" else _HEADER_RUNS
@@ -644,7 +735,7 @@ class ClientConnection:
             elif message.kind == Kind.ITEM:
                 link.send_queue.put(QueuedEnvelope(Kind.CANCEL, "", message.number))
             kind = Kind.CANCEL if is_reply else Kind.ERROR
-            self._listener.on_envelope(link.name, ReceivedEnvelope(kind, "", message.number, 0, {}, body, 0), now)
+            self._listener.on_envelope(link, ReceivedEnvelope(kind, "", message.number, 0, {}, body, 0), now)
 
     # -- loss of the connection
 
@@ -683,7 +774,7 @@ class ClientConnection:
         self.addresses.on_lost(self.endpoint)
         for link in self.links.values():
             if link.ready and link.has_flows and link.send_queue.has_one_way:
-                link.former = self.node["node"], link.epoch
+                link.former = link.former or (self.node["node"], link.epoch)
         self._close_sockets(None)
         self._listener.on_lost(error, now)
 

@@ -7,8 +7,8 @@ After each event, the driver does the following, in order:
 
 1. Pass in the input: `on_frame`, and socket events such as `connection.on_lost` and `connection.on_invalid_address`.
 2. Call `tick`.
-3. Carry out `take_effects()` until none is left. `OpenSocket`, `CloseSocket` and `DrainSockets` act on sockets,
-   `LogNotice` on the log, and `StartJob` and `CancelJob` on handlers.
+3. Carry out `take_effects()` until none is left. `OpenSocket`, `CloseSocket`, `SetAside` and `DrainSockets` act on
+   sockets, `LogNotice` on the log, and `StartJob` and `CancelJob` on handlers.
 4. For each open socket, send `link.next_frame(now)` until it returns None. Give a frame that the socket does not accept
    to `link.put_back`.
 5. Sleep until `next_deadline()`, or until a socket is readable.
@@ -16,27 +16,35 @@ After each event, the driver does the following, in order:
 Signals fire during these steps, and a woken operation inspects the core afterwards. Only one thread at a time may use
 the core.
 
-The client leaves a live node in two ways, and `tick` advances only one of them at a time:
+The client leaves a live node in two ways:
 
-- If the node drains or refuses a service, the client *quiesces*: it holds back new messages, and switches nodes once
-  nothing is in flight. If that takes longer than `_QUIESCE_S`, it stays, and resumes sending.
+- If the node drains or refuses a service, the client *moves*: it connects to the next node, and keeps the former
+  connection until that has finished its work. See `fdn.client.former_node`.
 - If a network partition has cut the node off, `fdn.client.partition_failover` decides on the move.
 
 A job has two ends. It is `over` when its caller needs no reply any more, and `done` when its handler has finished. Only
 `_finish_job` frees its slot, so the driver must end every job that it was told to start, even a cancelled one.
 """
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
 
 from fdn.client.addresses import SeedAddresses
 from fdn.client.client_send_queue import QueuedEnvelope
 from fdn.client.codec import Kind, Meta, ReceivedEnvelope, encode, meta_of
-from fdn.client.connection import ClientConnection, CloseSocket, ConnectionListener, DrainSockets, LogNotice, OpenSocket
+from fdn.client.connection import (
+    MOVED,
+    ClientConnection,
+    ClientLink,
+    ConnectionEffect,
+    ConnectionListener,
+    LogNotice,
+    Phase,
+)
 from fdn.client.inbox import ClientEvent, Inbox, event_of
 from fdn.client.overload_throttle import OverloadThrottle
 from fdn.client.partition_failover import PartitionFailover
-from fdn.client.pending import Pending, ReplyStream
+from fdn.client.pending import Confirmation, Pending, ReplyStream
 from fdn.client.serving import CancelJob, ClientJob, ServedName, StartJob
 from fdn.errors import (
     BadRequest,
@@ -50,15 +58,18 @@ from fdn.errors import (
     may_have_run,
     to_wire,
 )
-from fdn.messages.drop_log import EXPIRED, DropLog
+from fdn.messages.drop_log import EXPIRED, DropLog, describe_drop
 from fdn.messages.holdups import HOLDUP, MARK
 from fdn.metrics.error_share import blame_handler, is_handler_fault
 from fdn.values.backoff import Backoff
 
+if TYPE_CHECKING:
+    from fdn.client.former_node import FormerNode
+    from fdn.client.held_messages import HeldMessages
+
 __all__ = ("CancelJob", "Core", "Effect", "StartJob", "closed_meanwhile")
 
 _MEMBERS: Final = "fdn.node.members"
-_PING: Final = "fdn.node.ping"
 _MEMBERS_EVERY_S: Final = 30.0
 _OFFER_BACKOFF_S: Final = 0.1  # the first backoff before a refused service is offered again; it doubles
 _OFFER_BACKOFF_S_MAX: Final = 5.0
@@ -67,12 +78,15 @@ _ALONE_GROWTH: Final = 1.1  # the factor by which that interval grows
 _MEMBERS_TIMEOUT_S: Final = 5.0
 _DRAINING: Final = "fdn.draining"
 _CUT_OFF: Final = "fdn.cut_off"
-# The prefixes of the system requests whose replies the client awaits before it leaves a draining node.
-_SHORT_REQUESTS: Final = ("fdn.kv.", "fdn.line.", "fdn.session.", "fdn.quorum.", "fdn.eventual.", "fdn.config.")
-_QUIESCE_S: Final = 1.0  # how long new work is held back from a draining node, so that the work in flight can finish
+_FORMERS_MAX: Final = 4  # former nodes whose connections are still open
+_STAY_S: Final = 4.0  # after a move, a drain notice of the same node is ignored for this time
+_RELEASE_POLL_S: Final = 0.01  # between two checks for space, while held messages wait for a backlogged receiver
+_UNREAD_LOG_S: Final = 1.0  # the late events of a closed iterator share one line for this time
+_CLOSED_INBOXES_MAX: Final = 256  # closed subscriptions whose late events are still counted
 _TO_CALLEE: Final = "request"  # the `to` field of the envelopes of a request stream
 _TO_CALLER: Final = "reply"
 _CLOSED: Final = "the client was closed"
+_UNSUBSCRIBED: Final = "the subscription was closed"
 # A node delivers faster than most handlers run. While a queue is half full, the client pauses its reading, so that the
 # burst waits in the socket.
 _READ_PAUSE_S: Final = 50e-6  # the read pause for each message to a half-full queue
@@ -81,7 +95,7 @@ _READ_PAUSE_MESSAGES: Final = 64  # messages that share one read pause
 _WARNINGS_MAX: Final = 64
 
 
-Effect = OpenSocket | CloseSocket | DrainSockets | LogNotice | StartJob | CancelJob
+Effect = ConnectionEffect | StartJob | CancelJob
 
 
 class Core(ConnectionListener):
@@ -101,9 +115,13 @@ class Core(ConnectionListener):
         node: The client's id.
         connection: The connection to the node.
         failover: Moves the client away from a node that a network partition has cut off.
+        formers: The nodes that the client has left, and whose connections still have work.
+        held: By id, the messages that wait for those of a former node, for a subscription or service.
+        drops: Counts and logs the casts and events that the client has lost.
         casts: The number of casts that were ever queued.
-        events_unconfirmed: Events, or RUNs of events, sent on this connection since the last flush.
+        is_closing: Whether the client waits for the confirmation of its last messages.
         lost_events: Whether events may have been lost since the last flush.
+        overtaken: The log line about flushed messages that a former node has dropped, until the next flush.
         node_drains: Whether any node has announced its drain since this client was created.
         denied: The node's last refusal of an event or cast since the last flush, or None.
         stream_changes: Rises whenever the subjects of durable streams may have changed; 0 without streams.
@@ -146,18 +164,21 @@ class Core(ConnectionListener):
         self.failover = PartitionFailover(self, self._calls, rand)
         self._inboxes: dict[int, Inbox] = {}
         self._services: dict[str, ServedName] = {}
-        # By the node's request id, the incoming calls that run or wait. Casts have the id 0, and are not listed.
-        self._jobs: dict[int, ClientJob] = {}
+        self._withdrawn: list[ServedName] = []  # withdrawn services that may still have queued casts
+        self._closed_inboxes: dict[int, Inbox] = {}
+        self._unread: dict[str, int] = {}  # by pattern, the unlogged events that iterators have left unread
+        self.formers: list[FormerNode] = []
+        self.held: dict[int, HeldMessages] = {}
         self._members_at = 0.0  # the time of the next poll for the members
         self._alone_every_s = _ALONE_EVERY_S
         self.members_request: Pending | None = None
-        # while the client quiesces before it switches nodes: the end of that attempt; otherwise 0
-        self._quiesce_ends_at = 0.0
-        self._flow_pings: dict[str, Pending] = {}  # by channel, the pings of `_await_flows`
+        self._move_reason = ""  # why the client moves at the next `tick`, if it knows another node
+        self._must_move = False  # whether the node stops, so that the client leaves it even without another node
+        self._last_move = "", 0.0  # the id of the node that the client has left last, and the time
         self._offer_retry_at = 0.0  # the end of the backoff after a node has refused a service or a worker
         self.casts = 0
-        self.events_unconfirmed = 0
-        self.lost_events = False
+        self.overtaken = ""
+        self.lost_events = self.is_closing = False
         self.node_drains = False
         self.reads_paused_until = 0.0
         self._backlogged_count = 0  # messages that have found their queue half full since the last pause
@@ -168,7 +189,7 @@ class Core(ConnectionListener):
         # The time of the last `tick`. `_log_drops_after` needs it, because the core has no clock.
         self._ticked_at = 0.0
         self._logs_drops_at = 0.0
-        self._drops = DropLog(self.warn, self._log_drops_after)
+        self.drops = DropLog(self.warn, self._log_drops_after)
 
     @property
     def reconnects(self) -> bool:
@@ -178,12 +199,39 @@ class Core(ConnectionListener):
     @property
     def serves(self) -> bool:
         """Whether this client offers a service, or still runs a handler."""
-        return bool(self._services or self._jobs)
+        return bool(self._services or self.connection.links["data"].jobs)
 
     def new_number(self) -> int:
         """Return a new id for a call, subscription or service."""
         self._number += 1
         return self._number
+
+    def links(self) -> list[ClientLink]:
+        """Return the `data` and `events` links to the former nodes and to the current one."""
+        links = (*(it for former in self.formers for it in former.links), *self.connection.links.values())
+        return [link for link in links if link.name != "coordination"]
+
+    def credit_granted(self) -> list[tuple[int, int]]:
+        """Return the credit of each open link. It rises while the nodes take messages."""
+        return [link.credit.granted for link in self.links() if link.ready]
+
+    def open_calls(self) -> Iterable[Pending]:
+        """Return the requests that await a reply."""
+        return self._calls.values()
+
+    def link_of(self, pending: Pending) -> ClientLink:
+        """Return the link that carries a request."""
+        return pending.link or self.connection.links[pending.channel]
+
+    def receivers(self) -> list[Inbox | ServedName]:
+        """Return the subscriptions and services."""
+        return [*self._inboxes.values(), *self._services.values()]
+
+    def receiver(self, number: int) -> Inbox | ServedName | None:
+        """Return the subscription or service with this id, or None."""
+        if (inbox := self._inboxes.get(number)) is not None:
+            return inbox
+        return next((it for it in self._services.values() if it.number == number), None)
 
     # -- the driver
 
@@ -217,47 +265,82 @@ class Core(ConnectionListener):
                 now,
             )
         if self._logs_drops_at and now >= self._logs_drops_at:
-            self._log_drops()
+            self.log_drops()
         if self._members_at and now >= self._members_at:
             self._request_members(now)
+            if not self.held and now >= self._last_move[1] + _MEMBERS_EVERY_S:
+                for inbox in self._inboxes.values():
+                    inbox.forget_old_stamps()
         if self._offer_retry_at and now >= self._offer_retry_at:
             self._offer_retry_at = 0.0
-            self._quiesce(now)
-            if not self._quiesce_ends_at:
+            if not self._move(now, "refuses a service"):
                 self._retry_offers()
-        if self._quiesce_ends_at:
-            self._switch_node_if_idle(now)
-        elif self.failover.due_at:
+        if self._move_reason and (self._must_move or self.members_request is None or self.members_request.over):
+            self._move(now, self._move_reason)
+        if self.failover.due_at:
             self.failover.tick(now)
+        if self.held:
+            self._release_held()
+        if self.formers:
+            for former in self.formers:
+                former.tick(now)
+            self.formers = [former for former in self.formers if not former.is_over]
 
     def next_deadline(self) -> float | None:
         """Return the time at which `tick` is due, or None."""
-        leaves_at = self._quiesce_ends_at or self.failover.due_at
-        times = self.connection.next_deadline(), self._members_at, self._offer_retry_at, leaves_at, self._logs_drops_at
-        return min(filter(None, (*times, self.reads_paused_until, self._throttle.ends_at)), default=None)
+        times = [self.connection.next_deadline(), self._members_at, self._offer_retry_at, self.failover.due_at]
+        times += self._logs_drops_at, self.reads_paused_until, self._throttle.ends_at
+        if self.formers or self.held:
+            times += (former.next_deadline() for former in self.formers)
+            times += (self._ticked_at + _RELEASE_POLL_S for held in self.held.values() if held.is_due)
+        return min(filter(None, times), default=None)
+
+    def discard_backlogs(self) -> list[Inbox]:
+        """Begin to close: withdraw the services, and count all unhandled casts and events. Return the subscriptions.
+
+        Running handlers go on, and a subscription still reports their events until `unsubscribe`.
+        """
+        for service in list(self._services.values()):
+            self.withdraw(service, closed_meanwhile())
+        for service in self._withdrawn:
+            self.drops.report("cast", service.name, _CLOSED, service.clear())
+        self._withdrawn.clear()
+        for inbox in self._inboxes.values():
+            inbox.is_discarding = True
+            self._count_discarded(inbox, inbox.discard(), _CLOSED)
+            inbox.on_drained()
+        return list(self._inboxes.values())
 
     def close(self) -> None:
-        """Fail all calls, end all subscriptions and services, and disconnect. The core can be used again."""
+        """Fail all calls, end all subscriptions and services, and disconnect. The core can be used again.
+
+        Every stop of the client ends here, and this method logs whatever is left.
+        """
+        self.is_closing = False
+        for link in self.links():
+            self._warn_of_unconfirmed(link)
+        for inbox in self.discard_backlogs():
+            self.unsubscribe(inbox)
         error = closed_meanwhile()
         for pending in list(self._calls.values()):
             pending.fail(error)
         self._calls.clear()
-        for inbox in self._inboxes.values():
-            self._drops.report("event", inbox.pattern, _CLOSED, inbox.count_unhandled())
-            inbox.close()
-        self._inboxes.clear()
-        self._end_jobs()
-        for service in self._services.values():
-            service.end(error)
-            self._drops.report("cast", service.name, _CLOSED, service.clear())
-        self._services.clear()
-        self._clear_send_queues(_CLOSED)
-        self._members_at = self._quiesce_ends_at = self._offer_retry_at = self.reads_paused_until = (
-            self._throttle.ends_at
-        ) = 0.0
+        for link in self.links():
+            self._end_jobs(link)
+        formers, self.formers = self.formers, []
+        self.connection.disconnect()
+        for former in formers:
+            for link in former.links:
+                self._clear_send_queue(link, _CLOSED)
+            former.close(self._ticked_at)
+        for link in self.connection.links.values():
+            self._clear_send_queue(link, _CLOSED)
+        self._closed_inboxes.clear()
+        self.log_drops()
+        self._members_at = self._offer_retry_at = self.reads_paused_until = self._throttle.ends_at = 0.0
+        self._move_reason, self._must_move = "", False
         self._send_queues["data"].is_throttled = False
         self.failover.reset()
-        self.connection.disconnect()
 
     # -- calls, casts and events
 
@@ -293,6 +376,16 @@ class Core(ConnectionListener):
         self._send_queues[pending.channel].put(pending.outgoing)
         self._calls[pending.number] = pending
 
+    def confirm(self, link: ClientLink, payload: object = None) -> Confirmation:
+        """Queue a ping behind a link's messages, and return its pending call."""
+        ping = Confirmation(link, self.new_number())
+        if link is not self.connection.links[link.name]:
+            ping.link = link
+        ping.outgoing = QueuedEnvelope(Kind.CALL, ping.target, ping.number, encode(payload), on_sent=ping.on_sent)
+        link.send_queue.put(ping.outgoing)
+        self._calls[ping.number] = ping
+        return ping
+
     def forget(self, pending: Pending) -> None:
         """Abandon a call. If it was sent and has no reply yet, send CANCEL. Idempotent."""
         # breaks a reference cycle, which only the garbage collector would free
@@ -301,27 +394,27 @@ class Core(ConnectionListener):
             return
         if not pending.sent and outgoing is not None:
             outgoing.dropped = True
-        elif self.connection.links[pending.channel].ready:
-            self._put(pending.channel, QueuedEnvelope(Kind.CANCEL, "", pending.number))
+        elif (link := self.link_of(pending)).ready:
+            link.send_queue.put(QueuedEnvelope(Kind.CANCEL, "", pending.number))
         pending.fail(Error("this call was given up"))  # stops the code that still produces the call's request stream
 
     def send_item(self, pending: Pending, body: bytes) -> None:
         """Queue one item of a call's request stream."""
         pending.request.sent(len(body))
-        self._put(pending.channel, QueuedEnvelope(Kind.ITEM, _TO_CALLEE, pending.number, body))
+        self.link_of(pending).send_queue.put(QueuedEnvelope(Kind.ITEM, _TO_CALLEE, pending.number, body))
 
     def end_items(self, pending: Pending, error: BaseException | None = None) -> None:
         """End a call's request stream, normally or with `error`."""
         if not pending.over:
             body = encode(None if error is None else to_wire(error))
-            self._put(pending.channel, QueuedEnvelope(Kind.END, _TO_CALLEE, pending.number, body))
+            self.link_of(pending).send_queue.put(QueuedEnvelope(Kind.END, _TO_CALLEE, pending.number, body))
 
     def take_item(self, stream: ReplyStream) -> Any:
         """Take the oldest item of a reply stream, and send new credit if it is due. There must be an item."""
         item = stream.reply.take()
         granted = stream.reply.grant()
         if granted is not None and not stream.over:
-            self._put(stream.channel, QueuedEnvelope(Kind.CREDIT, _TO_CALLER, stream.number, encode(granted)))
+            self.link_of(stream).send_queue.put(QueuedEnvelope(Kind.CREDIT, _TO_CALLER, stream.number, encode(granted)))
         return item
 
     def cast(
@@ -349,13 +442,13 @@ class Core(ConnectionListener):
     ) -> None:
         """Queue an EVENT that gets no acknowledgement."""
         if not headers and not send_options:
-            self._send_queues["events"].put_plain(Kind.EVENT, subject, body, self._on_event_sent)
+            self._send_queues["events"].put_plain(Kind.EVENT, subject, body)
             return
         if headers and not send_options:
-            self._send_queues["events"].put_with_headers(Kind.EVENT, subject, body, headers, self._on_event_sent)
+            self._send_queues["events"].put_with_headers(Kind.EVENT, subject, body, headers)
             return
         meta = meta_of(headers, send_options)
-        self._put("events", QueuedEnvelope(Kind.EVENT, subject, 0, body, meta=meta, on_sent=self._on_event_sent))
+        self._put("events", QueuedEnvelope(Kind.EVENT, subject, 0, body, meta=meta))
 
     def publish_acknowledged(
         self,
@@ -387,31 +480,52 @@ class Core(ConnectionListener):
             self._send_subscribe(inbox)
 
     def unsubscribe(self, inbox: Inbox) -> None:
-        """End a subscription, and discard its unread events. Idempotent."""
-        if self._inboxes.pop(inbox.number, None) is not None and self.connection.links["events"].ready:
-            self._put("events", QueuedEnvelope(Kind.UNSUBSCRIBE, "", inbox.number))
+        """End a subscription, and count its unread events. Idempotent."""
+        if self._inboxes.pop(inbox.number, None) is not None:
+            self._closed_inboxes[inbox.number] = inbox
+            if len(self._closed_inboxes) > _CLOSED_INBOXES_MAX:
+                del self._closed_inboxes[next(iter(self._closed_inboxes))]
+            self._end_at_nodes(inbox)
+        self._count_discarded(inbox, inbox.discard(), _UNSUBSCRIBED)
         inbox.close()
+
+    def discard_events(self, inbox: Inbox, received: ReceivedEnvelope, reason: str) -> None:
+        """Count the events of an envelope that no reader will get. The node gives at-least-once events back."""
+        if received.kind == Kind.RUN:
+            self._count_discarded(inbox, len(received.body) if isinstance(received.body, list) else 0, reason)
+        elif Meta.SEQUENCE not in received.meta:
+            is_repeated = inbox.is_repeated(str(received.meta.get(Meta.ORIGIN)), received.meta.get(Meta.STAMP))
+            self._count_discarded(inbox, not is_repeated, reason)
 
     def take_event(self, inbox: Inbox) -> ClientEvent:
         """Take the oldest event of a subscription. There must be one."""
         return inbox.take()
 
-    def drain(self, inbox: Inbox) -> None:
-        """Ask the node to send its remaining events, and then END. An older node stops at once. Idempotent."""
-        if inbox.is_draining or not inbox.expects_events:
+    def drain(self, receiver: Inbox | ServedName, now: float) -> None:
+        """Ask the node for the remaining messages of a subscription or service, and then END. Idempotent.
+
+        An older node ends a subscription at once, and cannot drain a service.
+        """
+        if receiver.is_draining or not receiver.expects_messages:
             return
-        inbox.is_draining = True
-        link = self.connection.links["events"]
-        if link.ready:
-            self._put("events", QueuedEnvelope(Kind.UNSUBSCRIBE, "drain", inbox.number))
-        else:
-            inbox.on_drained()
+        receiver.is_draining = True
+        link = self.connection.links[receiver.channel]
+        if not link.ready:
+            self.end_drain(receiver, now)
+        elif link.has_handover or isinstance(receiver, Inbox):
+            link.send_queue.put(QueuedEnvelope(Kind.UNSUBSCRIBE, "drain", receiver.number))
+
+    def end_drain(self, receiver: Inbox | ServedName, now: float) -> None:
+        """Act as if the current node had sent the END of a drain, behind the messages of the former nodes."""
+        end = ReceivedEnvelope(Kind.END, "", receiver.number, 0, {}, None, 0)
+        self.on_envelope(self.connection.links[receiver.channel], end, now)
 
     def report_handled(self, inbox: Inbox, token: object = None) -> None:
         """Report to the node that the event of `token`, or else the event last taken from `inbox`, is handled."""
         number = inbox.finish(token)
         if number and not inbox.closed:
-            self._put("events", QueuedEnvelope(Kind.HANDLED, "", inbox.number, encode(number)))
+            for link, handled in inbox.reports(number):
+                link.send_queue.put(QueuedEnvelope(Kind.HANDLED, "", inbox.number, encode(handled)))
 
     def serve(self, service: ServedName) -> None:
         """Register a service, and offer it on this connection and on every later one.
@@ -425,14 +539,17 @@ class Core(ConnectionListener):
         if self.connection.links["data"].ready:
             self._send_offer(service)
 
-    def withdraw(self, service: ServedName) -> None:
-        """Stop offering a service. Its running jobs go on. Idempotent."""
+    def withdraw(self, service: ServedName, error: Error | None = None) -> None:
+        """Stop offering a service. Its running and queued jobs go on. Idempotent.
+
+        Args:
+            error: Why the service ends, unless the program has asked for that.
+        """
         if self._services.get(service.name) is service:
-            del self._services[service.name]
-            if self.connection.links["data"].ready:
-                self._put("data", QueuedEnvelope(Kind.UNSUBSCRIBE, "", service.number))
-        service.withdrawn = service.withdrawn or service.error is None
-        service.end(Error(f"{service.name} was withdrawn"))
+            self._remove_service(service)
+            self._end_at_nodes(service)
+        service.withdrawn = service.withdrawn or (service.error is None and error is None)
+        service.end(error or Error(f"{service.name} was withdrawn"))
 
     # -- jobs
 
@@ -441,7 +558,7 @@ class Core(ConnectionListener):
         while (job := service.next_job(now)) is not None:
             self._effects.append(StartJob(job))
         if service.expired:
-            self._drops.report("cast", service.name, EXPIRED, service.expired)
+            self.drops.report("cast", service.name, EXPIRED, service.expired)
             service.expired = 0
 
     def begin_items(self, job: ClientJob) -> None:
@@ -462,11 +579,17 @@ class Core(ConnectionListener):
             return
         try:
             body = encode(value)
-            self._send_queues["data"].check_size(body)
+            job.link.send_queue.check_size(body)
         except BadRequest as error:
             self.fail(job, blame_handler(error), now)
             return
         self._finish_job(job, Kind.REPLY, body, now)
+
+    def abandon(self, job: ClientJob, reason: str, now: float) -> None:
+        """End a job whose handler cannot run or finish."""
+        if not job.number and not job.done:
+            self.drops.report("cast", job.service.name, reason)
+        self._finish_job(job, Kind.END if job.streamed else Kind.ERROR, encode(to_wire(Error(reason))), now)
 
     def fail(self, job: ClientJob, error: BaseException, now: float) -> None:
         """End a job with its handler's exception. A failed cast is logged, because it has no waiting caller."""
@@ -476,7 +599,7 @@ class Core(ConnectionListener):
             from fdn.runtime.diagnostics.redaction import redacted
 
             failure = redacted(f"{type(error).__name__}: {message_of(error)}")
-            self._drops.report("cast", job.service.name, f"the handler has failed with {failure}")
+            self.drops.report("cast", job.service.name, f"the handler has failed with {failure}")
         # Called for its side effect: it stores its verdict on the error.
         is_handler_fault(error)
         body = encode(to_wire(may_have_run(error) if job.streamed else error))
@@ -488,17 +611,17 @@ class Core(ConnectionListener):
         """Queue one item of a job's reply stream."""
         job.streamed = True
         job.reply.sent(len(body))
-        self._put("data", QueuedEnvelope(Kind.ITEM, "", job.number, body))
+        job.link.send_queue.put(QueuedEnvelope(Kind.ITEM, "", job.number, body))
 
     def report_begun(self, job: ClientJob) -> None:
         """Notify the node that a task worker's function begins."""
         if not job.over:
-            self._put("data", QueuedEnvelope(Kind.ACK, "begun", job.number))
+            job.link.send_queue.put(QueuedEnvelope(Kind.ACK, "begun", job.number))
 
     def report_progress(self, job: ClientJob, progress: Any) -> None:
         """Send the progress of a worker's run, unless the connection is busy."""
-        if not job.over and not self._send_queues["data"].full:
-            self._put("data", QueuedEnvelope(Kind.ITEM, "progress", job.number, encode(progress)))
+        if not job.over and not job.link.send_queue.full:
+            job.link.send_queue.put(QueuedEnvelope(Kind.ITEM, "progress", job.number, encode(progress)))
 
     def end_reply(self, job: ClientJob, now: float) -> None:
         """End a job's reply stream, because its generator has finished."""
@@ -512,6 +635,7 @@ class Core(ConnectionListener):
             case "coordination":
                 if self._reconnect:
                     self._request_members(now)
+                self._move_reason, self._must_move = "", False
                 if self._services or len(self._send_queues["data"]):
                     self.connection.ensure_channel("data", now)
                 if self._inboxes or len(self._send_queues["events"]):
@@ -519,7 +643,8 @@ class Core(ConnectionListener):
             case "data":
                 self._offer_retry_at = 0.0
                 for service in self._services.values():
-                    self._send_offer(service)
+                    if not service.is_draining:
+                        self._send_offer(service)
             case "events":
                 # Adds 1 if the node has durable streams, so that the client fetches their subjects again.
                 self.stream_changes += self.connection.links[channel].has_streams
@@ -536,103 +661,144 @@ class Core(ConnectionListener):
 
         Unsent messages, subscriptions and services wait for the next connection. Without reconnection, they end too.
         """
-        self._members_at = self._quiesce_ends_at = 0.0
-        for pending in [each for each in self._calls.values() if each.sent or not self._reconnect]:
-            del self._calls[pending.number]
-            pending.fail(
-                Unreachable(
-                    f"{error.message} before it answered {pending.target}",
-                    hint="whether it was carried out is not known" if pending.sent else "it was not sent; try again",
-                    maybe_carried_out=pending.sent,
-                )
-            )
+        self._members_at = 0.0
+        self._move_reason, self._must_move = "", False
+        self.on_links_lost(list(self.connection.links.values()), error)
         self.failover.reset()
-        for link in self.connection.links.values():
-            link.send_queue.on_lost()
-        if self.events_unconfirmed:
-            self.events_unconfirmed, self.lost_events = 0, True
-        self._end_jobs()
-        for service in self._services.values():
-            service.on_lost()
-        for inbox in self._inboxes.values():
-            inbox.on_lost()
-            if inbox.is_draining and inbox.expects_events:
-                self.warn(f"the drain of {inbox.pattern} has lost its connection, so events may be missing")
-                inbox.on_drained()
+        for receiver in self.receivers():
+            receiver.on_left()
+            if receiver.is_draining and receiver.expects_messages:
+                name, kind = (receiver.pattern, "events") if isinstance(receiver, Inbox) else (receiver.name, "casts")
+                self.warn(f"the drain of {name} has lost its connection, so {kind} may be missing")
+                self.end_drain(receiver, now)
         if not self._reconnect:
             self._end_for_good(error)
 
-    def on_envelope(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
-        """Route a received envelope to its call, job, subscription or service."""
-        match received.kind:
-            # The fast path for a plain call. A subclass, such as `ReplyStream`, goes through `_on_reply`.
-            case Kind.REPLY if type(call := self._calls.get(received.id)) is Pending and call.channel == channel:
+    def on_links_lost(self, links: list[ClientLink], error: Error) -> None:
+        """End the calls and jobs of a connection. Its unsent calls belong to the main connection afterwards."""
+        for pending in [each for each in self._calls.values() if self.link_of(each) in links]:
+            pending.link = None
+            if pending.sent or not self._reconnect:
+                del self._calls[pending.number]
+                pending.fail(
+                    Unreachable(
+                        f"{error.message} before it answered {pending.target}",
+                        hint="whether it was carried out is not known"
+                        if pending.sent
+                        else "it was not sent; try again",
+                        maybe_carried_out=pending.sent,
+                    )
+                )
+        for link in links:
+            self.lost_events |= link.name == "events" and link.send_queue.unconfirmed > 0
+            if self.is_closing:
+                self._warn_of_unconfirmed(link)
+            link.send_queue.on_lost()
+            self._end_jobs(link)
+            for held in self.held.values():
+                held.on_lost(link)
+        for service in self._services.values():
+            service.drop_ended_calls()
+
+    def on_set_aside(self, links: list[ClientLink]) -> None:
+        """Leave the open requests with the links that have just gone to a former node."""
+        by_channel = {link.name: link for link in links}
+        for pending in self._calls.values():
+            pending.link = pending.link or by_channel.get(pending.channel)
+        self._send_queues = {name: link.send_queue for name, link in self.connection.links.items()}
+
+    def on_envelope(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
+        """Route a received envelope to its call, job, subscription or service, unless it must wait for its turn."""
+        if self.held and (held := self._holder_of(link, received)) is not None:
+            held.put(link, received, now)
+            self._release(held)
+        # The fast path for a plain call. A subclass, such as `ReplyStream`, goes through `_on_reply`.
+        elif received.kind == Kind.REPLY and type(call := self._calls.get(received.id)) is Pending:
+            if call.channel == link.name:
                 self._calls.pop(call.number).finish(received.body)
+        else:
+            self._route(link, received, now)
+
+    def _route(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
+        channel, jobs = link.name, link.jobs
+        match received.kind:
             case Kind.CALL | Kind.CAST if channel == "data":
-                self._on_call(received, now)
+                self._on_call(link, received, now)
             case Kind.RUN if channel == "data" and not received.id and isinstance(received.body, list):
-                self._on_cast_run(received, now)
+                self._on_cast_run(link, received, now)
             case Kind.ACK if channel == "events" and received.id in self._calls:
                 self._calls.pop(received.id).finish(received.body)
             # The id 0 means that the node has refused a cast or an event.
             case Kind.ERROR if received.id == 0:
                 self._on_denied(from_wire(received.body))
             case Kind.REPLY | Kind.ERROR | Kind.ITEM | Kind.END if received.to != _TO_CALLEE:
-                self._on_reply(channel, received, now)
+                self._on_reply(link, received, now)
             case Kind.EVENT | Kind.RUN if received.id in self._inboxes:
-                self._on_events(self._inboxes[received.id], received, now)
+                self._on_events(link, self._inboxes[received.id], received, now)
+            case Kind.EVENT | Kind.RUN if received.id in self._closed_inboxes:
+                self.discard_events(self._closed_inboxes[received.id], received, _UNSUBSCRIBED)
             case Kind.CREDIT if received.to == _TO_CALLEE and received.id in self._calls:
                 self._calls[received.id].on_request_credit(received.body)
-            case Kind.CREDIT if received.to == _TO_CALLER and received.id in self._jobs:
-                job = self._jobs[received.id]
+            case Kind.CREDIT if received.to == _TO_CALLER and received.id in jobs:
+                job = jobs[received.id]
                 job.reply.on_credit(received.body)
                 job.signal.fire()
-            case Kind.ITEM | Kind.END if received.id in self._jobs:
-                self._on_item(self._jobs[received.id], received, now)
-            case Kind.CANCEL if received.id in self._jobs:
-                self._on_cancel(self._jobs[received.id])
+            case Kind.ITEM | Kind.END if received.id in jobs:
+                self._on_item(jobs[received.id], received, now)
+            case Kind.CANCEL if received.id in jobs:
+                self._on_cancel(jobs[received.id])
             case Kind.CORE if received.to == _DRAINING and channel == "coordination":
-                self.node_drains = True
-                if self._reconnect:
-                    self._quiesce(now)
+                self._on_drain_notice(received.body, now)
             case Kind.CORE if received.to == _CUT_OFF and channel == "coordination" and self._reconnect:
                 self.failover.on_notice(now)
             case Kind.CORE if received.to == "fdn.streams":
                 self.stream_changes += 1
                 self.connection.links["events"].has_streams = True
             case Kind.CORE if received.to in (MARK, HOLDUP) and type(received.body) is int:
-                self._on_backlog_request(channel, received, now)
+                self._on_backlog_request(link, received, now)
+            case Kind.CORE if received.to == MOVED and channel == "events" and received.body != 0:
+                dropped = f"has dropped {received.body}" if type(received.body) is int else "may have dropped"
+                self.overtaken = f"the former node {dropped} waiting event(s), because newer ones would overtake them"
             case Kind.UNDECODABLE:
-                self._on_undecodable(channel, received, now)
+                self._on_undecodable(link, received, now)
 
-    def _on_events(self, inbox: Inbox, received: ReceivedEnvelope, now: float) -> None:
+    def _on_events(self, link: ClientLink, inbox: Inbox, received: ReceivedEnvelope, now: float) -> None:
+        if inbox.is_discarding:
+            self.discard_events(inbox, received, _CLOSED)
+            return
         if received.kind == Kind.EVENT:
+            event = event_of(received)
+            if Meta.STAMP in received.meta and inbox.is_repeated(event.origin, received.meta[Meta.STAMP]):
+                if event.missed:
+                    inbox.skip(event.missed - 1)
+                return
+            if event._number:
+                inbox.number_event(event, link)
             # `put` returns False if it had to drop the oldest event.
-            count, dropped = 1, 0 if inbox.put(event_of(received)) else 1
+            count, dropped = 1, 0 if inbox.put(event) else 1
         elif isinstance(received.body, list):
             count, dropped = len(received.body), inbox.put_run(received)
         else:
             return
         if dropped:  # a full queue causes no read pause, so that a stuck reader does not slow the other readers
-            self._drops.report("event", inbox.pattern, "the program reads too slowly", dropped)
+            self.drops.report("event", inbox.pattern, "the program reads too slowly", dropped)
         elif inbox.is_backlogged:
             self._on_backlogged(count, now)
 
-    def _on_backlog_request(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
+    def _on_backlog_request(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
         """Reply to a mark or to a holdup request. `fdn.client.backlog_reports` describes both."""
         number = received.id
-        service = next((it for it in self._services.values() if it.number == number), None)
-        receiver: Inbox | ServedName | None = self._inboxes.get(number, service)
-        if receiver is None:
+        if (receiver := self.receiver(number)) is None:
             return
 
         def answer(body: object) -> None:
-            self._put(channel, QueuedEnvelope(Kind.CORE, received.to, number, encode(body)))
+            link.send_queue.put(QueuedEnvelope(Kind.CORE, received.to, number, encode(body)))
 
         if received.to == MARK:
             receiver.backlog.return_mark = answer
             receiver.backlog.add_mark(received.body, receiver.queued)
-            if receiver is service:  # handlers may run while the socket is read, so stop reading until the mark is sent
+            # Handlers may run while the socket is read, so stop reading until the mark is sent.
+            if isinstance(receiver, ServedName):
                 self.reads_paused_until = max(self.reads_paused_until, now)
         else:
             answer(receiver.backlog.report_holdup(receiver.title, received.body, now, self.warn))
@@ -644,18 +810,18 @@ class Core(ConnectionListener):
             self.reads_paused_until = max(self.reads_paused_until, now) + self._backlogged_count * _READ_PAUSE_S
             self._backlogged_count = 0
 
-    def _on_undecodable(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
+    def _on_undecodable(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
         """Fail the one call or stream that the value belongs to; count and log an event or cast."""
         kind, reason = received.body
         error = BadRequest(f"the client cannot decode a value: {reason}", hint="send it as plain values or as bytes")
         if kind == Kind.CALL:
-            self._refuse(received.id, error)
+            _refuse(link, received.id, error)
         elif kind in (Kind.REPLY, Kind.ERROR, Kind.ITEM, Kind.END):
             is_request = received.to == _TO_CALLEE
             if kind == Kind.ITEM and not is_request and received.id in self._calls:
-                self._put(channel, QueuedEnvelope(Kind.CANCEL, "", received.id))
+                link.send_queue.put(QueuedEnvelope(Kind.CANCEL, "", received.id))
             failed = received._replace(kind=Kind.END if is_request else Kind.ERROR, body=to_wire(error))
-            self.on_envelope(channel, failed, now)
+            self._route(link, failed, now)
         else:
             self.warn_once(f"dropped a message for {received.to!r}: {error.message}")
             if kind == Kind.EVENT and received.id in self._inboxes:
@@ -684,9 +850,9 @@ class Core(ConnectionListener):
 
     # -- replies
 
-    def _on_reply(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
+    def _on_reply(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
         """Pass a REPLY, ERROR, ITEM or END to the call, subscription or service that has its id."""
-        pending = self._calls.get(received.id)
+        channel, pending = link.name, self._calls.get(received.id)
         if received.kind == Kind.ERROR:
             if isinstance(error := from_wire(received.body), Denied):
                 self.warn_once(f"denied by the node: {error.message}")
@@ -700,27 +866,32 @@ class Core(ConnectionListener):
             if pending.over:
                 del self._calls[pending.number]
             if cancels:
-                self._put(channel, QueuedEnvelope(Kind.CANCEL, "", pending.number))
-        elif channel == "events" and received.id in self._inboxes:
-            inbox = self._inboxes[received.id]
-            if received.kind == Kind.REPLY:
-                inbox.on_confirmed(received.body)
-            elif received.kind == Kind.END:
-                inbox.on_drained()
-            elif received.kind == Kind.ERROR:
-                del self._inboxes[received.id]
-                inbox.on_ended(received.body)
-        elif channel == "data":
-            for service in [each for each in self._services.values() if each.number == received.id]:
-                if received.kind == Kind.REPLY:
-                    service.on_confirmed()
-                elif received.kind == Kind.ERROR:
-                    self._on_refused(service, from_wire(received.body), now)
+                link.send_queue.put(QueuedEnvelope(Kind.CANCEL, "", pending.number))
+        elif (receiver := self.receiver(received.id)) is not None and receiver.channel == channel:
+            self._on_receiver_reply(receiver, received, now)
+
+    def _on_receiver_reply(self, receiver: Inbox | ServedName, received: ReceivedEnvelope, now: float) -> None:
+        """Handle the node's confirmation, refusal or END of a subscription or service."""
+        if received.kind == Kind.END and receiver.is_draining:
+            receiver.on_drained()
+        elif received.kind == Kind.END:  # the node stops, and its notice has not been read yet
+            receiver.on_left()
+        elif received.kind == Kind.REPLY and isinstance(receiver, Inbox):
+            receiver.on_confirmed(received.body)
+        elif received.kind == Kind.REPLY and isinstance(receiver, ServedName):
+            receiver.on_confirmed()
+        elif received.kind == Kind.ERROR and isinstance(receiver, Inbox):
+            del self._inboxes[receiver.number]
+            self._end_at_formers(receiver)
+            receiver.on_ended(received.body)
+        elif received.kind == Kind.ERROR and isinstance(receiver, ServedName):
+            self._on_refused(receiver, from_wire(received.body), now)
 
     def _on_refused(self, service: ServedName, error: Error, now: float) -> None:
         """Handle a node's refusal of a service: end the service, or schedule a retry with backoff."""
         if not service.should_retry(error, self.connection.addresses.seed_count):
-            del self._services[service.name]
+            self._remove_service(service)
+            self._end_at_formers(service)
             service.end(error)
             return
         if service.refusals == 1:
@@ -735,40 +906,41 @@ class Core(ConnectionListener):
 
     # -- jobs
 
-    def _on_call(self, received: ReceivedEnvelope, now: float) -> None:
+    def _on_call(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
         """Start, queue or refuse an incoming CALL or CAST."""
         service = self._services.get(received.to)
         if service is None:
             if received.kind == Kind.CALL:
-                self._refuse(received.id, NotFound(f"this client does not serve {received.to!r} any more"))
+                _refuse(link, received.id, NotFound(f"this client does not serve {received.to!r} any more"))
             else:
-                self._drops.report("cast", received.to, "the client does not serve it any more")
+                self.drops.report("cast", received.to, "the client does not serve it any more")
             return
-        job = ClientJob(service, received, self.connection.links["data"].epoch, now)
+        job = ClientJob(service, received, link, now)
         rejection = service.validate(job)
         # `begin` takes a free slot, and `admit` otherwise queues the job. Both return False if they have no capacity.
         if rejection is None and ((begins := service.begin()) or service.admit(job)):
             if job.number:
-                self._jobs[job.number] = job
+                link.jobs[job.number] = job
             if begins:
                 self._effects.append(StartJob(job))
             elif backlog_weight := service.backlog_weight:
                 self._on_backlogged(backlog_weight, now)
         elif job.number:
-            self._refuse(
+            _refuse(
+                link,
                 job.number,
                 rejection or Overloaded(f"{service.name} has too many requests waiting", hint="call it less"),
             )
         else:
             service.dropped += 1
-            self._drops.report("cast", service.name, rejection or "too many requests wait for the handler")
+            self.drops.report("cast", service.name, rejection or "too many requests wait for the handler")
 
-    def _on_cast_run(self, run: ReceivedEnvelope, now: float) -> None:
+    def _on_cast_run(self, link: ClientLink, run: ReceivedEnvelope, now: float) -> None:
         """Start or queue the casts of a RUN. If the service cannot take them together, handle each as a CAST."""
         service = self._services.get(run.to)
-        if service is None or not service.admit_run(run, self.connection.links["data"].epoch, now):
+        if service is None or not service.admit_run(run, link, now):
             for body in run.body:
-                self._on_call(run._replace(kind=Kind.CAST, body=body), now)
+                self._on_call(link, run._replace(kind=Kind.CAST, body=body), now)
             return
         if service.chains_casts and service.queued == len(run.body) and (first := service.next_job(now)):
             first.leads_run = True
@@ -779,13 +951,13 @@ class Core(ConnectionListener):
         self.reads_paused_until = max(self.reads_paused_until, now)
 
     def _on_cancel(self, job: ClientJob) -> None:
-        # A task worker's job stays in `_jobs`, because the node still awaits its reply.
+        # A task worker's job stays in its link's `jobs`, because the node still awaits its reply.
         if job.service.replies_if_cancelled:
             job.is_cancelled = True
             job.abort_items()
             self._effects.append(CancelJob(job))
         else:
-            self._cancel_job(self._jobs.pop(job.number))
+            self._cancel_job(job.link.jobs.pop(job.number))
 
     def _on_item(self, job: ClientJob, received: ReceivedEnvelope, now: float) -> None:
         if job.request is None:
@@ -793,8 +965,8 @@ class Core(ConnectionListener):
         if received.kind == Kind.END:
             job.request.end(None if received.body is None else from_wire(received.body))
         elif not job.request.ended and not job.request.put(received.body, received.size):
-            self._refuse(job.number, BadRequest(f"more items for {job.service.name} than were asked for"))
-            self._cancel_job(self._jobs.pop(job.number))
+            _refuse(job.link, job.number, BadRequest(f"more items for {job.service.name} than were asked for"))
+            self._cancel_job(job.link.jobs.pop(job.number))
         job.signal.fire()
 
     def _finish_job(self, job: ClientJob, kind: int, body: bytes, now: float) -> None:
@@ -802,9 +974,11 @@ class Core(ConnectionListener):
         if job.done:
             return
         job.done = True
-        known = self._jobs.pop(job.number, None)
-        if known is job and not job.over and job.epoch == self.connection.links["data"].epoch:
-            self._send_queues["data"].put(QueuedEnvelope(kind, "", job.number, body))
+        # After a lost connection, another job may have the same id.
+        if job.number and job.link.jobs.get(job.number) is job:
+            del job.link.jobs[job.number]
+            if not job.over:
+                job.link.send_queue.put(QueuedEnvelope(kind, "", job.number, body))
         job.end()
         # Frees the job's slot, and returns whether another job waits.
         if job.service.on_done():
@@ -814,68 +988,95 @@ class Core(ConnectionListener):
         job.end()
         self._effects.append(CancelJob(job))
 
-    def _end_jobs(self) -> None:
-        for job in self._jobs.values():
+    def _end_jobs(self, link: ClientLink) -> None:
+        for job in link.jobs.values():
             self._cancel_job(job)
-        self._jobs.clear()
-
-    def _refuse(self, number: int, error: Error) -> None:
-        self._put("data", QueuedEnvelope(Kind.ERROR, "", number, encode(to_wire(error))))
+        link.jobs.clear()
 
     def _grant_items(self, job: ClientJob) -> None:
         granted = job.request.grant() if job.request is not None and not job.over else None
         if granted is not None:
-            self._put("data", QueuedEnvelope(Kind.CREDIT, _TO_CALLEE, job.number, encode(granted)))
+            job.link.send_queue.put(QueuedEnvelope(Kind.CREDIT, _TO_CALLEE, job.number, encode(granted)))
 
     # -- leaving a node that drains or refuses a service
 
-    def _quiesce(self, now: float) -> None:
-        """Hold back new messages, so that the client can switch nodes once nothing is in flight.
+    def _on_drain_notice(self, body: Any, now: float) -> None:
+        """Prepare the move. Fetch the members first, because a successor may have joined since the last poll."""
+        self.node_drains = True
+        self._must_move = isinstance(body, dict) and body.get("stopping") is True
+        left, left_at = self._last_move
+        has_returned = left == self.connection.node.get("node") and now < left_at + _STAY_S
+        if self._reconnect and self._must_move:
+            self._move_reason = "is stopping"
+        elif self._reconnect and not has_returned and not self._move_reason:
+            self._move_reason = "drains"
+            self._request_members(now)
 
-        Do nothing if no other node is known.
-        """
-        if not self.connection.addresses.has_other_than(self.connection.endpoint):
-            return
-        if not self._quiesce_ends_at:
-            for link in self.connection.links.values():
-                if link.ready and link.has_flows:
-                    self._await_flows(link.name, now)
-                link.send_queue.pause()
-        self._quiesce_ends_at = now + _QUIESCE_S
+    def _move(self, now: float, reason: str) -> bool:
+        """Begin to move to another node. Return False if none is known, and the client stays."""
+        from fdn.client.former_node import FormerNode  # imported late, because most clients never move
 
-    def _await_flows(self, channel: str, now: float) -> None:
-        """Send a ping that the node replies to after forwarding this client's earlier messages.
+        connection, drains, must_move = self.connection, bool(self._move_reason), self._must_move
+        self._move_reason, self._must_move = "", False
+        has_other = connection.addresses.has_other_than(connection.endpoint)
+        if connection.phase is not Phase.READY or not (has_other or must_move):
+            return False
+        if len(self.formers) >= _FORMERS_MAX:
+            self.formers.pop(0).close(now)
+        self._last_move = str(connection.node.get("node")), now
+        self._members_at = 0.0
+        self.failover.reset()
+        why = f"the node at {connection.endpoint} {reason}"
+        self.formers.append(FormerNode(self, why, now, drains=drains, is_warning=must_move))
+        return True
 
-        Without this barrier, messages through the next node could overtake them.
-        """
-        if (earlier := self._flow_pings.pop(channel, None)) is not None:
-            self.forget(earlier)
-        self._flow_pings[channel] = ping = Pending(_PING, channel, self.new_number(), now + _QUIESCE_S)
-        # The payload True makes the ping such a barrier.
-        self.call(ping, encode(True))
+    def _holder_of(self, link: ClientLink, received: ReceivedEnvelope) -> "HeldMessages | None":
+        """Return the held messages behind which an envelope belongs, or None."""
+        kind = received.body[0] if received.kind == Kind.UNDECODABLE else received.kind
+        if link.name == "data" and kind in (Kind.CALL, Kind.CAST, Kind.RUN):
+            service = self._services.get(received.to)
+            return None if service is None else self.held.get(service.number)
+        is_of_receiver = kind in (Kind.EVENT, Kind.RUN, Kind.END) or (kind == Kind.CORE and received.to == MARK)
+        if is_of_receiver and received.id in self.held:
+            return self.held[received.id]
+        is_of_call = kind == Kind.CANCEL or (kind in (Kind.ITEM, Kind.END) and received.to == _TO_CALLEE)
+        if is_of_call and received.id not in link.jobs:
+            return next((it for it in self.held.values() if it.has_call(link, received.id)), None)
+        return None
 
-    def _switch_node_if_idle(self, now: float) -> None:
-        """Switch nodes if nothing is in flight. After `_QUIESCE_S` without that, resume sending to the current node."""
-        sent = (each for each in self._calls.values() if each.sent)
-        in_flight = any(each.channel != "coordination" or _is_short_request(each.target) for each in sent)
-        if not in_flight and not self._jobs and all(ping.over for ping in self._flow_pings.values()):
-            why = "drains" if self.node_drains else "refuses a service"
-            self.connection.switch_node(f"the node at {self.connection.endpoint} {why}", now)
-        elif now >= self._quiesce_ends_at:  # some work is slow; the draining node waits for it, and for new work too
-            self._quiesce_ends_at = 0.0
-            while self._flow_pings:
-                self.forget(self._flow_pings.popitem()[1])
-            for link in self.connection.links.values():
-                link.send_queue.resume()
-            self._retry_offers()
+    def _release_held(self) -> None:
+        for number, held in list(self.held.items()):
+            self._release(held)
+            if held.is_done:
+                self.held.pop(number, None)
+
+    def _release(self, held: "HeldMessages") -> None:
+        for link, received, arrived_at in held.release():
+            self._route(link, received, arrived_at)
+
+    def _end_at_formers(self, receiver: Inbox | ServedName) -> None:
+        for former in self.formers:
+            former.on_closed(receiver)
+        if (held := self.held.pop(receiver.number, None)) is not None:
+            for link, received, arrived_at in held.release(everything=True):
+                self._route(link, received, arrived_at)  # the receiver has ended, so this counts or refuses them
+
+    def _end_at_nodes(self, receiver: Inbox | ServedName) -> None:
+        self._end_at_formers(receiver)
+        if (link := self.connection.links[receiver.channel]).ready:
+            link.send_queue.put(QueuedEnvelope(Kind.UNSUBSCRIBE, "", receiver.number))
 
     # -- requests that each new connection repeats
 
     def _send_subscribe(self, inbox: Inbox) -> None:
-        body = encode({"queue": inbox.queue, "timeout_ms": inbox.timeout_ms})
-        self._put("events", QueuedEnvelope(Kind.SUBSCRIBE, inbox.pattern, inbox.number, body))
+        body: dict[str, Any] = {"queue": inbox.queue, "timeout_ms": inbox.timeout_ms}
+        if any(former.sends_for(inbox.number) for former in self.formers):
+            body["moved"] = True
+        self.connection.links["events"].has_receivers = True
+        self._put("events", QueuedEnvelope(Kind.SUBSCRIBE, inbox.pattern, inbox.number, encode(body)))
 
     def _send_offer(self, service: ServedName) -> None:
+        self.connection.links["data"].has_receivers = True
         self._put("data", QueuedEnvelope(Kind.SUBSCRIBE, service.name, service.number, encode(service.offer_body)))
 
     def _request_members(self, now: float) -> None:
@@ -902,34 +1103,51 @@ class Core(ConnectionListener):
 
     # -- helpers
 
-    def _on_event_sent(self) -> None:
-        self.events_unconfirmed += 1
+    def _remove_service(self, service: ServedName) -> None:
+        del self._services[service.name]
+        self._withdrawn = [it for it in (*self._withdrawn, service) if it.queued]
+
+    def _count_discarded(self, inbox: Inbox, count: int, reason: str) -> None:
+        """Log unread events. A program that iterates decides itself when to stop, so that is no warning."""
+        if inbox.has_handler:
+            self.drops.report("event", inbox.pattern, reason, count)
+        elif count:
+            if not self._logs_drops_at:
+                self._log_drops_after(_UNREAD_LOG_S)
+            self._unread[inbox.pattern] = self._unread.get(inbox.pattern, 0) + count
+
+    def _warn_of_unconfirmed(self, link: ClientLink) -> None:
+        if count := link.send_queue.unconfirmed:
+            kind = "cast" if link.name == "data" else "event"
+            self.warn(f"{link.endpoint} has not confirmed the last of {count} {kind}(s), so some may be lost")
 
     def _end_for_good(self, error: Error) -> None:
         """End all subscriptions, services and unsent messages, because the client will not reconnect."""
         for inbox in self._inboxes.values():
             inbox.end(Unreachable(f"{error.message} while events were waited for", hint="subscribe again, elsewhere"))
         self._inboxes.clear()
-        for service in self._services.values():
+        for service in list(self._services.values()):
+            self._remove_service(service)
             service.end(Unreachable(f"{error.message}: {service.name} is not served any more", hint="serve it again"))
-        self._services.clear()
-        self._clear_send_queues(error.message)
-
-    def _clear_send_queues(self, reason: str) -> None:
         for link in self.connection.links.values():
-            for unsent in link.send_queue.clear():
-                if not unsent.number:  # a message with an id has a waiting sender, which gets the error
-                    self._drops.report(
-                        "cast" if unsent.kind == Kind.CAST else "event", unsent.to, reason, len(unsent.run)
-                    )
-        self._log_drops()
+            self._clear_send_queue(link, error.message)
+        self.log_drops()
+
+    def _clear_send_queue(self, link: ClientLink, reason: str) -> None:
+        for unsent in link.send_queue.clear():
+            if not unsent.number:  # a message with an id has a waiting sender, which gets the error
+                self.drops.report("cast" if unsent.kind == Kind.CAST else "event", unsent.to, reason, len(unsent.run))
 
     def _log_drops_after(self, seconds: float) -> None:
         self._logs_drops_at = self._ticked_at + seconds
 
-    def _log_drops(self) -> None:
+    def log_drops(self) -> None:
+        """Log the counts that wait for the end of their interval."""
         self._logs_drops_at = 0.0
-        self._drops.flush()
+        self.drops.flush()
+        unread, self._unread = self._unread, {}
+        for pattern, count in unread.items():
+            self._effects.append(LogNotice(describe_drop("event", pattern, _UNSUBSCRIBED, count), is_warning=False))
 
     def _put(self, channel: str, outgoing: QueuedEnvelope) -> None:
         self._send_queues[channel].put(outgoing)
@@ -939,9 +1157,8 @@ def _is_lost(member: Any) -> bool:
     return isinstance(member, dict) and member.get("status") in ("suspect", "dead")
 
 
-def _is_short_request(request: str) -> bool:
-    """Return whether a system request is worth waiting for at a draining node. A long poll is simply retried."""
-    return request.startswith(_SHORT_REQUESTS) and not request.endswith((".wait", ".watch", ".config.get"))
+def _refuse(link: ClientLink, number: int, error: Error) -> None:
+    link.send_queue.put(QueuedEnvelope(Kind.ERROR, "", number, encode(to_wire(error))))
 
 
 def closed_meanwhile() -> Error:

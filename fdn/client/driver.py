@@ -7,10 +7,11 @@ which suspends on asyncio and blocks otherwise. `Driver._BLOCKS` is true for the
 import functools
 import os
 import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.client.client_operations import ClientOperations, Steps
+from fdn.client.client_stops import ClientStops
 from fdn.client.core import Core
 from fdn.client.environment import (
     DEFAULT_CLUSTER,
@@ -30,6 +31,7 @@ from fdn.values.entropy import random_bits, random_bytes
 
 if TYPE_CHECKING:
     from fdn.client.client_keys import ClientKeys
+    from fdn.client.client_sockets import ClientSockets
     from fdn.client.direct import DirectCalls
     from fdn.warnings.log import WarningLog
 
@@ -47,6 +49,8 @@ class Driver:
     _BLOCKS = False
 
     if TYPE_CHECKING:  # each subclass implements these methods
+        _sockets: ClientSockets
+
         # Runs an operation: a coroutine on the asyncio client, and a blocking call otherwise. Shared code uses
         # `_await_steps`.
         def _run_steps(self, steps: Steps[Any]) -> Any: ...
@@ -57,6 +61,8 @@ class Driver:
         def _push(self) -> None: ...
         def _runners(self) -> dict[ClientJob, Any]: ...  # the task or thread of each running job, the oldest first
         def _abandon(self, stream: ReplyStream) -> None: ...
+        # Runs a coroutine function in a task or on a thread.
+        def _in_background(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None: ...
 
     def __init__(
         self,
@@ -121,6 +127,27 @@ class Driver:
         from fdn.client.direct import DirectCalls
 
         return DirectCalls(self, make)
+
+    @property
+    def _stops(self) -> ClientStops:
+        return ClientStops(self._operations, self._clock, self._other_jobs, self._sockets.acknowledged_bytes)
+
+    def _other_jobs(self) -> list[ClientJob]:
+        """Return the jobs whose handlers run, except that of the calling task or thread."""
+        caller = self._sender_id()
+        return [job for job, runner in self._runners().items() if runner != caller]
+
+    def _own_service(self) -> ServedName | None:
+        """Return the service whose handler is the caller, or None."""
+        caller = self._sender_id()
+        return next((job.service for job, runner in self._runners().items() if runner == caller), None)
+
+    async def _drain_service(self, service: ServedName) -> None:
+        """Drain a service. Its own handler cannot wait for that, so the drain then goes on in the background."""
+        if self._own_service() is service:
+            self._in_background(lambda: self._drain_service(service))
+        else:
+            await self._await_steps(self._stops.drain_service(service))
 
     @property
     def _warnings(self) -> "WarningLog":

@@ -19,6 +19,7 @@ from fdn.client.scopes import enter
 from fdn.errors import Error
 from fdn.events.handler_options import OrderedBy, own_subscription_var
 from fdn.messages.conflation import Series
+from fdn.messages.drop_log import describe_drop
 from fdn.messages.holdups import Holdup
 from fdn.messages.retries_argument import retry_delays
 from fdn.scopes.stepped_coroutine import SteppedCoroutine
@@ -129,6 +130,8 @@ class EventReader(Generic[_Event]):
             if self._runs is not None:
                 await self._runs.finish()
         finally:
+            if self._runs is not None:
+                self._runs.drop_held()
             self._on_loop_ended()
 
     def _holdup(self, waiting: int) -> Holdup | None:
@@ -142,6 +145,10 @@ class EventReader(Generic[_Event]):
     def _fast_reader(self) -> Callable[[], _Event | None]:
         """Return a fast path for `_read`: a function that takes a queued event without waiting, or returns None."""
         return lambda: None
+
+    def _on_unhandled(self, events: list[_Event]) -> None:
+        """Log events that were taken from the queue, and that the handler has not finished."""
+        self._log.warning("%s", describe_drop("event", self.pattern, "the subscription has ended", len(events)))
 
     def _on_loop_ended(self) -> None:
         self._ended.set()
@@ -171,6 +178,7 @@ class EventReader(Generic[_Event]):
                 return
             except BaseException as error:  # `sys.exit()` would end the loop, and the subscription with it
                 if self._ends_task(error):
+                    self._on_unhandled([event])
                     raise
                 # An iterator with one delay for each retry, created at the first failure.
                 backoffs = backoffs or retry_delays(self._retries)

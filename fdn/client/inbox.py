@@ -4,13 +4,14 @@ A full queue drops its oldest event, and the next event's `missed` counts the dr
 queued event of its *series*, which has the same origin, subject and conflation name.
 
 An at-least-once event has a sequence number. The client reports that number to the node as a cumulative acknowledgement
-(HANDLED) when the reader has finished the event.
+(HANDLED) when the reader has finished the event. Each connection numbers its events from 1, and the inbox continues its
+own numbers across connections.
 """
 
 import collections
 import types
-from collections.abc import Mapping
-from typing import Any, Final, Generic, NamedTuple
+from collections.abc import Callable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple
 
 from fdn.client.backlog_reports import BacklogReports
 from fdn.client.codec import Meta, ReceivedEnvelope
@@ -19,11 +20,15 @@ from fdn.client.signals import Signal
 from fdn.errors import Error, from_wire
 from fdn.messages.conflation import LATEST, Series, series_of
 
+if TYPE_CHECKING:
+    from fdn.client.connection import ClientLink
+
 __all__ = ("ClientEvent", "Inbox", "event_of")
 
 _WAITING_MAX: Final = 8192
 # The value of `missed` after a reconnect, when the number of lost events is unknown.
 _UNKNOWN: Final = -1
+_STAMPS_MAX: Final = 65_536
 _NO_HEADERS: Final[Mapping[str, str]] = types.MappingProxyType({})
 
 
@@ -104,6 +109,14 @@ def event_of(received: ReceivedEnvelope) -> ClientEvent:
     return event
 
 
+class _Numbering(NamedTuple):
+    """One connection's at-least-once events. The inbox's number of each is `base` plus the connection's number."""
+
+    link: "ClientLink"
+    epoch: int
+    base: int
+
+
 class Inbox:
     """The protocol state and the event queue of one subscription. The core resubscribes on every connection.
 
@@ -125,21 +138,28 @@ class Inbox:
         unreported: The number of the at-least-once event that the reader has taken and not reported, or 0.
         is_draining: Whether the program wants no further events.
         is_drained: Whether the last event of a drain has arrived.
+        is_discarding: Whether the client closes, and only counts further events.
+        on_gap: Called when events may have been missed. It must not raise.
+        is_handling: Returns whether the handler runs, other than in the calling task or thread.
     """
+
+    channel = "events"
 
     def __init__(self, pattern: str, queue: str, number: int, timeout_ms: int | None) -> None:
         self.pattern = pattern
         self.queue = queue
         self.number = number
         self.timeout_ms = timeout_ms
-        self.confirmed = False
+        self.confirmed = self._was_confirmed = False
         self.unaware: tuple[str, ...] = ()
         self.error: Error | None = None
         self.closed = False
         self.has_handler = False
         self.dropped = self.superseded = 0
         self.unreported = 0
-        self.is_draining = self.is_drained = False
+        self.is_draining = self.is_drained = self.is_discarding = False
+        self.on_gap: Callable[[], object] = bool
+        self.is_handling: Callable[[], bool] = bool
         self.signal = Signal()
         # Answers the node's queries about this queue. It is true while marks wait for events to be taken.
         self.backlog = BacklogReports()
@@ -150,6 +170,11 @@ class Inbox:
         # The newest event of each series; `_waiting` holds a placeholder for it.
         self._newest: dict[Series, ClientEvent] = {}
         self._missed = 0
+        self._is_in_gap = False  # from the loss of a node until the next node's confirmation
+        self._numberings: list[_Numbering] = []  # oldest first; all but the last still await a report
+        self._last_number = self._reported = 0
+        self._stamps: collections.OrderedDict[tuple[str, int], None] = collections.OrderedDict()
+        self.has_new_stamps = False
 
     def __len__(self) -> int:
         """Return the number of unread events."""
@@ -161,7 +186,7 @@ class Inbox:
         return len(self._waiting)
 
     @property
-    def expects_events(self) -> bool:
+    def expects_messages(self) -> bool:
         """Whether further events may arrive."""
         return not (self.closed or self.is_drained) and self.error is None
 
@@ -192,17 +217,59 @@ class Inbox:
         oldest = next(iter(self._running.values()), self._finished + 1)
         return oldest - 1 if number < oldest else 0
 
-    def count_unhandled(self) -> int:
-        """Count the events that a handler would lose if the subscription closed now.
+    def number_event(self, event: ClientEvent, link: "ClientLink") -> None:
+        """Replace the connection's number of an at-least-once event by the inbox's own."""
+        if not self._numberings or self._numberings[-1][:2] != (link, link.epoch):
+            self._numberings.append(_Numbering(link, link.epoch, self._last_number))
+        event._number = self._last_number = self._numberings[-1].base + event._number
 
-        At-least-once events do not count, because the node gives them back to their group.
-        """
-        return sum(not event._number for event in self._waiting) if self.has_handler else 0
+    def reports(self, number: int) -> "Iterator[tuple[ClientLink, int]]":
+        """Yield each link that must learn that the events up to `number` are handled, with its own number for them."""
+        self._reported = max(self._reported, number)
+        while self._numberings and number > (oldest := self._numberings[0]).base:
+            last = self._numberings[1].base if len(self._numberings) > 1 else self._last_number
+            if oldest.link.ready and oldest.link.epoch == oldest.epoch:
+                yield oldest.link, min(number, last) - oldest.base
+            if number < last or len(self._numberings) == 1:
+                return
+            del self._numberings[0]
+
+    def owes_report(self, link: "ClientLink") -> bool:
+        """Return whether an at-least-once event from a link is not reported yet."""
+        return self._reported < self._last_number and any(it.link is link for it in self._numberings)
+
+    def is_repeated(self, origin: str, stamp: object) -> bool:
+        """Return whether another node has delivered a stamped event before. A queue group gets only one copy."""
+        if self.queue or type(stamp) is not int:
+            return False
+        if (origin, stamp) in self._stamps:
+            return True
+        self._stamps[origin, stamp] = None
+        self.has_new_stamps = True
+        if len(self._stamps) > _STAMPS_MAX:
+            self._stamps.popitem(last=False)
+        return False
+
+    def forget_old_stamps(self) -> None:
+        """Forget the stamps, unless one has arrived since the previous call."""
+        if not self.has_new_stamps:
+            self._stamps.clear()
+        self.has_new_stamps = False
+
+    def discard(self) -> int:
+        """Empty the queue, and return the number of lost events. The node gives at-least-once events to their group."""
+        lost = sum(not event._number for event in self._waiting)
+        self._waiting.clear()
+        self._newest.clear()
+        return lost
 
     def on_confirmed(self, unaware: Any) -> None:
         """Handle the node's confirmation. `unaware` lists the members that have not confirmed."""
-        self.confirmed = True
+        self.confirmed = self._was_confirmed = True
         self.unaware = tuple(name for name in unaware if isinstance(name, str)) if isinstance(unaware, list) else ()
+        if self._is_in_gap:
+            self._is_in_gap = False
+            self.on_gap()
         self.signal.fire()
 
     def on_ended(self, error: Any) -> None:
@@ -217,27 +284,37 @@ class Inbox:
     def close(self) -> None:
         """Close the inbox, because its reader is gone."""
         self.closed = True
-        self._waiting.clear()
-        self._newest.clear()
+        self.discard()
         self.signal.fire()
 
-    def on_lost(self) -> None:
+    def on_left(self) -> None:
         """Mark a gap after a lost connection: events published until the next connection are missed."""
-        self.unreported = self._finished = 0
-        self._running.clear()
         self.backlog.clear()
-        for event in self._waiting:
-            event._number = 0  # the next connection numbers its events from 1
-        if self.confirmed:
-            self._missed = _UNKNOWN
-        self.confirmed = False
+        was_confirmed, self.confirmed = self.confirmed, False
+        if was_confirmed:
+            self._mark_gap()
+
+    def on_leg_ended(self, *, has_gap: bool) -> None:
+        """Note that the last event of a former node has arrived."""
+        self.backlog.clear()
+        if has_gap and self._was_confirmed:
+            self._mark_gap()
+
+    def _mark_gap(self) -> None:
+        self._missed = _UNKNOWN
+        if self.expects_messages and not self._is_in_gap:
+            self._is_in_gap = not self.confirmed
+            self.on_gap()
 
     def skip(self, missed: Any) -> None:
         """Count an undecodable event, and the `missed` events before it."""
         self._missed = _sum(self._missed, 1, missed if isinstance(missed, int) else 0)
+        self.on_gap()
 
     def put(self, event: ClientEvent) -> bool:
         """Queue an event. Return False if the queue was full, and has dropped its oldest event."""
+        if event.missed:
+            self.on_gap()
         # `_missed` counts the events that were lost since the last queued one, or is `_UNKNOWN`. This event reports
         # them.
         if self._missed:
@@ -254,6 +331,7 @@ class Inbox:
         has_capacity = len(self._waiting) < _WAITING_MAX
         if not has_capacity:
             self.dropped += 1
+            self.on_gap()
             dropped = self._pop()
             self._waiting[0] = self._waiting[0]._copy_with(missed=_sum(dropped.missed, 1, self._waiting[0].missed))
         self._waiting.append(event)

@@ -51,7 +51,7 @@ class JobTasks:
         """Queue a job, which begins in the next iteration of the loop."""
         self._queued.append(job)
         client, loop = self._client, self._client._loop
-        if loop is None:
+        if loop is None or loop.is_closed():
             return
         if self._batch_task is None:
             name = f"fdn-client-{job.service.name}"
@@ -73,6 +73,10 @@ class JobTasks:
         """Give each queued job its own task, and return the tasks of all jobs."""
         self._end_batch()
         return list(self.running.values())
+
+    def unfinished(self) -> list[ClientJob]:
+        """Return the jobs that run, or are about to begin."""
+        return [*self.running, *self._queued]
 
     async def _serve_batch(self, context: contextvars.Context) -> None:
         """Run the queued jobs one after the other, for as long as they can share this task."""

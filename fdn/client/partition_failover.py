@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from fdn.client.client_send_queue import QueuedEnvelope
 from fdn.client.codec import Kind, Meta, ReceivedEnvelope, encode
-from fdn.client.connection import ConnectionListener, Phase
+from fdn.client.connection import ClientLink, ConnectionListener, Phase
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.signals import Signal
 from fdn.errors import UNANSWERED, Error, NotFound
@@ -158,7 +158,7 @@ class PartitionFailover(ConnectionListener):
         # The probe sends only this request, so its id is always 1.
         send_queue.put(QueuedEnvelope(Kind.CALL, _MEMBERS, 1, encode(_SIDE_REQUEST)))
 
-    def on_envelope(self, channel: str, received: ReceivedEnvelope, now: float) -> None:
+    def on_envelope(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
         """Compare the member's side with the side of the client's node."""
         if received.kind not in (Kind.REPLY, Kind.ERROR) or self._own_side is None:
             return
@@ -184,7 +184,7 @@ class PartitionFailover(ConnectionListener):
 
         It does if its caller would not retry it, or if the current side can still reply to it.
         """
-        if not pending.sent or pending.outgoing is None or pending.outgoing.kind == Kind.EVENT:
+        if not pending.sent or pending.link or pending.outgoing is None or pending.outgoing.kind == Kind.EVENT:
             return False  # an unacknowledged event is sent again to the next node
         target = pending.target.partition("@")[0]
         if target in self.retried_targets or target.rpartition(".")[0] in self.retried_targets:

@@ -3,15 +3,18 @@
 Wire format: `docs/spec/0001-wire.md`, sections 4.3 and 4.6.
 """
 
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from fdn.client.client_send_queue import QueuedEnvelope
+from fdn.client.client_send_queue import PING, QueuedEnvelope
 from fdn.client.codec import Kind, ReceivedEnvelope
 from fdn.client.signals import Signal
 from fdn.client.stream_windows import StreamReceiveWindow, StreamSendWindow
 from fdn.errors import BadRequest, Error, from_wire
 
-__all__ = ("WINDOW_BYTES", "WINDOW_ITEMS", "Pending", "ReplyStream")
+if TYPE_CHECKING:
+    from fdn.client.connection import ClientLink
+
+__all__ = ("WINDOW_BYTES", "WINDOW_ITEMS", "Confirmation", "Pending", "ReplyStream")
 
 WINDOW_ITEMS: Final = 256
 WINDOW_BYTES: Final = 1024 * 1024
@@ -32,7 +35,10 @@ class Pending:
         signal: Fires when the call ends, and when an item or credit arrives.
         outgoing: The request's entry in the send queue.
         moves: The value of `PartitionFailover.moves` when `ClientOperations.begin_call` made this call.
+        link: The link to a former node that carries the request. None for the main connection.
     """
+
+    link: "ClientLink | None" = None
 
     def __init__(self, target: str, channel: str, number: int, deadline_at: float) -> None:
         self.target = target
@@ -100,6 +106,23 @@ class Pending:
         """Handle new credit for the request stream, and wake its sender."""
         self.request.on_credit(body)
         self.signal.fire()
+
+
+class Confirmation(Pending):
+    """A ping without a deadline behind a link's messages. Its reply proves that the node has read them."""
+
+    def __init__(self, link: "ClientLink", number: int) -> None:
+        super().__init__(PING, link.name, number, 0.0)
+        self._queue = link.send_queue
+        self._covers = 0
+
+    def on_sent(self) -> None:
+        super().on_sent()
+        self._covers = self._queue.one_way_sent
+
+    def finish(self, value: Any) -> None:
+        self._queue.one_way_settled = max(self._queue.one_way_settled, self._covers)
+        super().finish(value)
 
 
 class ReplyStream(Pending):

@@ -7,7 +7,7 @@ section 4.7.
 import collections
 import contextvars
 from collections.abc import Collection, Mapping
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from fdn.client.backlog_reports import BacklogReports
 from fdn.client.codec import Meta, ReceivedEnvelope, pair_of
@@ -18,6 +18,9 @@ from fdn.client.stream_windows import StreamReceiveWindow, StreamSendWindow
 from fdn.errors import BadRequest, Cancelled, ConfigError, Conflict, Denied, Error, NotFound, Overloaded
 from fdn.events.handler_options import own_subscription_var
 from fdn.messages.conflation import LATEST, Series, series_of
+
+if TYPE_CHECKING:
+    from fdn.client.connection import ClientLink
 
 __all__ = ("WAITING_MAX", "CancelJob", "ClientJob", "ServedName", "StartJob")
 
@@ -31,7 +34,7 @@ class ClientJob:
     Args:
         service: The service that handles the job.
         received: The envelope.
-        epoch: The epoch of the connection that has delivered the job. The reply is sent only on that connection.
+        link: The link that has delivered the job, and that carries its reply.
         now: The current time.
 
     Attributes:
@@ -52,11 +55,11 @@ class ClientJob:
     leads_run = False
     series: Series | None = None
 
-    def __init__(self, service: "ServedName", received: ReceivedEnvelope, epoch: int, now: float) -> None:
+    def __init__(self, service: "ServedName", received: ReceivedEnvelope, link: "ClientLink", now: float) -> None:
         meta = received.meta
         self.service = service
         self.number = received.id
-        self.epoch = epoch
+        self.link = link
         self.payload = received.body
         self.meta = meta
         self.deadline_at = now + received.deadline_ms / 1000 if received.deadline_ms else 0.0
@@ -129,16 +132,19 @@ class ServedName:
         confirmed: Whether the node has accepted the offer on this connection.
         error: The error with which the service has ended, or None.
         withdrawn: Whether this client has ended the service itself.
+        is_draining: Whether the program wants no further jobs.
+        is_drained: Whether the last job of a drain has arrived.
         running: The number of running jobs.
         refusals: The number of consecutive refusals of the offer.
         dropped: The number of casts that found the queue full, or did not match the handler.
         superseded: The number of waiting casts that a newer cast of their series has replaced.
         expired: The number of casts that have expired in the queue, and that the core has not reported yet.
-        signal: Fires when `confirmed` or `error` changes.
+        signal: Fires when `confirmed`, `is_drained` or `error` changes.
         replies_if_cancelled: Whether a cancelled job also gets a reply, as section 4.24 demands of a task worker.
         chains_casts: Whether the driver accepts a job with `leads_run`.
     """
 
+    channel = "data"
     replies_if_cancelled = False
     chains_casts = False
 
@@ -171,6 +177,7 @@ class ServedName:
         self.confirmed = False
         self.error: Error | None = None
         self.withdrawn = False
+        self.is_draining = self.is_drained = False
         self.running = 0
         self.dropped = self.superseded = self.expired = self.refusals = 0
         # Whether any node has ever accepted the offer.
@@ -186,6 +193,21 @@ class ServedName:
     def queued(self) -> int:
         """The number of jobs that wait for the handler."""
         return len(self._waiting)
+
+    @property
+    def expects_messages(self) -> bool:
+        """Whether further jobs may arrive."""
+        return not self.is_drained and self.error is None
+
+    @property
+    def is_backlogged(self) -> bool:
+        """Whether the queue is at least half full."""
+        return 2 * len(self._waiting) >= WAITING_MAX
+
+    def on_drained(self) -> None:
+        """Note that the last job of a drain has arrived."""
+        self.is_drained = True
+        self.signal.fire()
 
     def on_confirmed(self) -> None:
         """Note that the node has accepted the offer."""
@@ -205,11 +227,18 @@ class ServedName:
         # Only a task worker has `replies_if_cancelled`.
         return self.replies_if_cancelled and isinstance(refusal, Conflict | Overloaded) and self.refusals < seed_count
 
-    def on_lost(self) -> None:
-        """Drop the queued calls after a lost connection, because no reply can reach their callers. Casts stay."""
+    def on_left(self) -> None:
+        """Note that the client has left or lost the node that has accepted the offer."""
         self.confirmed = False
         self.backlog.clear()
-        self._waiting = collections.deque(job for job in self._waiting if not job.number)
+
+    def on_leg_ended(self, *, has_gap: bool) -> None:
+        """Forget the marks of a former node, whose last job has arrived."""
+        self.backlog.clear()
+
+    def drop_ended_calls(self) -> None:
+        """Drop the queued calls of a lost connection, because no reply can reach their callers. Casts stay."""
+        self._waiting = collections.deque(job for job in self._waiting if not job.over)
 
     def clear(self) -> int:
         """Empty the queue, and return the number of casts that it held."""
@@ -261,12 +290,12 @@ class ServedName:
         self._waiting.append(job)
         return True
 
-    def admit_run(self, run: ReceivedEnvelope, epoch: int, now: float) -> bool:
+    def admit_run(self, run: ReceivedEnvelope, link: "ClientLink", now: float) -> bool:
         """Queue a job for each cast of a RUN. Return False, without effect, if the queue would become half full."""
         if self.takes_items or run.deadline_ms or len(self._waiting) + len(run.body) >= WAITING_MAX // 2:
             return False
         for payload in run.body:
-            job = ClientJob(self, run, epoch, now)
+            job = ClientJob(self, run, link, now)
             job.payload = payload
             self._waiting.append(job)
         return True

@@ -18,7 +18,7 @@ event that was taken last and is not reported yet, or 0. The report has two form
 import functools
 import sys
 from collections.abc import AsyncIterable, Callable, Coroutine, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Generic
+from typing import TYPE_CHECKING, Any, Final, Generic
 
 from fdn.client.backlog_reports import locator
 from fdn.client.client_operations import END, FOREVER, Steps
@@ -28,7 +28,7 @@ from fdn.client.inbox import ClientEvent, Inbox
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.serving import ServedName
 from fdn.errors import BadRequest, Cancelled
-from fdn.events.handler_options import OrderedBy
+from fdn.events.handler_options import OrderedBy, own_subscription_var
 from fdn.messages.conflation import Series
 from fdn.messages.holdups import Holdup
 from fdn.values.durations import Duration, to_seconds
@@ -48,6 +48,8 @@ __all__ = (
     "load_asyncio",
     "start_task",
 )
+
+_ABANDONED: Final = "the subscription has ended before its handler had finished"
 
 
 class BaseService:
@@ -90,7 +92,7 @@ class BaseService:
 
 
 class ClientService(BaseService):
-    """A service of a client. It serves until `withdraw`.
+    """A service of a client. It serves until `drain` or `withdraw`.
 
     Attributes:
         name: The name that callers use.
@@ -108,6 +110,13 @@ class ClientService(BaseService):
         Running handlers go on, but their callers get `Unreachable`. The running tasks of a worker finish as usual.
         """
         self._client._run_now(self._client._core.withdraw, self._service)
+
+    async def drain(self) -> None:
+        """End the service without losing a cast or failing a call. Return when its handlers have finished.
+
+        Callers choose other instances at once. In the service's own handler, this method does not wait.
+        """
+        await self._client._drain_service(self._service)
 
     async def aclose(self) -> None:
         """Alias of `withdraw`, for `contextlib.aclosing`."""
@@ -246,6 +255,7 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
             inbox.backlog.on_returned = client._push
         if handler is not None:
             inbox.backlog.find_holdup = lambda at_node: self._holdup(self.pending + at_node)
+            inbox.is_handling = self._is_handling
         self._begin_handling(handler, retries, concurrency, ordered_by, lambda: client._warnings)
 
     def __repr__(self) -> str:
@@ -284,14 +294,22 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
         )
 
     def _is_closed(self) -> bool:
-        return self._inbox.closed
+        return self._inbox.closed or self._inbox.is_discarding
+
+    def _is_handling(self) -> bool:
+        """Return whether a closing client has to wait for the handler's loop."""
+        return not self._ended.is_set() and own_subscription_var.get() is not self
+
+    def _on_unhandled(self, events: list[ClientEvent]) -> None:
+        lost = sum(not event._number for event in events)  # the node gives at-least-once events to their group
+        self._client._run_now(self._client._core.drops.report, "event", self.pattern, _ABANDONED, lost)
 
     async def _drain(self) -> None:
-        await self._client._await_steps(self._client._operations.drain_inbox(self._inbox))
+        await self._client._await_steps(self._client._stops.drain_inbox(self._inbox))
         await self._wait_handled()
 
     def _on_loop_ended(self) -> None:
-        if self._inbox.is_drained:
+        if self._inbox.is_drained and not self._inbox.is_discarding:
             self._unsubscribe()
         super()._on_loop_ended()
 
@@ -311,7 +329,7 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
             if (typed := self._convert_payload(event)) is not None:
                 return typed
         # after a drain, the node keeps the subscription until now, to receive the last reports
-        if event is END and not inbox.has_handler:
+        if event is END and not inbox.has_handler and not inbox.is_discarding:
             client._core.unsubscribe(inbox)
         return None
 

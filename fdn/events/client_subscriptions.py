@@ -26,11 +26,11 @@ import msgspec
 
 from fdn.calls.client_probe import ClientProbe
 from fdn.calls.client_window import ClientWindow
-from fdn.errors import BadRequest, Error, Overloaded, to_wire
+from fdn.errors import BadRequest, Error, Overloaded, Unreachable, to_wire
 from fdn.events.client_receipts import ClientReceipts
 from fdn.events.delivery.wire_format import HANDLED
 from fdn.events.pubsub import Events
-from fdn.events.queue import EventQueue, Gap, OverflowPolicy
+from fdn.events.queue import Delivery, EventQueue, Gap, OverflowPolicy
 from fdn.events.subscriptions import Subscription, meta_to_forward
 from fdn.handlers.holdup_watch import WatchedReceiver
 from fdn.messages.conflation import LATEST
@@ -50,6 +50,7 @@ __all__ = ("ClientSubscriptions", "SubscribeBody")
 
 _RUN: Final = int(Kind.RUN)  # looking up an enum member costs as much as making an envelope
 _HEADERS: Final = int(MetaKey.HEADERS)
+_STAMP: Final = int(MetaKey.STAMP)
 _RUN_BYTES_MAX: Final = 16 * 1024  # the limit of every batch to a client, because `answers_hwm` batches may be queued
 _STALL_GRACE_S: Final = 2.0  # how long publishers wait for a client that takes no event
 _BURST_GRACE_S: Final = 30.0  # how long publishers wait for a client that takes events but does not catch up
@@ -62,10 +63,12 @@ class SubscribeBody(msgspec.Struct, frozen=True):
     Attributes:
         queue: The queue group, or empty.
         timeout_ms: How long the reply may wait for members to confirm. None means `events.subscribe_timeout_s`.
+        moved: Whether the client still has this subscription at a draining node.
     """
 
     queue: str = ""
     timeout_ms: int | None = None
+    moved: bool = False
 
 
 _subscribe_decoder = msgspec.msgpack.Decoder(SubscribeBody | None)
@@ -138,6 +141,7 @@ class ClientSubscriptions:
         self._subscriptions: dict[tuple[Session, int], Subscription[Any]] = {}  # same keys as `_forwarding`
         self._windows: dict[tuple[Session, int], ClientWindow] = {}  # same keys as `_forwarding`
         self._window_bytes = settings.data.client_window_bytes
+        self._drain_timeout_s = settings.drain_timeout_s
         self._draining: set[tuple[Session, int]] = set()
         self._drops = events.recorder.drops
         self._tasks = TaskSet()
@@ -149,6 +153,21 @@ class ClientSubscriptions:
     def interests(self) -> set[Interest]:
         """Return the patterns and queue groups that the clients have subscribed to."""
         return {Interest(it.pattern, it.queue) for it in self._subscriptions.values()}
+
+    def moving_interests(self) -> set[Interest]:
+        """Return the interests of the clients that can move to another node without a gap."""
+        subscriptions = (it for key, it in self._subscriptions.items() if key[0].has_handover)
+        return {Interest(it.pattern, it.queue) for it in subscriptions}
+
+    def windows(self) -> Iterator[tuple[Session, ClientWindow]]:
+        """Yield the session and the send window of each subscription."""
+        return ((session, window) for (session, _), window in self._windows.items())
+
+    def drain_all(self) -> None:
+        """Drain the subscriptions of the clients with `handover`, because this node stops."""
+        for key in self._forwarding:
+            if key[0].has_handover:
+                self._drain(key)
 
     def on_subscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Handle a client's SUBSCRIBE: check the limits, add the subscription, and start forwarding."""
@@ -190,9 +209,11 @@ class ClientSubscriptions:
         except (ValueError, RecursionError) as error:
             self._fail(origin, envelope.id, BadRequest(f"SUBSCRIBE cannot be read: {error}"))
             return
+        subscription._is_for_client = subscription._warns_of_discards = True
+        subscription._drains_patiently = origin.has_handover  # an older client gives up after a few seconds
         timeout_s = None if request.timeout_ms is None else max(0.0, request.timeout_ms / 1000)
         self._windows[key] = ClientWindow(origin, envelope.id, self._window_bytes, self._loop)
-        task = self._start(self._serve(origin, envelope.id, subscription, timeout_s))
+        task = self._start(self._serve(origin, envelope.id, subscription, timeout_s, request.moved))
         self._forwarding[key], self._subscriptions[key] = task, subscription
         task.add_done_callback(lambda _: self._forget(key, subscription))
 
@@ -200,11 +221,11 @@ class ClientSubscriptions:
         """Handle a client's UNSUBSCRIBE: cancel the subscription, or drain it if `to` is "drain"."""
         if not isinstance(origin, Session) or (key := (origin, envelope.id)) not in self._forwarding:
             return
-        if envelope.to != "drain":
+        if envelope.to == "drain":
+            self._drain(key)
+        else:
+            self._subscriptions[key]._forward_run = None  # nothing may follow the reply to the client's next ping
             self._forwarding[key].cancel()
-        elif key not in self._draining:
-            self._draining.add(key)
-            self._start(self._subscriptions[key].drain())
 
     def on_handled(self, session: Session, envelope: Envelope) -> None:
         """Handle a client's HANDLED, which reports the at-least-once events that it has finished."""
@@ -235,6 +256,11 @@ class ClientSubscriptions:
                 self._forwarding[session, number].cancel()
                 self._fail(session, number, denied)
 
+    def _drain(self, key: tuple[Session, int]) -> None:
+        if key not in self._draining:
+            self._draining.add(key)
+            self._start(self._subscriptions[key].drain())
+
     def _forget(self, key: tuple[Session, int], subscription: Subscription[Any]) -> None:
         del self._forwarding[key], self._subscriptions[key]
         self._windows.pop(key).close()
@@ -243,10 +269,12 @@ class ClientSubscriptions:
             self._start(subscription.close())
 
     async def _serve(
-        self, session: Session, number: int, subscription: Subscription[Any], timeout_s: float | None
+        self, session: Session, number: int, subscription: Subscription[Any], timeout_s: float | None, has_moved: bool
     ) -> None:
         """Announce a subscription to the cluster, confirm it to the client, and forward its events until it ends."""
         try:
+            if has_moved and not subscription.queue:
+                await self._skip_unstamped(subscription)
             await self._events.announced(subscription, timeout_s)
             # `unaware` lists the members that have not confirmed the subscription.
             session.reply(Envelope(Kind.REPLY, "", number, 0, None, encode(subscription.unaware)))
@@ -264,6 +292,16 @@ class ClientSubscriptions:
                 self._probe.release(session)
                 receipts.give_back()
             await subscription.close()
+
+    async def _skip_unstamped(self, subscription: Subscription[Any]) -> None:
+        """Wait for the events that were published before the former node's drain, and pass none on.
+
+        They have no stamp, so the client could not recognise them as copies of the events from its former node.
+        """
+        deliver, subscription.deliver = subscription.deliver, _skip
+        await self._events.flush_members(subscription.pattern, self._drain_timeout_s)
+        if not subscription.closed:
+            subscription.deliver = deliver
 
     async def _forward(self, session: Session, number: int, subscription: Subscription[Any]) -> None:
         """Send the subscription's events to the client, in runs where possible, until the subscription ends."""
@@ -313,6 +351,8 @@ class ClientSubscriptions:
             # An event published with `latest=` belongs to a series, in which it supersedes older events.
             if subscription._series is not None and (series := subscription._take_series()) is not None:
                 meta[LATEST] = series[-1]
+            if subscription._stamp is not None:
+                meta[_STAMP], subscription._stamp = subscription._stamp, None
             if missed:
                 meta[int(MetaKey.MISSED)] = missed
             envelope = Envelope(Kind.EVENT, event.subject, number, 0, meta, event.payload)
@@ -334,6 +374,10 @@ class ClientSubscriptions:
             except BadRequest as too_large:
                 self._drops.report("event", event.subject, too_large)
                 missed += 1
+            except (asyncio.CancelledError, Unreachable):
+                if int(MetaKey.SEQUENCE) not in meta:  # otherwise its receipt goes to another member of the group
+                    self._drops.report("event", subscription.pattern, "the subscription was closed", count)
+                raise
             else:
                 missed = 0
                 window.on_sent(len(envelope.body), count)
@@ -352,3 +396,7 @@ class ClientSubscriptions:
 
     def _fail(self, session: Session, number: int, error: Error) -> None:
         session.reply(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error, node=self._node))))
+
+
+def _skip(delivery: Delivery, ticket: Ticket) -> None:
+    delivery.handled()

@@ -9,10 +9,12 @@ import functools
 from typing import Any, NamedTuple
 
 from fdn.calls.flow_queues import FlowKeys, FlowQueues
+from fdn.errors import BadRequest
 from fdn.events.interests import Interests
 from fdn.events.local_subscriptions import LocalSubscriptions
 from fdn.events.subscriptions import Subscription
 from fdn.messages.node_allowances import NodeAllowances
+from fdn.messages.subject_matching import valid_subject
 from fdn.runtime.data.data_plane import Ticket
 from fdn.runtime.links.sessions import Session
 
@@ -46,16 +48,23 @@ class EventFlows:
     def to_node(self, node: str, subject: str) -> FlowKeys:
         """Return the flow of a subject's events to another node."""
         receivers = tuple((node, pattern) for pattern in self._interests.patterns_of(subject).get(node, (subject,)))
-        return FlowKeys((node,), receivers, functools.partial(self._is_blocked, node, subject))
+        return FlowKeys((node,), receivers, functools.partial(self._is_blocked, node, subject), node)
 
     def to_subscription(self, subscription: Subscription[Any]) -> FlowKeys:
         """Return the flow to a subscription on this node. No link lies on its path, so it has one stage."""
-        return FlowKeys((subscription,))
+        return FlowKeys((subscription,), node=self._node)
 
     def of(self, subject: str) -> list[FlowKeys]:
         """Return all flows that a subject's events may take."""
         remote = [self.to_node(node, subject) for node in self._interests.patterns_of(subject) if node != self._node]
         return remote + [self.to_subscription(it) for it in self._local.matching(subject)]
+
+    def patterns_of(self, subject: str) -> set[str]:
+        """Return the subscribed patterns that match a subject, in the whole cluster."""
+        try:
+            return {it for patterns in self._interests.patterns_of(valid_subject(subject)).values() for it in patterns}
+        except BadRequest:
+            return set()
 
     def is_blocked(self, subject: str) -> bool:
         """Return whether any receiver of a subject is full."""

@@ -144,6 +144,7 @@ class HandledSubscription(Subscription[Any]):
             withdraw=withdraw,
             recorder=recorder,
         )
+        self._warns_of_discards = self._drains_patiently = True
         self._now = self._meters.now
         check_concurrency(handler, concurrency, ordered_by)
         self._signature = signature_of(f"of {pattern}", handler)
@@ -199,7 +200,7 @@ class HandledSubscription(Subscription[Any]):
 
     async def close(self) -> None:
         """End the subscription as `Subscription.close` does, and let running handlers finish. Idempotent."""
-        self._drop_taken()
+        self._discard(self._drop_taken(), "the subscription was closed")
         await super().close()
         self._close_when_idle()
 
@@ -217,10 +218,7 @@ class HandledSubscription(Subscription[Any]):
 
     async def cancel(self) -> None:
         """Cancel the running handlers and wait for them to end, because the node stops. Queued events are dropped."""
-        unstarted = [*self._queue.items, *self._drop_taken()]
-        # An event with a receipt is not counted as lost, because it is given back for redelivery.
-        lost = sum(type(each) is Delivery and each.receipt is None for each in unstarted)
-        self._drops.report("event", self.pattern, "the node has stopped", lost)
+        self._discard([*self._queue.items, *self._drop_taken()], "the node has stopped")
         self._queue.clear()
         await self._workers.close()
         if self._closing is not None:

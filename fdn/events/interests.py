@@ -7,7 +7,7 @@ cache.
 
 import itertools
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from fdn.errors import Error
 from fdn.messages.offers import Interest, decode_interests, sections
@@ -18,6 +18,13 @@ from fdn.runtime.membership.view import EMPTY_VIEW, Member, NodeState, View
 __all__ = ("Interests", "QueueGroup", "SubjectRoute")
 
 _ROUTES_MAX: Final = 4096
+_TAKING_STATES: Final = (NodeState.SERVING, NodeState.STALLED, NodeState.DRAINING)
+
+
+class _MemberInterests(NamedTuple):
+    encoded: bytes
+    is_healthy: bool
+    drains: bool
 
 
 class QueueGroup:
@@ -58,16 +65,17 @@ class SubjectRoute:
         groups: The queue groups. One node of each group gets an event.
         only: The id of the only receiving node, for the fast path. Empty unless there is exactly one node and no group.
         is_stored: Whether the events must pass the stream gate first.
+        is_stamped: Whether a draining node has plain subscribers. A client that moves may then get an event twice.
         patterns: The subscribed patterns that match, by node.
     """
 
-    __slots__ = ("groups", "is_stored", "nodes", "only", "patterns")
+    __slots__ = ("groups", "is_stamped", "is_stored", "nodes", "only", "patterns")
 
     def __init__(self, nodes: tuple[str, ...], groups: tuple[QueueGroup, ...]) -> None:
         self.nodes = nodes
         self.groups = groups
         self.only = nodes[0] if len(nodes) == 1 and not groups else ""
-        self.is_stored = False
+        self.is_stored = self.is_stamped = False
         self.patterns: dict[str, list[str]] = {}
 
 
@@ -82,7 +90,8 @@ class Interests:
         balance: Returns the load balancer for a queue group's name and nodes, or None for round robin.
         restrict: Returns a member's permission check, or None if the member may do everything. The check takes an
             action and a subject, and returns the error that denies them.
-        is_stored: Whether a durable stream may store a subject. Such subjects are cached in `stored_routes`.
+        is_stored: Whether a durable stream may store a subject. Such routes, and stamped ones, are cached in
+            `stored_routes`.
         routes: The cached routes on which an event can leave at once.
     """
 
@@ -94,8 +103,7 @@ class Interests:
         self._view = EMPTY_VIEW
         # a cache of decoded interests, filled only when this node publishes
         self._decoded: dict[bytes, tuple[Interest, ...]] = {}
-        # by node id: its encoded interests, and whether it is healthy
-        self._remote_interests: dict[str, tuple[bytes, bool]] = {}
+        self._remote_interests: dict[str, _MemberInterests] = {}  # by node id
         # Whether this node is draining, which makes it unhealthy for queue groups.
         self._own_drains = False
         self._patterns: PatternTrie[tuple[str, str, str]] | None = None  # an index of `_all`; None until it is rebuilt
@@ -121,7 +129,8 @@ class Interests:
                 # an offer is a member's gossiped record; its second section holds the interests
                 and (encoded_interests := sections(encoded)[1])
             ):
-                remote[node] = encoded_interests, _is_healthy(member)
+                drains = member.state is NodeState.DRAINING
+                remote[node] = _MemberInterests(encoded_interests, _is_healthy(member), drains)
         me = view.members.get(self._me)
         drains = me is not None and me.state is NodeState.DRAINING
         if remote != self._remote_interests or drains != self._own_drains:
@@ -138,7 +147,7 @@ class Interests:
         if route is None:
             route = self._build_route(subject)
             route.is_stored = self.is_stored(subject)
-            routes = self.stored_routes if route.is_stored else self.routes
+            routes = self.stored_routes if route.is_stored or route.is_stamped else self.routes
             if len(routes) >= _ROUTES_MAX:
                 routes.clear()  # an occasional reset drops the subjects that are not used again
             routes[subject] = route
@@ -181,6 +190,7 @@ class Interests:
                 plain[node] = None
         route = SubjectRoute(tuple(plain), tuple(self._group(name, nodes) for name, nodes in sorted(groups.items())))
         route.patterns = patterns
+        route.is_stamped = any(map(self._drains, plain))
         return route
 
     def _group(self, name: str, nodes: Iterable[str]) -> QueueGroup:
@@ -192,7 +202,10 @@ class Interests:
         return group
 
     def _is_node_healthy(self, node: str) -> bool:
-        return not self._own_drains if node == self._me else self._remote_interests[node][1]
+        return not self._own_drains if node == self._me else self._remote_interests[node].is_healthy
+
+    def _drains(self, node: str) -> bool:
+        return self._own_drains if node == self._me else self._remote_interests[node].drains
 
     def _all(self) -> Iterator[tuple[str, str, str]]:
         """Yield the pattern, node id and queue group of every interest that the permissions allow."""
@@ -200,10 +213,12 @@ class Interests:
             yield interest.pattern, self._me, interest.queue
         # Rebuilding the cache drops the entries that no member has any more.
         former, self._decoded = self._decoded, {}
-        for node, (encoded, _) in self._remote_interests.items():
+        for node, (encoded, _, drains) in self._remote_interests.items():
             interests = self._decoded[encoded] = former.get(encoded) or _valid_interests(decode_interests(encoded))
             check_permission = self.restrict(node)
             for interest in interests:
+                if drains and not interest.moving:
+                    continue  # a draining node gets events only for the clients that have yet to move
                 if check_permission is None or not check_permission("subscribe", interest.pattern):
                     yield interest.pattern, node, interest.queue
 
@@ -218,4 +233,4 @@ def _is_healthy(member: Member) -> bool:
 
 
 def _takes_events(member: Member) -> bool:
-    return member.status in ("alive", "suspect") and member.state in (NodeState.SERVING, NodeState.STALLED)
+    return member.status in ("alive", "suspect") and member.state in _TAKING_STATES

@@ -71,6 +71,10 @@ PLAIN_GROUP: Final = ""  # in an envelope's list of groups, the name for the sub
 _Issue = Callable[[Envelope, str, float], Receipt]
 _NO_TICKET: Final = NoTicket()
 _EVENT: Final = int(Kind.EVENT)  # looking up an enum member costs as much as making an envelope
+_STAMP: Final = int(MetaKey.STAMP)
+# A stamp holds the boot generation above a counter, because a node keeps its id across restarts. It stays below 2^53.
+_STAMP_COUNTER_BITS: Final = 40
+_STAMP_GENERATIONS: Final = 4096
 
 
 class Publisher:
@@ -78,6 +82,7 @@ class Publisher:
 
     Args:
         node: This node's id.
+        generation: This node's boot generation.
         here: The subscriptions of this node.
         interests: The routing table with the interests of all members.
         trees: Broadcasts the events that have too many receivers for direct links.
@@ -94,6 +99,7 @@ class Publisher:
     def __init__(
         self,
         node: str,
+        generation: int,
         links: DataLinks,
         here: LocalSubscriptions,
         interests: Interests,
@@ -108,12 +114,13 @@ class Publisher:
         self._drops = recorder.drops
         self.publish_with = recorder.timed("event.out", self._publish_with)
         self._node = node
+        self._stamp = (generation % _STAMP_GENERATIONS) << _STAMP_COUNTER_BITS
         self._data_links = links
         self._here = here
         self._interests = interests
         links.patterns_of = interests.patterns_of
-        # The route caches of `Interests`, by subject. `_stored_routes` has the subjects of durable streams, which must
-        # miss the fast path.
+        # The route caches of `Interests`, by subject. `_stored_routes` has the subjects whose events are stored or
+        # stamped, which must miss the fast path.
         self._routes = interests.routes
         self._stored_routes = interests.stored_routes
         self._gate = gate
@@ -243,8 +250,15 @@ class Publisher:
         scope = get_scope()
         meta = None if scope is None else inherited_meta(scope)
         deadline_at = 0.0 if scope is None else expiry_of(scope)
+        if route.is_stamped:
+            meta = {**(meta or {}), **self.new_stamp()}
         event = Envelope(_EVENT, subject, 0, 0, meta if options is None else options.add_to(meta), body)
         return self._send_to_all(route, event, deadline_at, options, client)
+
+    def new_stamp(self) -> dict[int, int]:
+        """Return the meta by which a client that moves recognises its second copy of one event."""
+        self._stamp += 1
+        return {_STAMP: self._stamp}
 
     def try_forward(self, subject: str, bodies: Sequence[Raw], meta: dict[int, Any] | None = None) -> bool:
         """Send a client's events at once, to all receivers or to none. `meta` may hold only their headers.
@@ -328,7 +342,8 @@ class Publisher:
         target = _SendTarget(self._node, plain, groups)
         target.issue = issue
         for waiting in self._try_send_local(target, event, deadline_at, None):
-            await self._wait_and_send(waiting, event, deadline_at)
+            with self._data_links.senders.waiting(Channel.EVENTS, (self._node,), event.to):
+                await self._wait_and_send(waiting, event, deadline_at)
         return any(not subscription.closed for subscription in target.here)
 
     def on_view(self, view: View) -> None:
@@ -505,7 +520,8 @@ class Publisher:
         while remaining:
             target = remaining.pop()
             try:
-                await self._wait_and_send(target, event, deadline_at)
+                with self._data_links.senders.waiting(Channel.EVENTS, (target.node,), event.to):
+                    await self._wait_and_send(target, event, deadline_at)
                 reached.add(target.node)
             except Unreachable as error:
                 self.unreachable += 1

@@ -13,6 +13,7 @@ policy `wait` keeps the credit of the batch, and so eventually blocks the link f
 """
 
 import asyncio
+import functools
 import inspect
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final, Protocol
@@ -104,6 +105,7 @@ class Events:
         gate: Passes the events of durable streams to their part.
         predecessor: Recognises the events for this node's former process.
         for_clients: Publishes the events that clients send.
+        flush_members: Waits until the members' earlier events for a pattern have arrived, within a timeout.
     """
 
     def __init__(
@@ -126,6 +128,7 @@ class Events:
         self._loop = loop
         self._announce = announce
         self._settings = settings.events
+        self._drain_timeout_s = settings.drain_timeout_s
         self.intercept = compose_dispatch(interceptors, _invoke) if interceptors else None
         self._local = LocalSubscriptions()
         self._trees = EventTrees(node, generation, plane, settings.events, loop, self._on_tree_event)
@@ -135,13 +138,23 @@ class Events:
         self.gate.on_change.append(self._interests.forget_routes)
         self._interests.is_stored = self.gate.captures
         self.publisher = Publisher(
-            node, plane.links, self._local, self._interests, self._trees, settings, loop, recorder, self.gate
+            node,
+            generation,
+            plane.links,
+            self._local,
+            self._interests,
+            self._trees,
+            settings,
+            loop,
+            recorder,
+            self.gate,
         )
         # Announcements that have not begun, by timeout. None is for changes that no caller awaits.
         self._announcements: dict[float | None, asyncio.Task[tuple[str, ...]]] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
         self._closed = False
         self.for_clients: ClientEvents | None = None
+        self.flush_members: Callable[[str, float], Awaitable[None]]
         self.on_acked_event: Handler | None = None  # handles the EVENTs that need an ACK
         # Returns the error that denies a node an action on a subject, or None. It checks this node's subscriptions, and
         # events from trees, whose publisher no other check sees.
@@ -328,6 +341,23 @@ class Events:
         """The number of subscriptions whose handlers have queued or running events."""
         return sum(isinstance(subscription, HandledSubscription) and subscription.busy for subscription in self._local)
 
+    def keep_for_clients(self) -> None:
+        """Keep the events that members send for this draining node's clients from its own plain subscriptions.
+
+        Those subscriptions would otherwise get some later events, and miss others in between.
+        """
+        for subscription in self._local:
+            if not (subscription.queue or subscription._is_for_client or subscription.closed):
+                subscription.deliver = functools.partial(self._deliver_unless_stamped, subscription.deliver)
+
+    def _deliver_unless_stamped(
+        self, deliver: Callable[[Delivery, Ticket], None], delivery: Delivery, ticket: Ticket
+    ) -> None:
+        if delivery.origin != self._node and MetaKey.STAMP in (delivery.envelope.meta or ()):
+            delivery.handled()
+        else:
+            deliver(delivery, ticket)
+
     async def drain(self) -> None:
         """Wait until all handlers are idle. Events that are queued for iterators are not awaited."""
         for subscription in self._local:
@@ -390,10 +420,13 @@ class Events:
             self._schedule_announcement(None)
 
     async def _withdraw(self, subscription: Subscription[Any]) -> None:
-        """Stop announcing a draining subscription, which still gets events, and wait for the members to confirm."""
+        """Stop announcing a draining subscription, and wait for the events that are still on their way to it."""
         if self._local.withdraw(subscription) and not self._closed:
             self._interests.own_changed()
             await self._announced(None)
+        if not self._closed:
+            timeout_s = self._drain_timeout_s if subscription._drains_patiently else self._settings.subscribe_timeout_s
+            await self.flush_members(subscription.pattern, self._within_deadline(timeout_s))
 
     def _targets_of_groups(self, local: SubjectSubscriptions, names: object) -> list[Subscription[Any]]:
         """Return the subscriptions that an envelope's list of groups selects: one member of each named group."""
@@ -410,11 +443,14 @@ class Events:
         """Announce the interests, and return the names of the members that have not confirmed in time."""
         if timeout_s is None:
             timeout_s = self._settings.subscribe_timeout_s
-        scope = scope_var.get()
-        if scope is not None and scope.deadline_at:
-            timeout_s = max(0.0, min(timeout_s, scope.deadline_at - self._loop.time()))
         # Shielded, because several callers may share the announcement.
-        return await asyncio.shield(self._schedule_announcement(timeout_s))
+        return await asyncio.shield(self._schedule_announcement(self._within_deadline(timeout_s)))
+
+    def _within_deadline(self, timeout_s: float) -> float:
+        scope = scope_var.get()
+        if scope is None or not scope.deadline_at:
+            return timeout_s
+        return max(0.0, min(timeout_s, scope.deadline_at - self._loop.time()))
 
     def _schedule_announcement(self, timeout_s: float | None) -> "asyncio.Task[tuple[str, ...]]":
         """Schedule one announcement for all changes of this loop iteration, because each sends the whole record."""

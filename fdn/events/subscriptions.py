@@ -18,10 +18,11 @@ The end of a task is noticed only by the next `mark_handled`, of any task.
 import asyncio
 import contextvars
 import functools
+import logging
 import sys
 import types
 import weakref
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
@@ -31,7 +32,7 @@ from fdn.events.queue import Delivery, Dropped, EventQueue, Gap, OverflowPolicy
 from fdn.handlers.worker_tasks import yield_to_loop
 from fdn.messages.conflation import LATEST, Series, series_of
 from fdn.messages.delivery_receipt import Receipt, attempt_of
-from fdn.messages.drop_log import EXPIRED
+from fdn.messages.drop_log import EXPIRED, describe_drop
 from fdn.messages.failure_log import FailureLog
 from fdn.messages.holdups import Holdup
 from fdn.messages.loop_ack_warning import report_new_loop
@@ -54,6 +55,8 @@ T = TypeVar("T")
 I_co = TypeVar("I_co", covariant=True)  # the item type of the iterator: `Event[T]`, or `Event[T] | Gap`
 _NO_HEADERS: Final[Mapping[str, str]] = types.MappingProxyType({})
 _CLUSTERS: Final = int(MetaKey.CLUSTERS)
+_STAMP: Final = int(MetaKey.STAMP)
+_discards_log = logging.getLogger("fdn.events.subscriptions")
 _TRACE, _TRACESTATE, _HEADERS = int(MetaKey.TRACE), int(MetaKey.TRACESTATE), int(MetaKey.HEADERS)
 _OVERRUN: Final = "the queue is full, and the event came along a tree or without credit; raise queue_max"
 _EVENTS_PER_PASS_MAX: Final = 256  # events read without waiting, before the reader yields to the event loop
@@ -159,6 +162,11 @@ class Subscription(Generic[I_co]):
     ) -> None:
         recorder = recorder or Recorder(loop)
         self._drops = recorder.drops
+        # A program that iterates decides itself when to stop, so its unread events are logged as information.
+        self._warns_of_discards = False
+        self._is_for_client = False
+        # An iterator's drain is short, because publishers may wait for its queue, and its reader for the drain.
+        self._drains_patiently = False
         self._warnings = recorder.warnings
         self._reported: object = None  # the receipt of the last event that a new `async for` found unhandled
         self._meters = recorder.tables["event.in"]
@@ -171,6 +179,7 @@ class Subscription(Generic[I_co]):
         self.unaware: tuple[str, ...] = ()
         self.failed = self.expired = self.superseded = 0
         self._recorder = recorder
+        self._stamp: object = None  # the stamp of the event that was read last, until a gateway takes it
         self._series: Series | None = None  # the series of the event that was read last, until `_take_series`
         self._queue = EventQueue(policy, events_max, bytes_max)
         self._queue.on_space = self._on_space
@@ -342,7 +351,7 @@ class Subscription(Generic[I_co]):
         """End the subscription, and notify the cluster. Repeated calls are harmless.
 
         This task's last event counts as handled, unless an exception is being handled. In a consumer group, the other
-        at-least-once events go to another member. Other queued events are dropped.
+        at-least-once events go to another member. Other queued events are dropped and counted.
         """
         if not self._closed:
             self.end()
@@ -351,7 +360,16 @@ class Subscription(Generic[I_co]):
             self.mark_handled()
         for reader in tuple(self._unhandled):
             self._unhandled.pop(reader).give_back()
+        self._discard(self._queue.items, "the subscription was closed")
         self._queue.clear()
+
+    def _discard(self, unread: Iterable[object], reason: str) -> None:
+        """Count events that no reader will get. An at-least-once event of a group goes to another member instead."""
+        count = sum(type(it) is Delivery and (it.receipt is None or not self.queue) for it in unread)
+        if self._warns_of_discards:
+            self._drops.report("event", self.pattern, reason, count)
+        elif count:
+            _discards_log.info("%s", describe_drop("event", self.pattern, reason, count))
 
     async def aclose(self) -> None:
         """Alias of `close`, for `contextlib.aclosing`."""
@@ -423,6 +441,7 @@ class Subscription(Generic[I_co]):
             return Event(envelope.to, payload, delivery.origin)
         if LATEST in envelope.meta:
             self._series = delivery.series
+        self._stamp = envelope.meta.get(_STAMP)
         trace_id, parent_id = unpack_trace(envelope.meta.get(_TRACE))
         # the trace meta is (trace id, span id, flags)
         flags = envelope.meta[_TRACE][2] & 0xFF if trace_id else 0

@@ -72,6 +72,7 @@ _REQUEST_STREAM = int(MetaKey.REQUEST_STREAM)
 _NO_TICKET = NoTicket()
 # MessagePack `true`: the payload of a ping whose reply must wait until the client's queued messages are sent
 _FLUSH_PING_BODY = Raw(b"\xc3")
+_WAITING_PING_BODY = Raw(b"\xa7waiting")  # the payload of a ping whose reply lists the client's queued messages
 _WITHDRAWN_S = 30.0  # for this long after a withdrawal, callers may not know of it
 _DEFAULT_MAILBOX_MAX = CallSettings().mailbox_max
 PING = "fdn.node.ping"  # the dispatcher itself replies to this target, on every channel
@@ -92,6 +93,8 @@ class ClientForwarder(Protocol):
     def forward_run(self, origin: Origin, run: Envelope) -> int: ...
 
     def reply_when_sent(self, origin: Origin, call_id: int) -> None: ...
+
+    def report_waiting(self, origin: Origin, call_id: int) -> None: ...
 
     def cancel(self, origin: Origin, call_id: int) -> None: ...
 
@@ -291,10 +294,13 @@ class Dispatcher(QueuedJobs):
                 self._call_inline(method, origin, envelope)
                 return
         if method is None and envelope.to == PING:
-            if origin.is_client and self.client_forwarder is not None and envelope.body == _FLUSH_PING_BODY:
-                self.client_forwarder.reply_when_sent(origin, envelope.id)
-                return
-            origin.reply(Envelope(_REPLY, "", envelope.id))
+            forwarder = self.client_forwarder if origin.is_client else None
+            if forwarder is not None and envelope.body == _FLUSH_PING_BODY:
+                forwarder.reply_when_sent(origin, envelope.id)
+            elif forwarder is not None and envelope.body == _WAITING_PING_BODY:
+                forwarder.report_waiting(origin, envelope.id)
+            else:
+                origin.reply(Envelope(_REPLY, "", envelope.id))
         elif origin.is_client and self.client_forwarder is not None:
             self.client_forwarder.forward(origin, envelope, ticket)
         elif method is None or not self._accepting:

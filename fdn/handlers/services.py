@@ -252,6 +252,7 @@ class Service:
         self.is_tunable = is_tunable and not threads
         self.retries = valid_retries(retries, target)
         self.version = version
+        self.is_draining = False  # whether callers must choose other instances, while this one finishes its backlog
         self.unhealthy_reason = ""  # if not empty, the reason why callers should prefer another instance
         self.capabilities = tuple(sorted(capabilities))
         self.concurrency = concurrency
@@ -323,7 +324,13 @@ class Service:
             if method.idempotent
         )
         return Offer(
-            self.name, self._names, self.version, self.capabilities, note=self.unhealthy_reason, idempotent=marked
+            self.name,
+            self._names,
+            self.version,
+            self.capabilities,
+            note=self.unhealthy_reason,
+            idempotent=marked,
+            ready=not self.is_draining,
         )
 
     def close(self) -> None:

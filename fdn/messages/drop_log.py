@@ -7,7 +7,7 @@ module imports nothing heavy, and has no timer of its own, so clients use it too
 from collections.abc import Callable
 from typing import Final
 
-__all__ = ("EXPIRED", "DropLog")
+__all__ = ("EXPIRED", "DropLog", "describe_drop")
 
 EXPIRED: Final = "the sender's fdn.deadline has passed"
 _INTERVAL_S: Final = 10.0
@@ -46,7 +46,7 @@ class DropLog:
         self.count += count
         if not self._unlogged:
             self._flush_after(_INTERVAL_S)
-        key = kind, repr(target[:_CHARACTERS_MAX])
+        key = kind, _quoted(target)
         if key not in self._unlogged and len(self._unlogged) >= _TARGETS_MAX:
             key = kind, _OTHER_TARGETS
         if key in self._unlogged:
@@ -63,4 +63,17 @@ class DropLog:
                 self._log(kind, target, count, reason)
 
     def _log(self, kind: str, target: str, count: int, reason: str) -> None:
-        self._write(f"dropped {count} {kind}(s) for {target}: {reason[: 2 * _CHARACTERS_MAX]}")
+        self._write(_line(kind, target, count, reason))
+
+
+def describe_drop(kind: str, target: str, reason: str, count: int) -> str:
+    """Return the line for messages that a program has chosen to leave unread, and that deserve no warning."""
+    return _line(kind, _quoted(target), count, reason)
+
+
+def _quoted(target: str) -> str:
+    return repr(target[:_CHARACTERS_MAX])
+
+
+def _line(kind: str, target: str, count: int, reason: str) -> str:
+    return f"dropped {count} {kind}(s) for {target}: {reason[: 2 * _CHARACTERS_MAX]}"

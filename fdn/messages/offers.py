@@ -88,10 +88,12 @@ class Interest(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         pattern: Subject, or pattern with `*` and `>`.
         queue: The queue group, one member of which gets each event; empty for a subscriber that gets all.
+        moving: Whether a client subscribes, and still has to move from this draining node to another one.
     """
 
     pattern: str
     queue: str = ""
+    moving: bool = False
 
 
 class Offers(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -102,11 +104,13 @@ class Offers(msgspec.Struct, frozen=True, omit_defaults=True):
         interests: The node's subscriptions.
         aside: The services that must not be called: external ones, and those that are not ready. They have a field of
             their own because versions before the registry call everything in `services`.
+        moving: The names of the services whose clients still have to move from this draining node to another one.
     """
 
     services: tuple[Offer, ...] = ()
     interests: tuple[Interest, ...] = ()
     aside: tuple[Offer, ...] = ()
+    moving: tuple[str, ...] = ()
 
 
 class _Sections(msgspec.Struct):

@@ -33,6 +33,7 @@ class RecordAnnouncer:
         compose_one: Returns the offer of one service, or None if the service has ended.
         interests: Returns the events that this node subscribes to.
         of_clients: Returns the names that this node's clients serve, and the events that they subscribe to.
+        moving: Returns those of the clients that have yet to move from this node, while it drains.
         send: Passes `encoded` to the members and to this node's own directory.
         apply_here: Passes one changed offer to this node's own directory.
 
@@ -48,6 +49,7 @@ class RecordAnnouncer:
         compose_one: Callable[[str], Offer | None],
         interests: Callable[[], tuple[Interest, ...]],
         of_clients: Callable[[], tuple[Collection[str], Collection[Interest]]],
+        moving: Callable[[], tuple[Collection[str], Collection[Interest]]],
         send: Callable[[], None],
         apply_here: Callable[[str, Offer | None], None],
     ) -> None:
@@ -55,6 +57,7 @@ class RecordAnnouncer:
         self._compose_one = compose_one
         self._interests = interests
         self._of_clients = of_clients
+        self._moving = moving
         self._send = send
         self._apply_locally = apply_here
         self._published = Offers()
@@ -120,6 +123,16 @@ class RecordAnnouncer:
         if not self.is_offering:
             wanted = self._of_clients()[1] if self.offers_clients else ()
             interests = tuple(it for it in interests if it in wanted)
+        names, patterns = self._moving()
+        if names or patterns:
+            marked = Offers(
+                services=offers.services,
+                interests=tuple(Interest(it.pattern, it.queue, moving=it in patterns) for it in interests),
+                aside=offers.aside,
+                moving=tuple(it.name for it in offers.services if it.name in names),
+            )
+            if len(encoded := encode_offers(marked)) <= OFFERS_BYTES_MAX:  # the members must learn of the drain
+                return encoded
         return encode_offers(msgspec.structs.replace(offers, interests=interests))
 
     def _cancel_batch(self) -> None:

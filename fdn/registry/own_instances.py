@@ -146,7 +146,10 @@ class OwnInstances:
             note="the healer has taken it out of service"
             if condition.is_ejected
             else offer.note or condition.check_status.note,
-            ready=condition.check_status.is_ready and not condition.is_held and not condition.is_ejected,
+            ready=offer.ready
+            and condition.check_status.is_ready
+            and not condition.is_held
+            and not condition.is_ejected,
             load=condition.load.published,
         )
 

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from fdn.errors import BadRequest, Error, NotFound, Unreachable
-from fdn.messages.offers import Offer, decode_offer, decode_offers, sections, split_offers
+from fdn.messages.offers import Offer, Offers, decode_offer, decode_offers, sections, split_offers
 from fdn.messages.route_directory import BalancingPolicy, Route
 from fdn.registry.index import Change, InstanceIndex
 from fdn.registry.instance import Instance, instance_of, targets_of, unavailable_reason
@@ -64,6 +64,8 @@ class RegistryDirectory:
         self._changes = 0
         # (node id, service) of this node's ready services, while it drains
         self._last_resorts: set[tuple[str, str]] = set()
+        # by draining node, the services of its clients, which take calls until they are offered elsewhere
+        self._moving: dict[str, set[str]] = {}
         self._unpublished: dict[str, dict[str, Offer | None]] = {}  # by node id and service: see `put_unpublished`
 
     def on_view(self, view: View) -> list[Change]:
@@ -74,12 +76,13 @@ class RegistryDirectory:
             if (member := view.members.get(node)) is None:
                 if node in former.members:  # otherwise it is this node, whose offers are known before its first view
                     self._known.pop(node, None)
+                    self._moving.pop(node, None)
                     self._forget_routes_to(former.members[node])
                     changes += self.index.put(node, ())
                 continue
             before, encoded, former_encoded = former.members.get(node), view.offers.get(node), former.offers.get(node)
-            if member.me and member.state is NodeState.DRAINING and encoded:
-                self._last_resorts = {(node, offer.name) for offer in decode_offers(encoded).services}
+            if member.state is NodeState.DRAINING or node in self._moving:
+                self._note_drain(member, encoded)
             is_same_status = before is not None and _member_status(before) == _member_status(member)
             # Re-index the member only if its status or the services section of its record has changed.
             if not is_same_status or (encoded and sections(encoded)[0]) != (
@@ -88,6 +91,17 @@ class RegistryDirectory:
                 self._forget_routes_to(member)
                 changes += self.index.put(node, self._instances(member, encoded, is_same_status))
         return self._propagate(changes)
+
+    def _note_drain(self, member: Member, encoded: bytes | None) -> None:
+        """Note which services of a draining member are a last resort."""
+        offers = decode_offers(encoded) if encoded and member.state is NodeState.DRAINING else Offers()
+        if member.me:
+            self._last_resorts = {(member.node, offer.name) for offer in offers.services}
+        moving = set(offers.moving)
+        if moving != self._moving.pop(member.node, set()):
+            self.forget_routes()
+        if moving:
+            self._moving[member.node] = moving
 
     def put_unpublished(self, node: str, service: str, offer: Offer | None) -> list[Change]:
         """Apply a change of this node's own that its record does not have yet. None removes the service."""
@@ -165,12 +179,16 @@ class RegistryDirectory:
         return route
 
     def is_last_resort(self, instance: Instance) -> bool:
-        """Return whether an instance is this node's own, and would be ready if the node did not drain."""
-        return (instance.node, instance.service) in self._last_resorts
+        """Return whether an instance on a draining node takes calls: this node's own, or that of a moving client."""
+        return (instance.node, instance.service) in self._last_resorts or self._is_moving(instance)
+
+    def _is_moving(self, instance: Instance) -> bool:
+        return instance.service in self._moving.get(instance.node, ())
 
     def check_ready(self, target: str) -> None:
         """Raise if only this draining node's last resort could serve a target; see `Directory`."""
-        if self._last_resorts and (offered := self.index.serving(target)) and not _best(offered):
+        offered = self.index.serving(target) if self._last_resorts else ()
+        if offered and not _best(offered) and not any(map(self._is_moving, offered)):
             raise self._none_ready(target)
 
     def forget_routes(self) -> None:
@@ -218,7 +236,7 @@ class RegistryDirectory:
                 del self.routes[target]
 
     def _choose(self, instances: tuple[Instance, ...], match: "Match | None" = None) -> list[str]:
-        """Return the node ids of the best ready instances, or else of this draining node's last resorts."""
+        """Return the node ids of the best ready instances, or else of the last resorts."""
         return _best(instances, match) or [it.node for it in instances if self.is_last_resort(it)]
 
     def _make(self, target: str, nodes: list[str]) -> Route:

@@ -138,7 +138,7 @@ class Client(CoordinationDriver["ClientClaim"], BlockingClientVerbs):
         self._run_steps(self._operations.connect())
 
     def close(self) -> None:
-        """Send the queued messages, and disconnect. Repeated calls are harmless. A later request reconnects."""
+        """Blocking form of `fdn.Client.close`: wait until the node has all casts and events, and disconnect."""
         if self._pid != os.getpid():
             return
         if self._direct is not None:
@@ -148,7 +148,7 @@ class Client(CoordinationDriver["ClientClaim"], BlockingClientVerbs):
         try:
             for subscription in list(self._durable_subscriptions):
                 subscription._abort()
-            self._run_steps(self._operations.drain())
+            self._run_steps(self._stops.say_goodbye())
         finally:  # also when `close` is interrupted
             with self._lock:
                 io_thread = self._shut_down()
@@ -510,12 +510,18 @@ def _close_after_threads() -> None:
 
 @atexit.register
 def _close_at_exit() -> None:
-    """Close the clients that are still open when the program exits, without waiting for their pending work."""
+    """Close the clients that are still open when the program exits. Ctrl-C ends the wait for their nodes."""
+    waits = True
     for client in list(_open):
-        if client._pid == os.getpid() and client._lock.acquire(timeout=_EXIT_S):
-            try:
-                client._sockets.push()
-                client._shut_down()
-                client._sockets.close()
-            finally:
-                client._lock.release()
+        if client._pid != os.getpid() or not client._lock.acquire(timeout=_EXIT_S):
+            continue
+        client._lock.release()
+        try:
+            if waits and not client._in_memory:  # a node in memory may have ended with its loop
+                client._run_steps(client._stops.say_goodbye())
+        except KeyboardInterrupt:
+            waits = False
+        with client._lock:
+            client._sockets.push()
+            client._shut_down()
+            client._sockets.close()

@@ -20,7 +20,7 @@ __all__ = ("ClientService", "ClientStream", "ClientSubscription")
 
 
 class ClientService(streams.BaseService):
-    """A service of a client. It serves until `withdraw`.
+    """A service of a client. It serves until `drain` or `withdraw`.
 
     Attributes:
         name: The name that callers use.
@@ -38,6 +38,13 @@ class ClientService(streams.BaseService):
         Running handlers go on, but their callers get `Unreachable`. The running tasks of a worker finish as usual.
         """
         self._client._run_now(self._client._core.withdraw, self._service)
+
+    def drain(self) -> None:
+        """End the service without losing a cast or failing a call. Return when its handlers have finished.
+
+        Callers choose other instances at once. In the service's own handler, this method does not wait.
+        """
+        run_at_once(lambda: self._client._drain_service(self._service))
 
     def close(self) -> None:
         """Alias of `withdraw`, for `contextlib.closing`."""

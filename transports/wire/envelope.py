@@ -73,6 +73,7 @@ class MetaKey(enum.IntEnum):
     MATCH = 28
     EXPIRES_MS = 29
     LATEST = 30
+    STAMP = 31
 
 
 class Envelope(msgspec.Struct, array_like=True, gc=False):

@@ -15,7 +15,7 @@ itself need no stream: see `LocalDelivery`.
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from fdn._dataclass import dataclass
@@ -56,6 +56,7 @@ from fdn.messages.route_directory import Directory
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.data.send_options import node_of_key
+from fdn.runtime.data.unsent import Unsent
 from fdn.runtime.diagnostics.facts import Fact
 from fdn.runtime.links.sessions import Session
 from fdn.runtime.loops.loop_sleep import sleep_on
@@ -125,6 +126,7 @@ class AckedDelivery:
         self._directory = directory
         self._allowances = allowances
         self._events = events
+        self._senders = links.senders
         self._loop = loop
         self._receivers_max = bounds.receivers_max
         self._timeout_s = settings.calls.timeout_s
@@ -217,6 +219,8 @@ class AckedDelivery:
         # The destination and the queue group of each copy. The group is empty for plain subscribers.
         copies: list[tuple[Destination, str]] = []
         route = self._events.publisher.route(subject)  # look up again: the subscribers may have changed during the wait
+        if route.is_stamped:
+            message.meta |= self._events.publisher.new_stamp()
         # A plain subscriber is one outside any queue group.
         plain_here = self._node in route.nodes
         copies += (((node, _EVENTS), "") for node in route.nodes if node != self._node)
@@ -239,8 +243,10 @@ class AckedDelivery:
                 copies.append(((node, _EVENTS), group.name))
         # Wait for each node whose full subscription has limited this sender.
         if (allowances := self._events.publisher.allowances).by_node:
-            for node in dict.fromkeys(destination[0] for destination, _ in copies):
-                await allowances.spend(node, subject, ends_at, refuses=guarantees.refuse)
+            nodes = dict.fromkeys(destination[0] for destination, _ in copies)
+            with self._senders.waiting(Channel.EVENTS, (*nodes, self._node), subject):
+                for node in nodes:
+                    await allowances.spend(node, subject, ends_at, refuses=guarantees.refuse)
         self._submit(message, copies, guarantees.label)
         # for the statistics of saved sends
         self._events.publisher.savings.on_other_event(len(copies))
@@ -291,7 +297,8 @@ class AckedDelivery:
         if self._allowances.by_node:
             if not guarantees.key:
                 node = self._allowances.choose(route, node, ())
-            await self._allowances.spend(node, route.to, ends_at, refuses=guarantees.refuse)
+            with self._senders.waiting(Channel.DATA, (node,), route.to):
+                await self._allowances.spend(node, route.to, ends_at, refuses=guarantees.refuse)
         if node == self._node:
             if await self._cast_locally(message, target, guarantees, ends_at):
                 return
@@ -385,6 +392,12 @@ class AckedDelivery:
     def unacked(self) -> int:
         """The number of copies that wait for their acknowledgement."""
         return self._sender.unacked
+
+    def unsent(self) -> Iterator[Unsent]:
+        """Yield the copies that wait for their acknowledgement, for `fdn.calls.send_barrier`."""
+        for copy in self._sender.open_copies():
+            node, channel = copy.destination
+            yield Unsent(copy, Channel(channel), (node,), copy.message.to)
 
     async def drain(self) -> None:
         """Wait until no copy is unacknowledged. The caller must apply a timeout."""

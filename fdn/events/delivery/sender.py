@@ -431,6 +431,10 @@ class Sender:
         """The number of copies that wait for their acknowledgement."""
         return self._unacked
 
+    def open_copies(self) -> list[MessageCopy]:
+        """Return the unacknowledged copies."""
+        return [copy for outbound in self._streams.values() for copy in outbound.open.values()]
+
     def unacked_by(self, message: Message | None = None) -> dict[str, int]:
         """Return the number of unacknowledged copies by node id, for one message or for all."""
         counts: collections.Counter[str] = collections.Counter()

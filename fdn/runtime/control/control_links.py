@@ -442,13 +442,13 @@ class ControlLinks:
         if link is not None and link.connection is not None:
             link.connection.when_idle(callback)
 
-    def send_clients(self, envelope: Envelope, only: str = "") -> None:
-        """Send to every connected client, or to the client `only`.
+    def send_clients(self, envelope: Envelope, only: str = "", feature: str = "") -> None:
+        """Send to every connected client, to the client `only`, or to the clients with `feature`.
 
         At a full queue, the envelope is dropped and counted.
         """
         for session in self._sessions.open_sessions():
-            if session.is_client and only in ("", session.peer):
+            if session.is_client and only in ("", session.peer) and feature in ("", *session.hello.features):
                 session.reply(envelope)
 
     def probe_clients(self, clients: Collection[str], probe: Envelope) -> set[str]:

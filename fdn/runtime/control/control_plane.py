@@ -33,7 +33,7 @@ from fdn.runtime.diagnostics import facts
 from fdn.runtime.diagnostics.stall_watch import LoopStall
 from fdn.runtime.links.greeter import Greeter
 from fdn.runtime.links.link import Link
-from fdn.runtime.links.sessions import Session
+from fdn.runtime.links.sessions import HANDOVER, Session
 from fdn.runtime.loops.core_pump import CorePump, DrivenCore
 from fdn.runtime.membership.advisor_driver import AdvisorDriver
 from fdn.runtime.membership.batch_admission import RECORDS, SWIM, BatchAdmission
@@ -64,7 +64,7 @@ from fdn.topologies.swim.messages import Gossip, PushPull
 from fdn.transports.channel import Channel
 from fdn.transports.transport import ConnectionEvent, EventKind, Transport
 from fdn.transports.wire.envelope import Envelope, Kind
-from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode
+from fdn.transports.wire.handshake import Hello, Identity, Refused, RefusedCode, Role
 
 __all__ = ("ControlPlane", "features")
 
@@ -82,11 +82,12 @@ _LINK_REPORT_DELAY_S = 0.5
 _FIRST_NEIGHBOUR_S = 60.0  # the first view of a huge cluster waits this long for a link to a neighbour
 _READ_S_MAX = 0.1  # after a stall of this loop: time to read pending replies, before any peer is suspected
 _encode = msgspec.msgpack.Encoder().encode
+_STOPPING = Envelope(Kind.CORE, "fdn.draining", body=msgspec.Raw(msgspec.msgpack.encode({"stopping": True})))
 
 
 def features(settings: Settings) -> tuple[str, ...]:
     """Return the optional protocol features that this plane announces in HELLO and WELCOME."""
-    always = (BULK_FEATURE, OVERLAY_FEATURE, DIRECT_FEATURE)
+    always = (BULK_FEATURE, OVERLAY_FEATURE, DIRECT_FEATURE, HANDOVER)
     return (*always, RELAY_FEATURE) if settings.relay.enabled else always
 
 
@@ -199,6 +200,7 @@ class ControlPlane:
         self._load_due_at = self._views_wait_until = loop.time()
         # `_has_linked_neighbour`: a link leads to a neighbour. `_was_overloaded`: the result of the last load check.
         # `_is_link_report_due`: `_report_links_soon` has scheduled a report.
+        self._refuses_clients = False
         self._closed = self._has_linked_neighbour = self._is_newcomer = self._was_overloaded = (
             self._is_link_report_due
         ) = False
@@ -329,6 +331,11 @@ class ControlPlane:
         """Notify all clients, or the client `only`, that this node will stop. Wire specification: section 5."""
         self.links.send_clients(Envelope(Kind.CORE, "fdn.draining"), only)
 
+    def notify_clients_of_stop(self) -> None:
+        """Send away the clients with `handover`, and refuse further ones. Wire specification: section 6.4."""
+        self._refuses_clients = True
+        self.links.send_clients(_STOPPING, feature=HANDOVER)
+
     def leave(self, reason: str) -> None:
         """Announce to the cluster that this node leaves.
 
@@ -456,7 +463,9 @@ class ControlPlane:
         """
         if self._swim is None or self._closed:
             return Refused(RefusedCode.LEAVING, f"node {self._identity.name!r} is not ready", retry=True)
-        if self._swim.me.status is swim.Status.LEFT:
+        if self._swim.me.status is swim.Status.LEFT or (
+            self._refuses_clients and hello.role is Role.CLIENT and HANDOVER in hello.features
+        ):
             return Refused(RefusedCode.LEAVING, f"node {self._identity.name!r} is leaving", retry=True)
         them = hello.identity
         if refused := self.duplicates.refusal_for(hello, self._claims.get(NodeId(them.node))):

@@ -18,6 +18,7 @@ from fdn.errors import Error, Unreachable
 from fdn.runtime.data.data_routes import DataRoutes, Relays
 from fdn.runtime.data.lanes import Lanes
 from fdn.runtime.data.relaying import Relaying
+from fdn.runtime.data.unsent import WaitingSenders
 from fdn.runtime.diagnostics.facts import Fact, HandshakeRefused, LinkDown, LinkUp
 from fdn.runtime.links.greeter import Greeter
 from fdn.runtime.links.link import JOIN_STORM_TIMEOUT_FACTOR, Link, LinkOwner, LinkState
@@ -65,6 +66,7 @@ class DataLinks:
         view: The newest view of the cluster. `DataPlane` sets it.
         closed: Whether the node is stopping, so that no new link is made.
         relaying: Carries this node's relayed connections, and forwards those of other members.
+        senders: The messages whose senders wait for a link, an allowance or capacity.
         strays: The number of unexpected envelopes that came back on our links.
         on_close: Callbacks that `close` calls first.
         on_dropped: Called with the arguments of `DropLog.report` for lost casts and events.
@@ -120,6 +122,7 @@ class DataLinks:
         self.on_close: list[Callable[[], None]] = []
         self.view = EMPTY_VIEW
         self.closed = False
+        self.senders = WaitingSenders()
         self.strays = 0
         self.on_relayed_batch = on_relayed_batch
         self.on_dropped: Callable[[str, str, str, int], None] = lambda kind, target, reason, count: None

@@ -321,6 +321,10 @@ class DataPlane:
         """End the session of a client that cannot be reached."""
         self._sessions.give_up(session, reason)
 
+    def connected_members(self) -> set[str]:
+        """Return the ids of the members that have a connection to this node."""
+        return {session.peer for session in self._sessions.open_sessions() if not session.is_client}
+
     def recheck_keys(self) -> None:
         """End the sessions and links whose key is not authorised any more. Call it when the keys change."""
         self._sessions.recheck_keys()

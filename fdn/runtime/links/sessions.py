@@ -33,8 +33,9 @@ from fdn.transports.transport import DRAINS, Batch, Listener
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Bye, Hello, Identity, Refused, RefusedCode, Role, Welcome
 
-__all__ = ("Session", "Sessions", "SessionsStats")
+__all__ = ("HANDOVER", "Session", "Sessions", "SessionsStats")
 
+HANDOVER = "handover"  # the feature with which a client leaves a draining node without a gap
 _log = logging.getLogger("fdn.runtime.sessions")
 _hello_decoder = msgspec.msgpack.Decoder(Hello)
 _encode = msgspec.msgpack.Encoder().encode
@@ -66,6 +67,8 @@ class Session:
         replaces: The older sessions that end with the first message on this one.
         has_sent_bye: Whether the peer has ended the session on purpose.
         has_moved: Whether the peer is a client that has switched to another node.
+        has_handover: Whether the peer is a client with the feature `handover`.
+        is_leaving: Whether such a client has sent its last new message on this connection.
         transit: The estimated queueing delay of the peer's messages.
         grant: The credit window: how much the peer may send, and how much we have consumed.
         overdraft: The bytes still queued of the messages that the peer has sent without credit.
@@ -78,10 +81,12 @@ class Session:
     __slots__ = (
         "channel",
         "grant",
+        "has_handover",
         "has_moved",
         "has_sent_bye",
         "hello",
         "is_client",
+        "is_leaving",
         "is_replaceable",
         "key",
         "lane",
@@ -109,6 +114,8 @@ class Session:
         self.replaces: tuple[Session, ...] = ()
         self.transit = QueueingDelay()
         self.is_client = hello.role is Role.CLIENT
+        self.has_handover = self.is_client and HANDOVER in hello.features
+        self.is_leaving = False
         self.key = batch.key
         self.owner: bytes | str = self.key or self.peer
         self.grant = grant

@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import logging
 import queue
 import re
 import signal
@@ -216,3 +217,33 @@ def test_a_second_signal_ends_a_stopping_bridge_at_once(client, context):
             pusher.disable_monitor()
         bridge.send_signal(signal.SIGINT)
         assert bridge.wait(PATIENCE_S) == -signal.SIGINT
+
+
+def test_a_stop_gives_a_rep_its_waiting_casts(link, logged, client):
+    bridge = link("rep serve=winding concurrency=1", grace_s=PATIENCE_S)
+    replier = bridge.program()
+    logged("offers winding")
+    for cast in (casts := numbered(200)):
+        client.cast("winding", cast)
+    client.ping()
+    bridge.begin_stop()
+    eventually("the bridge stops", lambda: bridge.socket.is_stopping, PATIENCE_S)
+    arrived = []
+    for _ in casts:
+        arrived.append(replier.recv())
+        replier.send(b"done")
+    assert arrived == casts
+    assert bridge.counts() == {"received": 200, "sent": 200}
+
+
+def test_a_stop_logs_the_backlog_of_a_stalled_pull_once(link, logged, client, caplog):
+    caplog.set_level(logging.INFO, "fdn")
+    bridge = link("pull subscribe=stalled queue=q limit=2", grace_s=0.5)
+    bridge.program(rcvhwm=1, rcvbuf=4096)
+    logged("has joined")
+    for event in numbered(100, 200_000):
+        client.publish("stalled", event)
+    client.flush()
+    counts = bridge.counts()
+    assert counts["dropped"] > 0
+    assert sum(map(int, re.findall(r"dropped (\d+) \w+\(s\) for", caplog.text))) == counts["dropped"]

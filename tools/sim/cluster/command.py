@@ -34,7 +34,7 @@ __all__ = ("DEFAULT_KINDS", "SUMMARY", "main", "summarize")
 
 SUMMARY: Final = "real nodes with drawn features, shapes and faults, judged by the manual"
 _ALL_KINDS: Final = (*KINDS, *SHAPE_KINDS, RESTORE, ORDERLY)
-DEFAULT_KINDS: Final = (*KINDS, *SHAPE_KINDS, RESTORE)
+DEFAULT_KINDS: Final = (*KINDS, *SHAPE_KINDS, RESTORE, ORDERLY)
 _SHRINK_RUNS_MAX: Final = 25
 _LINES_SHOWN: Final = 30
 _RARE_FROM_SEEDS: Final = 500  # a shorter run may miss a rare state by chance

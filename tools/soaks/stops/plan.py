@@ -45,7 +45,7 @@ _STORED: Final = ("durable", "watch", "lock", "task")
 _LONG_CALL_MS: Final = 3000
 _BACKLOG_MS: Final = 2000  # for which the handler pauses in a whole backlog
 _LARGE: Final = 25_000_000
-_UNCHUNKED_LARGE: Final = 12_000_000  # bridges and the other libraries take bodies of at most 16 MiB
+_BRIDGED_LARGE: Final = 12_000_000  # a bridge's body has at most 16 MiB
 _SLOW_LARGE: Final = 3_000_000  # the whole path must carry it within a node's time for a drain
 
 
@@ -135,7 +135,7 @@ class _Row(NamedTuple):
 # The first seeds together have every value of every choice. Later seeds draw their rows.
 _FIRST_ROWS: Final = (
     _Row(SENDER, "with", "sync_client", "node", backlog="cast"),
-    _Row(SENDER, "exit", "sync_client", "client", large="event", is_slow=True),
+    _Row(SENDER, "exit", "sync_client", "client", large="event"),
     _Row(RECEIVER, "with", "node", "client", backlog="cast"),
     _Row("node", "sigterm", "node", "client", backlog="group"),
     _Row("every_node", "sigterm", "client", "sync_client"),
@@ -259,9 +259,7 @@ def _last_flows(row: _Row, rng: random.Random) -> list[Flow]:
             )
         )
     if row.large:
-        size = _LARGE if row.sender in _PYTHON and row.receiver in _PYTHON else _UNCHUNKED_LARGE
-        # An exiting client has no time limit while its node makes progress. Its chunks then still wait in the socket.
-        if row.is_slow and (row.who != SENDER or row.how != "exit" or row.sender in MEMBERS):
-            size = _SLOW_LARGE
-        flows.append(Flow(verb=row.large, role="large", delivery=_delivery(row.large, row), size=size, count=1))
+        count = 3 if row.how == "exit" and not row.is_slow else 1  # some chunks must still wait in the socket
+        size = _SLOW_LARGE if row.is_slow else _BRIDGED_LARGE if PLAIN in (row.sender, row.receiver) else _LARGE
+        flows.append(Flow(verb=row.large, role="large", delivery=_delivery(row.large, row), size=size, count=count))
     return flows

@@ -286,9 +286,8 @@ class _Stage:
                 lambda: all((SENDER, f"done {flow.name}") in marks for flow in plan.flows), _STALL_S, plan.flows
             )
         flows = [flow for flow in plan.flows if not _is_lock(flow)]
-        # Stored work may wait for an election, and a large message shows no progress on its way.
-        slow = [flow for flow in flows if flow.verb in ("durable", "task") or flow.role == "large"]
-        self._watch(lambda: not any(map(self._lacks, slow)), _STALL_S, flows)
+        stall_s = _STALL_S if any(flow.verb in ("durable", "task") and self._lacks(flow) for flow in flows) else _LATE_S
+        self._watch(lambda: not any(self._lacks(it) for it in flows if it.verb in ("durable", "task")), stall_s, flows)
         self._watch(lambda: not any(map(self._lacks, flows)), _LATE_S, flows)
         self._stop([SENDER], "close")
         self._stop(map(bridge_of, (SENDER, RECEIVER, REPLACEMENT)), "sigterm")

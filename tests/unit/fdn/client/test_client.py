@@ -338,7 +338,7 @@ def test_closing_that_is_cancelled_closes_all_the_same(node: FakeNode):
     async def main() -> None:
         client = fdn.Client(node.endpoint)
         await client.connect()
-        client._operations.drain = endless  # type: ignore[assignment,method-assign]
+        client._operations.close_hooks[0] = endless
         closing = asyncio.create_task(client.close())
         await asyncio.sleep(0)
         closing.cancel()

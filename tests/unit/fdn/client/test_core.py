@@ -2,10 +2,11 @@
 
 from typing import Any
 
+import msgpack
 import pytest
 
 import fdn
-from fdn.client.codec import Kind, Meta, ReceivedEnvelope, encode
+from fdn.client.codec import Kind, Meta, ReceivedEnvelope, decode, encode
 from fdn.client.connection import CloseSocket, LogNotice, OpenSocket
 from fdn.client.core import CancelJob, StartJob
 from fdn.client.inbox import Inbox
@@ -195,9 +196,9 @@ def test_subscriptions_and_services_are_made_again(world: World):
 def test_events_that_may_be_lost_are_remembered(world: World):
     world.core.publish("a", NIL)
     world.sent("events")
-    assert world.core.events_unconfirmed == 1
+    assert world.links["events"].send_queue.unconfirmed == 1
     world.lose("events")
-    assert (world.core.events_unconfirmed, world.core.lost_events) == (0, True)
+    assert (world.links["events"].send_queue.unconfirmed, world.core.lost_events) == (0, True)
 
 
 def test_events_that_were_not_sent_are_not_lost(world: World):
@@ -442,24 +443,46 @@ def test_closing_fails_what_waits_and_can_be_used_again(world: World):
 
 
 def drains(world: World) -> None:
+    """The node announces its drain, and answers the client's request for the members."""
     world.hear("coordination", (Kind.CORE, "fdn.draining", 0, 0, None, None))
+    *_, request = world.sent("coordination")
+    world.hear("coordination", (Kind.REPLY, "", request.id, 0, None, []))
+    world.core.tick(world.now)
 
 
-def test_a_client_leaves_a_draining_node_once_it_has_its_replies(world: World):
+def serve_as_former(world: World, *envelopes: Any) -> list[ReceivedEnvelope]:
+    """The former node sends these on `data`, and answers pings. Return what else it gets."""
+    [former] = world.core.formers
+    got = []
+    if envelopes:
+        former.connection.on_frame("data", b"\x01" + msgpack.packb(envelopes), world.now)
+    for _ in range(3):
+        world.core.tick(world.now)
+        for link in former.links:
+            for each in (
+                each for frame in iter(lambda link=link: link.next_frame(world.now), None) for each in decode(frame)
+            ):
+                if each.to == "fdn.node.ping":
+                    reply = [(Kind.REPLY, "", each.id, 0, None, None)]
+                    former.connection.on_frame(link.name, b"\x01" + msgpack.packb(reply), world.now)
+                else:
+                    got.append(each)
+    return got
+
+
+def test_a_client_dials_the_next_node_at_once_and_leaves_the_former_one_with_its_replies(world: World):
     first = pending(world)
     world.sent("data")
     drains(world)
+    assert world.dialled() == [("coordination", "tcp://n2:1")]
     later = pending(world)
-    assert world.sent("data") == [], "nothing new begins there"
+    assert serve_as_former(world) == [], "nothing new begins there"
     assert not world.hung()
-    world.hear("data", (Kind.REPLY, "", first.number, 0, None, 1))
+    serve_as_former(world, (Kind.REPLY, "", first.number, 0, None, 1))
     assert first.result() == 1
-    world.core.tick(world.now)
-    effects = world.effects()
-    farewells = [effect for effect in effects if isinstance(effect, CloseSocket)]
-    assert {effect.channel for effect in farewells} == {"coordination", "data", "events"}
+    farewells = world.effects(CloseSocket)
+    assert {effect.channel.split()[-1] for effect in farewells} == {"coordination", "data", "events"}
     assert all(effect.bye_frame for effect in farewells), "it says goodbye"
-    assert [effect.endpoint for effect in effects if isinstance(effect, OpenSocket)] == ["tcp://n2:1"]
     assert not later.over, "it waits for the next node"
 
 
@@ -468,18 +491,8 @@ def test_a_client_finishes_a_release_but_no_long_poll_at_a_node_that_drains(worl
     world.core.call(Pending(target, "coordination", world.core.new_number(), world.now + 5), encode(None))
     world.sent("coordination")
     drains(world)
-    world.core.tick(world.now)
+    serve_as_former(world)
     assert bool(world.hung()) != stays
-
-
-def test_a_slow_call_to_a_draining_node_delays_new_work_only_briefly(world: World):
-    pending(world)
-    world.sent("data")
-    drains(world)
-    later = pending(world)
-    world.pass_time(1.1)
-    assert [each.id for each in world.sent("data")] == [later.number]
-    assert not world.hung()
 
 
 def test_a_client_that_serves_finishes_its_jobs_before_it_leaves(world: World):
@@ -487,11 +500,11 @@ def test_a_client_that_serves_finishes_its_jobs_before_it_leaves(world: World):
     world.hear("data", (Kind.CALL, "x", 7, 0, None, None))
     [job] = jobs(world)
     drains(world)
+    serve_as_former(world)
     assert not world.hung()
     world.core.reply(job, 5, world.now)
-    world.core.tick(world.now)
-    world.sent("data")
-    assert "data" in world.hung()
+    assert [(each.kind, each.id) for each in serve_as_former(world)] == [(Kind.REPLY, 7)]
+    assert len(world.hung()) == 3
 
 
 def test_a_client_without_another_address_stays():

@@ -35,7 +35,7 @@ def test_unread_events_are_bounded_and_drops_are_counted_with_the_oldest():
 def test_a_lost_connection_is_reported_with_the_next_event():
     box = inbox()
     box.put(event(1))
-    box.on_lost()
+    box.on_left()
     assert not box.confirmed
     box.on_confirmed([])
     box.put(event(2, missed=4))
@@ -45,7 +45,7 @@ def test_a_lost_connection_is_reported_with_the_next_event():
 
 def test_an_unknown_loss_count_stays_unknown_when_more_is_dropped():
     box = inbox()
-    box.on_lost()
+    box.on_left()
     for number in range(8192 + 1):
         box.put(event(number))
     assert box.take() == event(1, missed=-1)
@@ -53,7 +53,7 @@ def test_an_unknown_loss_count_stays_unknown_when_more_is_dropped():
 
 def test_a_connection_lost_before_the_subscription_was_made_loses_nothing():
     box = Inbox("a", "", 1, None)
-    box.on_lost()
+    box.on_left()
     box.put(event(1))
     assert box.take() == event(1)
 

@@ -105,26 +105,14 @@ def test_another_connection_gets_what_had_not_begun():
     assert woken
 
 
-def test_a_paused_outbox_holds_new_calls_and_sends_ongoing_ones():
-    outbox = ClientSendQueue()
-    outbox.put(call(1))
-    outbox.pause()
-    outbox.put(call(2))
-    outbox.put(QueuedEnvelope(Kind.ITEM, "request", 1))
-    assert numbers(outbox.next_batch(FREE, 0)) == [1, 1]
-    assert not outbox.ready(FREE)
-    assert len(outbox) == 1
-    outbox.resume()
-    assert numbers(outbox.next_batch(FREE, 0)) == [2]
-
-
-def test_another_connection_gets_what_rested():
-    outbox = ClientSendQueue()
-    outbox.pause()
-    outbox.put(call(1))
-    outbox.on_lost()
-    outbox.put(call(2))
-    assert numbers(outbox.next_batch(FREE, 0)) == [1, 2]
+def test_the_unsent_messages_of_a_lost_former_connection_leave_first():
+    former, outbox = ClientSendQueue(), ClientSendQueue()
+    former.put(call(1))
+    former.put(call(2))
+    outbox.put(call(3))
+    assert outbox.adopt(former)
+    assert numbers(outbox.next_batch(FREE, 0)) == [1, 2, 3]
+    assert (len(former), len(outbox)) == (0, 0)
 
 
 def test_credit():

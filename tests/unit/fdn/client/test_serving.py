@@ -3,6 +3,7 @@ from typing import Any
 import pytest
 
 from fdn.client.codec import Kind, ReceivedEnvelope
+from fdn.client.connection import ClientLink
 from fdn.client.serving import WAITING_MAX, ClientJob, ServedName
 from fdn.errors import ConfigError, Error
 
@@ -15,7 +16,7 @@ def received(number: int = 1, deadline_ms: int = 0, **meta: Any) -> ReceivedEnve
 
 
 def job(service: ServedName, number: int = 1, **settings: Any) -> ClientJob:
-    return ClientJob(service, received(number, **settings), epoch=3, now=100.0)
+    return ClientJob(service, received(number, **settings), link=ClientLink("data"), now=100.0)
 
 
 def test_a_job_reflects_its_call():
@@ -52,9 +53,13 @@ def test_a_job_without_a_waiting_caller_is_not_begun():
 
 def test_the_queue_is_bounded():
     service = ServedName("x", 1)
-    assert all(service.admit(job(service, number)) for number in range(WAITING_MAX))
+    jobs = [job(service, number) for number in range(WAITING_MAX)]
+    assert all(map(service.admit, jobs))
     assert not service.admit(job(service))
-    service.on_lost()
+    for call in jobs[1:]:
+        call.end()
+    service.drop_ended_calls()
+    assert service.queued == 1
     assert service.next_job(0).number == 0  # a cast needs no connection
     assert service.next_job(0) is None
 

@@ -7,6 +7,7 @@ import pytest
 import fdn
 from fdn.client.client_operations import END
 from fdn.client.codec import Kind, Meta, ReceivedEnvelope
+from fdn.client.connection import LogNotice
 from fdn.client.core import StartJob
 from fdn.client.pending import ReplyStream
 from tests.unit.fdn.client.virtual import Running, World, welcome
@@ -182,29 +183,53 @@ def test_a_full_outbox_is_waited_for(world: World):
     with pytest.raises(fdn.DeadlineExceeded, match="takes no more messages"):
         casts[-1].value()
     patient = limited.run(limited.verbs.cast("x", None, None))
-    drain = limited.run(limited.verbs.drain())
     limited.hear("data", (Kind.CREDIT, "", 0, 0, None, [limited.links["data"].epoch, 10_000, 10**9]))
     assert patient.waits
     assert len(limited.sent("data")) == 1024
     patient.value()
-    assert drain.waits
     assert len(limited.sent("data")) == 1
-    drain.value()
 
 
-def test_draining_waits_neither_for_ever_nor_for_nobody(world: World):
+def test_a_goodbye_waits_for_the_reply_to_a_ping_behind_the_last_cast(world: World):
+    world.core.cast("x", b"\x01")
+    goodbye = world.run(world.stops.say_goodbye())
+    cast, ping = world.sent("data")
+    assert (cast.kind, ping.to) == (Kind.CAST, "fdn.node.ping")
+    assert world.sent("events") == [], "an unused channel needs no confirmation"
+    assert goodbye.waits
+    world.hear("data", (Kind.REPLY, "", ping.id, 0, None, None))
+    goodbye.value()
+    world.core.close()
+    assert not world.effects(LogNotice)
+
+
+def test_the_goodbye_of_a_client_that_only_calls_waits_for_nothing(world: World):
+    world.run(world.stops.say_goodbye()).value()
+    assert world.sent("data") == world.sent("events") == []
+
+
+def test_a_goodbye_waits_while_the_node_grants_credit_and_then_counts_the_rest():
     limited = World()
     limited.connect("data", credit=(1, 10**9))
-    for _ in range(2):
-        limited.core.cast("x", b"\x01")
+    for _ in range(5):
+        limited.core.cast("x", bytes(70_000))
+    goodbye = limited.run(limited.stops.say_goodbye())
+    for granted in (2, 3):
         limited.sent("data")
-    drain = limited.run(limited.verbs.drain())
-    assert drain.waits
+        limited.pass_time(4.0)
+        limited.hear("data", (Kind.CREDIT, "", 0, 0, None, [limited.links["data"].epoch, granted, 10**9]))
+        assert goodbye.waits
+    limited.sent("data")
+    limited.pass_time(0.1)
+    assert goodbye.waits
     limited.pass_time(5.0)
-    drain.value()
-    again = limited.run(limited.verbs.drain())
-    limited.lose("data")
-    again.value()
+    goodbye.value()
+    limited.core.close()
+    assert [notice.text for notice in limited.effects(LogNotice)] == [
+        "tcp://n1:3 has not confirmed the last of 3 cast(s), so some may be lost",
+        "dropped 1 cast(s) for 'x': the client was closed",
+        "dropped 1 cast(s) for 'x': the client was closed",
+    ]
 
 
 # -- streams
@@ -337,7 +362,7 @@ def test_publishing_surely_waits_until_the_node_has_it(world: World):
     world.hear("events", (Kind.ACK, "", event.id, 0, None, None), (Kind.ACK, "", 99, 0, None, None))
     assert publishing.value() is None
     assert world.sent("events") == []
-    assert world.core.events_unconfirmed == 0
+    assert world.links["events"].send_queue.unconfirmed == 0
 
 
 def test_publishing_surely_goes_on_at_the_next_node(world: World):
@@ -390,7 +415,7 @@ def test_flushing(world: World):
     world.sent("events")
     world.hear("events", (Kind.REPLY, "", ping.id, 0, None, None))
     flush.value()
-    assert world.core.events_unconfirmed == 1, "one went out behind the ping"
+    assert world.links["events"].send_queue.unconfirmed == 1, "one went out behind the ping"
     with pytest.raises(fdn.BadRequest):
         world.run(world.verbs.publish("fdn.x", 1, None)).value()
 

@@ -7,6 +7,7 @@ from typing import Any
 import msgpack
 
 from fdn.client.client_operations import ClientOperations
+from fdn.client.client_stops import ClientStops
 from fdn.client.codec import ReceivedEnvelope, decode
 from fdn.client.connection import CloseSocket, DrainSockets, OpenSocket
 from fdn.client.core import Core, Effect
@@ -46,6 +47,7 @@ class World:
         }
         self.core = Core(seeds or ("tcp://n1:1",), **defaults | settings)
         self.verbs = ClientOperations(self.core, lambda: self.now, random.Random(8).random, 5.0)
+        self.stops = ClientStops(self.verbs, lambda: self.now, list, int)
         self.links = self.core.connection.links
 
     def effects(self, *kinds: type) -> list[Effect]:

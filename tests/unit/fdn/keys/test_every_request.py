@@ -21,6 +21,7 @@ OPEN_REQUESTS = {
     "fdn.node.info": "a client learns which node it has reached",
     "fdn.node.members": "a client needs the members for its failover",
     "fdn.node.knows": "it tells less than the list of members",
+    "fdn.node.flushed": "it only waits, and every member needs it for a drain",
     "fdn.stream.subjects": "a publisher must know which subjects are stored",
     "fdn.stream.rows": "it lists the streams' declarations, and no event",
     "fdn.federation.exports": "a linked cluster learns the names that are exported to it",

@@ -323,7 +323,7 @@ def test_closing_that_is_interrupted_closes_all_the_same(node: FakeNode):
         raise KeyboardInterrupt
         yield
 
-    made._operations.drain = interrupted  # type: ignore[assignment]
+    made._operations.close_hooks[0] = interrupted
     with pytest.raises(KeyboardInterrupt):
         made.close()
     assert made._io_thread is None

@@ -1,0 +1,202 @@
+"""The operations with which a client stops in good order: its drains, and its goodbye. No I/O.
+
+A *drain* ends a subscription or service without loss. The *goodbye* precedes every close. It discards and counts the
+backlogs that were not drained, and waits until the node has confirmed the client's last message. A message that was
+handed to the socket has not arrived yet. Wire format: `docs/spec/0001-wire.md`, sections 6.4 and 9.4.
+
+`fdn.client.client_operations` describes the type `Steps`.
+"""
+
+import collections
+import contextlib
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from fdn.client.client_operations import FOREVER, ClientOperations, Steps
+from fdn.client.connection import ClientLink, Phase
+from fdn.client.inbox import Inbox
+from fdn.client.pending import Confirmation
+from fdn.client.serving import ClientJob, ServedName
+from fdn.client.signals import Signal, Wait
+from fdn.errors import DeadlineExceeded, Error, Unreachable
+
+__all__ = ("ClientStops",)
+
+_MEMBERS_S: Final = 35.0  # longer than a node waits for its members' last messages, in the environment `prod`
+_OLD_MEMBERS_S: Final = 5.0  # the same for a node without the feature `handover`
+_HANDLERS_S: Final = 1.0  # how long a close lets the running handlers of casts and events finish
+_POLL_S: Final = 0.005  # between two checks for the end of handlers
+_PROGRESS_POLL_S: Final = 0.1
+_REPEAT_S: Final = 1.0  # a ping is repeated after this time, because a node drops a reply for a full connection
+_PROGRESS_BYTES_MIN: Final = 512  # fewer acknowledged bytes may be those pings, which a frozen node's kernel accepts
+_ROUNDS_MAX: Final = 3  # confirmations of one link, while other tasks or threads go on sending
+
+
+class ClientStops:
+    """The drains and the goodbye of one client.
+
+    Args:
+        clock: Returns monotonic seconds.
+        running_jobs: Returns the jobs whose handlers run, except that of the calling task or thread.
+        acknowledged_bytes: Returns the bytes that the nodes' kernels have acknowledged on `data` and `events`.
+    """
+
+    def __init__(
+        self,
+        operations: ClientOperations,
+        clock: Callable[[], float],
+        running_jobs: Callable[[], Iterable[ClientJob]],
+        acknowledged_bytes: Callable[[], int],
+    ) -> None:
+        self._operations = operations
+        self._core = operations.core
+        self._clock = clock
+        self._running_jobs = running_jobs
+        self._acknowledged_bytes = acknowledged_bytes
+
+    # -- drains
+
+    def drain_inbox(self, inbox: Inbox) -> Steps[None]:
+        """Drain a subscription: stop further events, and wait until the last one is in the inbox."""
+        yield from self._begin_drain([inbox])
+        yield from self._wait_drained(inbox)
+
+    def drain_service(self, service: ServedName) -> Steps[None]:
+        """Drain a service: stop further calls and casts, finish the accepted ones, and withdraw it."""
+        yield from self._begin_drain([service])
+        yield from self._finish_service(service)
+
+    def drain_all(self, own: object) -> Steps[None]:
+        """Drain all subscriptions and services. Do not wait for `own`, whose handler is the caller."""
+        receivers = self._core.receivers()
+        yield from self._begin_drain(receivers)
+        for receiver in receivers:
+            if receiver is own:
+                continue
+            if isinstance(receiver, ServedName):
+                yield from self._finish_service(receiver)
+                continue
+            yield from self._wait_drained(receiver)
+            while receiver.has_handler and not receiver.closed and receiver.error is None:
+                yield Wait(receiver.signal, FOREVER)
+
+    def _begin_drain(self, receivers: list[Inbox | ServedName]) -> Steps[None]:
+        for channel in dict.fromkeys(it.channel for it in receivers if it.expects_messages):
+            yield from self._confirm(channel)  # the drain must not overtake this client's own messages
+        for receiver in receivers:
+            self._core.drain(receiver, self._clock())
+
+    def _wait_drained(self, inbox: Inbox) -> Steps[None]:
+        """Wait for the END of a subscription's drain, for as long as events arrive or are read."""
+        link = self._core.connection.links["events"]
+        if inbox.expects_messages and link.ready and not link.ends_subscriptions:
+            self._core.warn_once(f"{link.endpoint} is too old to drain a subscription, so events in flight may be lost")
+            yield from self._confirm("events")  # the reply follows the last event
+            inbox.on_drained()
+        silence_s = self._operations.timeout_s + (_MEMBERS_S if link.has_handover else _OLD_MEMBERS_S)
+        queued, deadline_at = -1, 0.0
+        while inbox.expects_messages:
+            if inbox.queued != queued:
+                queued, deadline_at = inbox.queued, self._clock() + silence_s
+            elif self._clock() >= deadline_at:
+                late = f"draining {inbox.pattern}: no answer from {self._core.connection.endpoint} in time"
+                raise DeadlineExceeded(late, hint="drain again, or close the subscription")
+            yield Wait(inbox.signal, deadline_at)
+
+    def _finish_service(self, service: ServedName) -> Steps[None]:
+        link = self._core.connection.links["data"]
+        if link.ready and not link.has_handover and service.expects_messages:
+            self._core.warn_once(f"{link.endpoint} is too old to drain a service, so messages in flight may be lost")
+            yield from self._wait_idle(service, self._clock() + self._operations.timeout_s)
+        else:
+            while service.expects_messages:
+                yield Wait(service.signal, FOREVER)
+            yield from self._wait_idle(service, FOREVER)
+        yield from self._confirm("data")  # the withdrawal needs no credit, and would overtake a large reply
+        self._core.withdraw(service)
+        yield from self._wait_idle(service, FOREVER)
+
+    def _wait_idle(self, service: ServedName, until: float) -> Steps[None]:
+        while (service.running or service.queued) and not self._operations.closed and self._clock() < until:
+            yield from self._operations.sleep(_POLL_S)
+
+    def _confirm(self, channel: str) -> Steps[None]:
+        """Wait until the node has read the earlier messages of one channel. The core logs a lost connection."""
+        if self._core.connection.links[channel].ready:
+            with contextlib.suppress(Unreachable):
+                yield from self._operations.ping(channel, None)
+
+    # -- the goodbye
+
+    def say_goodbye(self, *, runs_handlers: bool = True) -> Steps[None]:
+        """Run the close hooks, end the subscriptions and services, and wait for the nodes' confirmations.
+
+        Args:
+            runs_handlers: False if no handler can run any more, because the event loop has ended.
+        """
+        core, operations = self._core, self._operations
+        if not runs_handlers:
+            core.discard_backlogs()
+        until = self._clock() + operations.timeout_s
+        while operations.close_hooks and self._has_node() and self._clock() < until:
+            with contextlib.suppress(Error):
+                yield from operations.close_hooks.popitem()[1]()
+        inboxes = core.discard_backlogs()
+        until = self._clock() + min(_HANDLERS_S, operations.timeout_s)
+        while runs_handlers and self._clock() < until and self._has_running_handlers(inboxes):
+            yield from operations.sleep(_POLL_S)
+        for inbox in inboxes:
+            core.unsubscribe(inbox)
+        yield from self._wait_confirmed()
+
+    def _has_node(self) -> bool:
+        phase = self._core.connection.phase
+        return phase is Phase.READY or (phase is Phase.DIALLING and bool(self._core.formers))
+
+    def _has_running_handlers(self, inboxes: list[Inbox]) -> bool:
+        """Return whether a cast or event is being handled. The caller of a call learns of its end by itself."""
+        return any(not job.number for job in self._running_jobs()) or any(it.is_handling() for it in inboxes)
+
+    def _wait_confirmed(self) -> Steps[None]:
+        """Wait until every link is confirmed. Give up after the client's timeout without progress."""
+        core, changed = self._core, Signal()
+        core.is_closing = True
+        pings: dict[ClientLink, list[Confirmation]] = {}
+        rounds: collections.Counter[ClientLink] = collections.Counter()
+        progress, acknowledged = self._progress(), -1
+        ends_at, repeats_at = self._clock() + self._operations.timeout_s, self._clock() + _REPEAT_S
+        while True:
+            now, is_waiting = self._clock(), False
+            for link in core.links():
+                queue, sent = link.send_queue, pings.get(link, ())
+                if not link.ready:
+                    is_waiting |= queue.has_queued_one_way and core.connection.phase is not Phase.IDLE
+                    continue
+                if sent and not any(ping.over for ping in sent):
+                    is_due = now >= repeats_at and sent[-1].sent
+                    is_waiting = True
+                else:
+                    is_unconfirmed = queue.unconfirmed or queue.has_queued_one_way
+                    is_due = bool(is_unconfirmed or (not sent and (link.has_receivers or len(queue))))
+                    if is_due := is_due and rounds[link] < _ROUNDS_MAX:
+                        rounds[link] += 1
+                        pings[link] = []
+                        is_waiting = True
+                if is_due:
+                    pings[link].append(ping := core.confirm(link))
+                    ping.signal.add(changed.fire)
+            if not is_waiting or now >= ends_at:
+                return
+            if now >= repeats_at:
+                repeats_at = now + _REPEAT_S
+            yield Wait(changed, min(ends_at, now + _PROGRESS_POLL_S))
+            has_progress, progress = progress != self._progress(), self._progress()
+            if self._clock() >= now + _PROGRESS_POLL_S:  # a quick close reads no counter of the kernel
+                before, acknowledged = acknowledged, self._acknowledged_bytes()
+                has_progress |= 0 <= before <= acknowledged - _PROGRESS_BYTES_MIN
+            if has_progress:
+                ends_at = self._clock() + self._operations.timeout_s
+
+    def _progress(self) -> object:
+        """Return a value that changes when a node takes messages, or sends more of a discarded backlog."""
+        return self._core.drops.count, self._core.credit_granted()

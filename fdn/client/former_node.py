@@ -1,0 +1,231 @@
+"""A client's connection to the node that it leaves: make before break. No I/O.
+
+The client's main connection dials the next node at once. The former one stays open until it has finished its work:
+
+1. The client's earlier messages have reached their receivers. A `Fence` holds the newer ones back until then.
+2. The next node has confirmed each subscription and service. The former node then drains it, and sends its END.
+3. The open calls have their replies, the jobs have replied, and the handled events are reported.
+4. The former node has confirmed the last of those messages.
+
+Steps 2 and 3 are seamless only if the node drains, and has the feature `handover`. Otherwise the subscriptions end at
+once, and report a gap. Wire format: `docs/spec/0001-wire.md`, section 6.4.
+"""
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+from fdn.client.client_send_queue import QueuedEnvelope
+from fdn.client.codec import Kind, ReceivedEnvelope, encode
+from fdn.client.connection import ClientLink, ConnectionListener, Phase
+from fdn.client.fence import Fence
+from fdn.client.held_messages import HeldMessages
+from fdn.client.inbox import Inbox
+from fdn.client.pending import Confirmation, Pending
+from fdn.client.serving import ServedName
+from fdn.errors import Error
+from fdn.messages.holdups import MARK
+
+if TYPE_CHECKING:
+    from fdn.client.core import Core
+
+__all__ = ("FormerNode",)
+
+# The prefixes of the system requests whose replies the client awaits before it leaves.
+_SHORT_REQUESTS: Final = ("fdn.kv.", "fdn.line.", "fdn.session.", "fdn.quorum.", "fdn.eventual.", "fdn.config.")
+_REPEAT_S: Final = 3.0  # a ping is repeated after this time, because a node drops a reply for a full connection
+
+
+class FormerNode(ConnectionListener):
+    """One node that the client leaves. Creating it begins the move.
+
+    Args:
+        why: The reason for the log.
+        drains: Whether the node drains, so that the members route around it.
+
+    Attributes:
+        connection: The connection, which never dials again.
+        links: Its open links.
+    """
+
+    def __init__(self, core: "Core", why: str, now: float, *, drains: bool, is_warning: bool) -> None:
+        self._core = core
+        self.connection = core.connection.set_aside(self, why, now, is_warning)
+        self.links = [link for link in self.connection.links.values() if link.ready]
+        self._node_id = str(self.connection.node.get("node"))
+        core.on_set_aside(self.links)
+        self._fences: dict[ClientLink, Fence] = {}
+        self._pings: dict[ClientLink, Confirmation] = {}  # the last request for a report, or the final confirmation
+        self._repeats_at = now + _REPEAT_S
+        # By id, the receivers whose END is outstanding, and those of them that have been asked to drain.
+        self._receivers: dict[int, Inbox | ServedName] = {}
+        self._draining: set[int] = set()
+        self._is_finished = False  # whether `_pings` are the final confirmations
+        for receiver in core.receivers():
+            self._begin_move(receiver, drains, now)
+        for link in self.links:
+            if link.name != "coordination":
+                self._raise_fence(link)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the connection has ended."""
+        return self.connection.phase is Phase.IDLE
+
+    def sends_for(self, number: int) -> bool:
+        """Return whether the node still sends the messages of a subscription or service."""
+        return number in self._receivers
+
+    def tick(self, now: float) -> None:
+        """Advance the move, and say BYE when nothing is left."""
+        self.connection.tick(now)
+        if self.connection.phase is not Phase.READY:
+            return
+        for number, receiver in self._receivers.items():
+            has_no_successor = receiver.is_draining and not self._core.connection.links[receiver.channel].ready
+            if number not in self._draining and (receiver.confirmed or has_no_successor):
+                self._draining.add(number)
+                self._unsubscribe(receiver, "drain")
+        is_late = now >= self._repeats_at
+        if is_late:
+            self._repeats_at = now + _REPEAT_S
+        for link in list(self._fences):
+            self._advance_fence(link, is_late)
+        if self._fences or self._has_work():
+            self._is_finished = False
+        elif not self._is_finished or is_late:
+            self._is_finished = True
+            for link in self.links:
+                if link.name != "coordination" and (link.has_receivers or len(link.send_queue)):
+                    self._ping(link, None)
+        if self._is_finished and all(ping.over for ping in self._pings.values()):
+            self.close(now)
+
+    def next_deadline(self) -> float:
+        """Return the time at which `tick` is due."""
+        return self.connection.next_deadline() or self._repeats_at
+
+    def close(self, now: float) -> None:
+        """Say BYE. Long polls fail, and their callers repeat them at the next node."""
+        self.connection.leave(f"the client has left the node at {self.connection.endpoint}", now)
+
+    def on_closed(self, receiver: Inbox | ServedName) -> None:
+        """End a subscription or service that the program has closed."""
+        if self._receivers.pop(receiver.number, None) is not None:
+            self._unsubscribe(receiver, "")
+
+    # -- connection events
+
+    def awaits_replies(self) -> bool:
+        """Return whether a call on the `data` channel still waits for its reply."""
+        return any(it.channel == "data" for it in self._open_calls())
+
+    def on_envelope(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
+        """Handle the envelopes that concern the move itself, and pass the others to the core."""
+        receiver = self._core.receiver(received.id)
+        if received.kind == Kind.CORE and link.name == "coordination":
+            return  # the node's notices concern only its own clients
+        if receiver is None or receiver.channel != link.name or received.kind in (Kind.CALL, Kind.CAST):
+            self._core.on_envelope(link, received, now)
+        elif received.kind in (Kind.END, Kind.ERROR):
+            if self._receivers.pop(received.id, None) is not None:
+                is_seamless = received.kind == Kind.END and (received.id in self._draining or receiver.is_draining)
+                self._core.held[received.id].end(link, has_gap=not is_seamless)
+        elif received.id in self._receivers:
+            if received.kind != Kind.REPLY:  # only the next node's confirmation counts
+                self._core.on_envelope(link, received, now)
+        elif received.kind in (Kind.EVENT, Kind.RUN) and isinstance(receiver, Inbox):
+            self._core.discard_events(receiver, received, "the client has moved to another node")
+        elif received.kind == Kind.CORE and received.to == MARK:
+            link.send_queue.put(QueuedEnvelope(Kind.CORE, MARK, received.id, encode(received.body)))
+
+    def on_lost(self, error: Error, now: float) -> None:
+        """Fail the open calls, and give the unsent messages to the main connection."""
+        main = self._core.connection
+        for link, fence in self._fences.items():
+            self._lift(link, fence)
+            if link.has_flows and link.send_queue.has_one_way:
+                main.links[link.name].name_former((self._node_id, link.epoch))
+        self._fences.clear()
+        for ping in self._pings.values():
+            self._core.forget(ping)
+        self._receivers.clear()
+        self._core.on_links_lost(self.links, error)
+        for link in self.links:
+            if main.links[link.name].send_queue.adopt(link.send_queue) and main.phase is Phase.READY:
+                main.ensure_channel(link.name, now)
+
+    # -- steps
+
+    def _begin_move(self, receiver: Inbox | ServedName, drains: bool, now: float) -> None:
+        link, core = self.connection.links[receiver.channel], self._core
+        if not link.ready or receiver.is_drained:
+            return
+        if receiver.is_draining or (drains and link.has_handover):
+            self._receivers[receiver.number] = receiver
+            core.held.setdefault(receiver.number, HeldMessages(receiver)).await_end(link)
+            receiver.confirmed = False
+            if receiver.is_draining:  # the next node never gets its SUBSCRIBE
+                core.end_drain(receiver, now)
+            return
+        if (held := core.held.get(receiver.number)) is not None:
+            held.end(link, has_gap=True)
+        receiver.on_left()
+        # A withdrawal would fail the running calls of a service, so an older node keeps it until the BYE.
+        if isinstance(receiver, Inbox) or link.has_handover:
+            self._unsubscribe(receiver, "" if isinstance(receiver, Inbox) else "drain")
+
+    def _unsubscribe(self, receiver: Inbox | ServedName, how: str) -> None:
+        self.connection.links[receiver.channel].send_queue.put(QueuedEnvelope(Kind.UNSUBSCRIBE, how, receiver.number))
+
+    def _raise_fence(self, link: ClientLink) -> None:
+        """Request the first report. A stopping node waits for that request, also from a client that sends nothing."""
+        self._fences[link] = fence = Fence(are_patterns=link.name == "events")
+        if link.send_queue.has_one_way:
+            self._core.connection.links[link.name].fences.append(fence)
+        self._request_report(link)
+
+    def _request_report(self, link: ClientLink) -> None:
+        # An older node replies to the payload True when all messages have arrived.
+        self._ping(link, "waiting" if link.has_handover else link.has_flows or None)
+
+    def _advance_fence(self, link: ClientLink, is_late: bool) -> None:
+        ping, fence = self._pings[link], self._fences[link]
+        if ping.over and ping.error is None:
+            fence.on_report(ping.result() if link.has_handover and link.send_queue.has_one_way else {})
+        if fence.is_lifted:
+            self._lift(link, self._fences.pop(link))
+        elif ping.over or (is_late and ping.sent):
+            self._request_report(link)
+
+    def _lift(self, link: ClientLink, fence: Fence) -> None:
+        fences = self._core.connection.links[link.name].fences
+        if fence in fences:
+            fences.remove(fence)
+        fence.on_report({})
+
+    def _ping(self, link: ClientLink, payload: object) -> None:
+        if (earlier := self._pings.get(link)) is not None:
+            self._core.forget(earlier)
+        self._pings[link] = self._core.confirm(link, payload)
+
+    def _open_calls(self) -> Iterator[Pending]:
+        own = self._pings.values()
+        return (it for it in self._core.open_calls() if it.link in self.links and it not in own)
+
+    def _has_work(self) -> bool:
+        if self._receivers or any(map(_pins_client, self._open_calls())):
+            return True
+        core = self._core
+        return any(
+            link.jobs
+            or any(held.holds(link) for held in core.held.values())
+            or any(isinstance(it, Inbox) and it.owes_report(link) for it in core.receivers())
+            for link in self.links
+        )
+
+
+def _pins_client(pending: Pending) -> bool:
+    """Return whether a request is worth waiting for. A long poll is simply retried."""
+    request = pending.target
+    is_short = request.startswith(_SHORT_REQUESTS) and not request.endswith((".wait", ".watch", ".config.get"))
+    return pending.channel != "coordination" or is_short
