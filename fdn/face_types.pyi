@@ -1156,6 +1156,8 @@ class BlockingClientVerbs:
         """Return a section of the live configuration: `client.config(Shop).now.timeout_s`."""
     def counter(self, name: str) -> BlockingCounter:
         """Return a cluster-wide atomic counter."""
+    def drain(self) -> None:
+        """End all services, workers and subscriptions without loss. Return when their handlers have finished."""
     def election(
         self, name: str, *, value: bytes | str = ..., ttl: Duration | None = ..., timeout: Duration | None = ...
     ) -> BlockingElection:
@@ -1395,6 +1397,7 @@ class BlockingClientVerbs:
         handler: Callable[[ClientEvent[Decoded]], Any] | None = ...,
         *,
         payload: TypeForm[Decoded] | None = ...,
+        on_gap: Callable[[], object] | None = ...,
         **options: Unpack[SubscribeOptions],
     ) -> ClientSubscription[Decoded]:
         """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`."""

@@ -98,7 +98,6 @@ class _Sender:
         self._receivers = ReceiverCounts(client, "call" if self._is_cast else "publish", socket.options.name)
         # The messages given to the client that no confirmation has counted yet.
         self._unconfirmed = 0
-        self._connections = client.connections  # the client's connection count at the last confirmation
         self._confirming = asyncio.Lock()
         self._has_no_receiver = False  # whether the wait for a receiver has timed out
         # The bytes left in a PUSH's window. At 0 or below, or after `_window_ends_at`, the next message opens a new
@@ -207,14 +206,10 @@ class _Sender:
                 else:
                     socket.count_unknown("they were sent while a receiver appeared", count)
             self._unconfirmed -= count
-            self._connections = self._client.connections
 
     async def _flush(self) -> None:
-        if self._is_cast:  # `flush` covers only events, so a ping on the data channel confirms the casts
-            await self._client.ping()
-            if self._client.connections != self._connections:
-                raise Error("the connection to the node was lost")
-        await self._client.flush()
+        client = self._client
+        await client._await_steps(client._operations.flush(None, "data" if self._is_cast else "events"))
 
 
 # -- tasks and durable events

@@ -626,12 +626,12 @@ class ClientOperations:
             now = self._clock()
             pending.outgoing.deadline_at = now + node_timeout_s(pending.deadline_at - now)
 
-    def flush(self, timeout: Duration | None) -> Steps[None]:
-        """Wait until the node has received all published events. Raise if any was refused or may be lost."""
+    def flush(self, timeout: Duration | None, channel: str = "events") -> Steps[None]:
+        """Wait until the node has received all events, or on `data` all casts. Raise if any was refused or is lost."""
         deadline_at = self._deadline_at(timeout)
-        yield from self._wait_sendable("events", deadline_at)
+        yield from self._wait_sendable(channel, deadline_at)
         # A former node may still have to confirm its share.
-        links = [it for it in self.core.links() if it.name == "events" and it.ready]
+        links = [it for it in self.core.links() if it.name == channel and it.ready]
         pings = [
             self.core.confirm(it) for it in links if it is links[-1] or it.send_queue.unconfirmed or len(it.send_queue)
         ]
@@ -648,10 +648,11 @@ class ClientOperations:
         if self.core.denied is not None:
             denied, self.core.denied = self.core.denied, None
             raise denied
-        if self.core.lost_events:
-            self.core.lost_events = False
+        if channel in self.core.lossy_channels:
+            self.core.lossy_channels.remove(channel)
+            kind = "events" if channel == "events" else "casts"
             raise Unreachable(
-                "the connection was lost and made again: some of the events since the last flush may not have arrived",
+                f"the connection was lost and made again: some of the {kind} since the last flush may not have arrived",
                 hint="publish them again, if duplicates do no harm",
                 maybe_carried_out=True,
             )

@@ -1,6 +1,6 @@
 """The client's sans-I/O protocol core: it tracks calls, subscriptions and services, and routes messages to them.
 
-It has no sockets, clocks or threads. A *job* is one incoming call or cast for a handler of this client. A timer
+It has no sockets, clocks or threads. `fdn.client.core_jobs` runs the incoming calls and casts. A timer
 attribute, whose name ends in `_at` or `_until`, is 0 while it is not set.
 
 After each event, the driver does the following, in order:
@@ -21,9 +21,6 @@ The client leaves a live node in two ways:
 - If the node drains or refuses a service, the client *moves*: it connects to the next node, and keeps the former
   connection until that has finished its work. See `fdn.client.former_node`.
 - If a network partition has cut the node off, `fdn.client.partition_failover` decides on the move.
-
-A job has two ends. It is `over` when its caller needs no reply any more, and `done` when its handler has finished. Only
-`_finish_job` frees its slot, so the driver must end every job that it was told to start, even a cancelled one.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -41,26 +38,24 @@ from fdn.client.connection import (
     LogNotice,
     Phase,
 )
+from fdn.client.core_jobs import TO_CALLEE, TO_CALLER, CoreJobs, refuse
 from fdn.client.inbox import ClientEvent, Inbox, event_of
 from fdn.client.overload_throttle import OverloadThrottle
 from fdn.client.partition_failover import PartitionFailover
 from fdn.client.pending import Confirmation, Pending, ReplyStream
-from fdn.client.serving import CancelJob, ClientJob, ServedName, StartJob
+from fdn.client.serving import CancelJob, ServedName, StartJob
 from fdn.errors import (
     BadRequest,
     Conflict,
     Denied,
     Error,
-    NotFound,
     Overloaded,
     Unreachable,
     from_wire,
-    may_have_run,
     to_wire,
 )
-from fdn.messages.drop_log import EXPIRED, DropLog, describe_drop
+from fdn.messages.drop_log import DropLog, describe_drop
 from fdn.messages.holdups import HOLDUP, MARK
-from fdn.metrics.error_share import blame_handler, is_handler_fault
 from fdn.values.backoff import Backoff
 
 if TYPE_CHECKING:
@@ -83,14 +78,8 @@ _STAY_S: Final = 4.0  # after a move, a drain notice of the same node is ignored
 _RELEASE_POLL_S: Final = 0.01  # between two checks for space, while held messages wait for a backlogged receiver
 _UNREAD_LOG_S: Final = 1.0  # the late events of a closed iterator share one line for this time
 _CLOSED_INBOXES_MAX: Final = 256  # closed subscriptions whose late events are still counted
-_TO_CALLEE: Final = "request"  # the `to` field of the envelopes of a request stream
-_TO_CALLER: Final = "reply"
 _CLOSED: Final = "the client was closed"
 _UNSUBSCRIBED: Final = "the subscription was closed"
-# A node delivers faster than most handlers run. While a queue is half full, the client pauses its reading, so that the
-# burst waits in the socket.
-_READ_PAUSE_S: Final = 50e-6  # the read pause for each message to a half-full queue
-_READ_PAUSE_MESSAGES: Final = 64  # messages that share one read pause
 # distinct texts for `warn_once`, so that a program with many different errors cannot flood its log
 _WARNINGS_MAX: Final = 64
 
@@ -98,7 +87,7 @@ _WARNINGS_MAX: Final = 64
 Effect = ConnectionEffect | StartJob | CancelJob
 
 
-class Core(ConnectionListener):
+class Core(CoreJobs, ConnectionListener):
     """The sans-I/O state of one client.
 
     Args:
@@ -120,7 +109,7 @@ class Core(ConnectionListener):
         drops: Counts and logs the casts and events that the client has lost.
         casts: The number of casts that were ever queued.
         is_closing: Whether the client waits for the confirmation of its last messages.
-        lost_events: Whether events may have been lost since the last flush.
+        lossy_channels: The channels on which casts or events may have been lost since their last flush.
         overtaken: The log line about flushed messages that a former node has dropped, until the next flush.
         node_drains: Whether any node has announced its drain since this client was created.
         denied: The node's last refusal of an event or cast since the last flush, or None.
@@ -178,7 +167,8 @@ class Core(ConnectionListener):
         self._offer_retry_at = 0.0  # the end of the backoff after a node has refused a service or a worker
         self.casts = 0
         self.overtaken = ""
-        self.lost_events = self.is_closing = False
+        self.lossy_channels: set[str] = set()
+        self.is_closing = False
         self.node_drains = False
         self.reads_paused_until = 0.0
         self._backlogged_count = 0  # messages that have found their queue half full since the last pause
@@ -401,20 +391,20 @@ class Core(ConnectionListener):
     def send_item(self, pending: Pending, body: bytes) -> None:
         """Queue one item of a call's request stream."""
         pending.request.sent(len(body))
-        self.link_of(pending).send_queue.put(QueuedEnvelope(Kind.ITEM, _TO_CALLEE, pending.number, body))
+        self.link_of(pending).send_queue.put(QueuedEnvelope(Kind.ITEM, TO_CALLEE, pending.number, body))
 
     def end_items(self, pending: Pending, error: BaseException | None = None) -> None:
         """End a call's request stream, normally or with `error`."""
         if not pending.over:
             body = encode(None if error is None else to_wire(error))
-            self.link_of(pending).send_queue.put(QueuedEnvelope(Kind.END, _TO_CALLEE, pending.number, body))
+            self.link_of(pending).send_queue.put(QueuedEnvelope(Kind.END, TO_CALLEE, pending.number, body))
 
     def take_item(self, stream: ReplyStream) -> Any:
         """Take the oldest item of a reply stream, and send new credit if it is due. There must be an item."""
         item = stream.reply.take()
         granted = stream.reply.grant()
         if granted is not None and not stream.over:
-            self.link_of(stream).send_queue.put(QueuedEnvelope(Kind.CREDIT, _TO_CALLER, stream.number, encode(granted)))
+            self.link_of(stream).send_queue.put(QueuedEnvelope(Kind.CREDIT, TO_CALLER, stream.number, encode(granted)))
         return item
 
     def cast(
@@ -551,82 +541,6 @@ class Core(ConnectionListener):
         service.withdrawn = service.withdrawn or (service.error is None and error is None)
         service.end(error or Error(f"{service.name} was withdrawn"))
 
-    # -- jobs
-
-    def fill_slots(self, service: ServedName, now: float) -> None:
-        """Start the waiting jobs of a service, as far as its `concurrency` allows."""
-        while (job := service.next_job(now)) is not None:
-            self._effects.append(StartJob(job))
-        if service.expired:
-            self.drops.report("cast", service.name, EXPIRED, service.expired)
-            service.expired = 0
-
-    def begin_items(self, job: ClientJob) -> None:
-        """Send credit for a job's request stream, because its handler is ready to read."""
-        self._grant_items(job)
-
-    def take_request(self, job: ClientJob) -> Any:
-        """Take the oldest item of a job's request stream, and send new credit if it is due. There must be an item."""
-        assert job.request is not None
-        item = job.request.take()
-        self._grant_items(job)
-        return item
-
-    def reply(self, job: ClientJob, value: Any, now: float) -> None:
-        """End a job with its handler's result. A result that cannot be sent fails the job."""
-        if not job.number:  # the result of a cast is discarded
-            self._finish_job(job, Kind.REPLY, b"", now)
-            return
-        try:
-            body = encode(value)
-            job.link.send_queue.check_size(body)
-        except BadRequest as error:
-            self.fail(job, blame_handler(error), now)
-            return
-        self._finish_job(job, Kind.REPLY, body, now)
-
-    def abandon(self, job: ClientJob, reason: str, now: float) -> None:
-        """End a job whose handler cannot run or finish."""
-        if not job.number and not job.done:
-            self.drops.report("cast", job.service.name, reason)
-        self._finish_job(job, Kind.END if job.streamed else Kind.ERROR, encode(to_wire(Error(reason))), now)
-
-    def fail(self, job: ClientJob, error: BaseException, now: float) -> None:
-        """End a job with its handler's exception. A failed cast is logged, because it has no waiting caller."""
-        from fdn.values.exception_reports import message_of, release_frames
-
-        if not job.number and not job.done:
-            from fdn.runtime.diagnostics.redaction import redacted
-
-            failure = redacted(f"{type(error).__name__}: {message_of(error)}")
-            self.drops.report("cast", job.service.name, f"the handler has failed with {failure}")
-        # Called for its side effect: it stores its verdict on the error.
-        is_handler_fault(error)
-        body = encode(to_wire(may_have_run(error) if job.streamed else error))
-        release_frames(error)
-        # After items, the error travels in an END. An ERROR needs no credit, and would overtake the items.
-        self._finish_job(job, Kind.END if job.streamed else Kind.ERROR, body, now)
-
-    def reply_item(self, job: ClientJob, body: bytes) -> None:
-        """Queue one item of a job's reply stream."""
-        job.streamed = True
-        job.reply.sent(len(body))
-        job.link.send_queue.put(QueuedEnvelope(Kind.ITEM, "", job.number, body))
-
-    def report_begun(self, job: ClientJob) -> None:
-        """Notify the node that a task worker's function begins."""
-        if not job.over:
-            job.link.send_queue.put(QueuedEnvelope(Kind.ACK, "begun", job.number))
-
-    def report_progress(self, job: ClientJob, progress: Any) -> None:
-        """Send the progress of a worker's run, unless the connection is busy."""
-        if not job.over and not job.link.send_queue.full:
-            job.link.send_queue.put(QueuedEnvelope(Kind.ITEM, "progress", job.number, encode(progress)))
-
-    def end_reply(self, job: ClientJob, now: float) -> None:
-        """End a job's reply stream, because its generator has finished."""
-        self._finish_job(job, Kind.END, encode(None), now)
-
     # -- connection events
 
     def on_ready(self, channel: str, now: float) -> None:
@@ -690,7 +604,8 @@ class Core(ConnectionListener):
                     )
                 )
         for link in links:
-            self.lost_events |= link.name == "events" and link.send_queue.unconfirmed > 0
+            if link.send_queue.unconfirmed:
+                self.lossy_channels.add(link.name)
             if self.is_closing:
                 self._warn_of_unconfirmed(link)
             link.send_queue.on_lost()
@@ -731,15 +646,15 @@ class Core(ConnectionListener):
             # The id 0 means that the node has refused a cast or an event.
             case Kind.ERROR if received.id == 0:
                 self._on_denied(from_wire(received.body))
-            case Kind.REPLY | Kind.ERROR | Kind.ITEM | Kind.END if received.to != _TO_CALLEE:
+            case Kind.REPLY | Kind.ERROR | Kind.ITEM | Kind.END if received.to != TO_CALLEE:
                 self._on_reply(link, received, now)
             case Kind.EVENT | Kind.RUN if received.id in self._inboxes:
                 self._on_events(link, self._inboxes[received.id], received, now)
             case Kind.EVENT | Kind.RUN if received.id in self._closed_inboxes:
                 self.discard_events(self._closed_inboxes[received.id], received, _UNSUBSCRIBED)
-            case Kind.CREDIT if received.to == _TO_CALLEE and received.id in self._calls:
+            case Kind.CREDIT if received.to == TO_CALLEE and received.id in self._calls:
                 self._calls[received.id].on_request_credit(received.body)
-            case Kind.CREDIT if received.to == _TO_CALLER and received.id in jobs:
+            case Kind.CREDIT if received.to == TO_CALLER and received.id in jobs:
                 job = jobs[received.id]
                 job.reply.on_credit(received.body)
                 job.signal.fire()
@@ -803,21 +718,14 @@ class Core(ConnectionListener):
         else:
             answer(receiver.backlog.report_holdup(receiver.title, received.body, now, self.warn))
 
-    def _on_backlogged(self, messages: int, now: float) -> None:
-        """Count messages to a half-full queue, and pause reading after every `_READ_PAUSE_MESSAGES` of them."""
-        self._backlogged_count += messages
-        if self._backlogged_count >= _READ_PAUSE_MESSAGES:
-            self.reads_paused_until = max(self.reads_paused_until, now) + self._backlogged_count * _READ_PAUSE_S
-            self._backlogged_count = 0
-
     def _on_undecodable(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
         """Fail the one call or stream that the value belongs to; count and log an event or cast."""
         kind, reason = received.body
         error = BadRequest(f"the client cannot decode a value: {reason}", hint="send it as plain values or as bytes")
         if kind == Kind.CALL:
-            _refuse(link, received.id, error)
+            refuse(link, received.id, error)
         elif kind in (Kind.REPLY, Kind.ERROR, Kind.ITEM, Kind.END):
-            is_request = received.to == _TO_CALLEE
+            is_request = received.to == TO_CALLEE
             if kind == Kind.ITEM and not is_request and received.id in self._calls:
                 link.send_queue.put(QueuedEnvelope(Kind.CANCEL, "", received.id))
             failed = received._replace(kind=Kind.END if is_request else Kind.ERROR, body=to_wire(error))
@@ -904,100 +812,6 @@ class Core(ConnectionListener):
             if service.refusals and not service.confirmed and self.connection.links["data"].ready:
                 self._send_offer(service)
 
-    # -- jobs
-
-    def _on_call(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
-        """Start, queue or refuse an incoming CALL or CAST."""
-        service = self._services.get(received.to)
-        if service is None:
-            if received.kind == Kind.CALL:
-                _refuse(link, received.id, NotFound(f"this client does not serve {received.to!r} any more"))
-            else:
-                self.drops.report("cast", received.to, "the client does not serve it any more")
-            return
-        job = ClientJob(service, received, link, now)
-        rejection = service.validate(job)
-        # `begin` takes a free slot, and `admit` otherwise queues the job. Both return False if they have no capacity.
-        if rejection is None and ((begins := service.begin()) or service.admit(job)):
-            if job.number:
-                link.jobs[job.number] = job
-            if begins:
-                self._effects.append(StartJob(job))
-            elif backlog_weight := service.backlog_weight:
-                self._on_backlogged(backlog_weight, now)
-        elif job.number:
-            _refuse(
-                link,
-                job.number,
-                rejection or Overloaded(f"{service.name} has too many requests waiting", hint="call it less"),
-            )
-        else:
-            service.dropped += 1
-            self.drops.report("cast", service.name, rejection or "too many requests wait for the handler")
-
-    def _on_cast_run(self, link: ClientLink, run: ReceivedEnvelope, now: float) -> None:
-        """Start or queue the casts of a RUN. If the service cannot take them together, handle each as a CAST."""
-        service = self._services.get(run.to)
-        if service is None or not service.admit_run(run, link, now):
-            for body in run.body:
-                self._on_call(link, run._replace(kind=Kind.CAST, body=body), now)
-            return
-        if service.chains_casts and service.queued == len(run.body) and (first := service.next_job(now)):
-            first.leads_run = True
-            self._effects.append(StartJob(first))
-        else:
-            self.fill_slots(service, now)
-        # Let the handlers run before the next read. Otherwise a burst would fill the queue, and cause read pauses.
-        self.reads_paused_until = max(self.reads_paused_until, now)
-
-    def _on_cancel(self, job: ClientJob) -> None:
-        # A task worker's job stays in its link's `jobs`, because the node still awaits its reply.
-        if job.service.replies_if_cancelled:
-            job.is_cancelled = True
-            job.abort_items()
-            self._effects.append(CancelJob(job))
-        else:
-            self._cancel_job(job.link.jobs.pop(job.number))
-
-    def _on_item(self, job: ClientJob, received: ReceivedEnvelope, now: float) -> None:
-        if job.request is None:
-            return
-        if received.kind == Kind.END:
-            job.request.end(None if received.body is None else from_wire(received.body))
-        elif not job.request.ended and not job.request.put(received.body, received.size):
-            _refuse(job.link, job.number, BadRequest(f"more items for {job.service.name} than were asked for"))
-            self._cancel_job(job.link.jobs.pop(job.number))
-        job.signal.fire()
-
-    def _finish_job(self, job: ClientJob, kind: int, body: bytes, now: float) -> None:
-        """End a job, send its last envelope if the caller still waits, and start the next job. Idempotent."""
-        if job.done:
-            return
-        job.done = True
-        # After a lost connection, another job may have the same id.
-        if job.number and job.link.jobs.get(job.number) is job:
-            del job.link.jobs[job.number]
-            if not job.over:
-                job.link.send_queue.put(QueuedEnvelope(kind, "", job.number, body))
-        job.end()
-        # Frees the job's slot, and returns whether another job waits.
-        if job.service.on_done():
-            self.fill_slots(job.service, now)
-
-    def _cancel_job(self, job: ClientJob) -> None:
-        job.end()
-        self._effects.append(CancelJob(job))
-
-    def _end_jobs(self, link: ClientLink) -> None:
-        for job in link.jobs.values():
-            self._cancel_job(job)
-        link.jobs.clear()
-
-    def _grant_items(self, job: ClientJob) -> None:
-        granted = job.request.grant() if job.request is not None and not job.over else None
-        if granted is not None:
-            job.link.send_queue.put(QueuedEnvelope(Kind.CREDIT, _TO_CALLEE, job.number, encode(granted)))
-
     # -- leaving a node that drains or refuses a service
 
     def _on_drain_notice(self, body: Any, now: float) -> None:
@@ -1039,7 +853,7 @@ class Core(ConnectionListener):
         is_of_receiver = kind in (Kind.EVENT, Kind.RUN, Kind.END) or (kind == Kind.CORE and received.to == MARK)
         if is_of_receiver and received.id in self.held:
             return self.held[received.id]
-        is_of_call = kind == Kind.CANCEL or (kind in (Kind.ITEM, Kind.END) and received.to == _TO_CALLEE)
+        is_of_call = kind == Kind.CANCEL or (kind in (Kind.ITEM, Kind.END) and received.to == TO_CALLEE)
         if is_of_call and received.id not in link.jobs:
             return next((it for it in self.held.values() if it.has_call(link, received.id)), None)
         return None
@@ -1155,10 +969,6 @@ class Core(ConnectionListener):
 
 def _is_lost(member: Any) -> bool:
     return isinstance(member, dict) and member.get("status") in ("suspect", "dead")
-
-
-def _refuse(link: ClientLink, number: int, error: Error) -> None:
-    link.send_queue.put(QueuedEnvelope(Kind.ERROR, "", number, encode(to_wire(error))))
 
 
 def closed_meanwhile() -> Error:

@@ -72,7 +72,7 @@ def test_a_planted_result_fails_in_its_class(check, monkeypatch, planted):
         ("flush", lambda self, timeout=1: None),
         ("flush", lambda self, *, timeout=None: None),
         ("flush", lambda self, timeout=None, *, hard=False: None),
-        ("drain", lambda self: None),
+        ("retire", lambda self: None),
     ],
     ids=["default", "position", "option", "name"],
 )

@@ -1,4 +1,4 @@
-"""`soak flows`: real senders and receivers of every kind, judged by the five guarantees for a message.
+"""`soak flows`: real senders and receivers of every kind, judged by the first five guarantees for a message.
 
 Each seed starts five processes. It sends calls, casts, events and streamed items of 10 B, 100 KB and 6 MB from refilled
 buffers, and causes one fault. The counters come from the processes' own record:

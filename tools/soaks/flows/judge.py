@@ -1,4 +1,4 @@
-"""The oracles of `soak flows`: the five guarantees of docs/explanation/delivery.md, applied to one record. Pure."""
+"""The oracles of `soak flows`: the first five guarantees of docs/explanation/delivery.md, on one record. Pure."""
 
 import collections
 from collections.abc import Iterator

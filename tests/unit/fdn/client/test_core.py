@@ -198,13 +198,13 @@ def test_events_that_may_be_lost_are_remembered(world: World):
     world.sent("events")
     assert world.links["events"].send_queue.unconfirmed == 1
     world.lose("events")
-    assert (world.links["events"].send_queue.unconfirmed, world.core.lost_events) == (0, True)
+    assert (world.links["events"].send_queue.unconfirmed, world.core.lossy_channels) == (0, {"events"})
 
 
 def test_events_that_were_not_sent_are_not_lost(world: World):
     world.core.publish("a", NIL)
     world.lose("events")
-    assert not world.core.lost_events
+    assert not world.core.lossy_channels
     world.hear("coordination", welcome())
     world.hear("events", welcome())
     assert [each.to for each in world.sent("events")][-1] == "a"

@@ -1,0 +1,227 @@
+"""The part of the client's protocol core that runs *jobs*: the incoming calls and casts for its handlers. No I/O.
+
+A job has two ends. It is `over` when its caller needs no reply any more, and `done` when its handler has finished. Only
+`_finish_job` frees its slot, so the driver must end every job that it was told to start, even a cancelled one.
+"""
+
+from typing import Any, Final
+
+from fdn.client.client_send_queue import QueuedEnvelope
+from fdn.client.codec import Kind, ReceivedEnvelope, encode
+from fdn.client.connection import (
+    ClientLink,
+    ConnectionEffect,
+)
+from fdn.client.serving import CancelJob, ClientJob, ServedName, StartJob
+from fdn.errors import (
+    BadRequest,
+    Error,
+    NotFound,
+    Overloaded,
+    from_wire,
+    may_have_run,
+    to_wire,
+)
+from fdn.messages.drop_log import EXPIRED, DropLog
+from fdn.metrics.error_share import blame_handler, is_handler_fault
+
+__all__ = ("TO_CALLEE", "TO_CALLER", "CoreJobs", "refuse")
+
+TO_CALLEE: Final = "request"  # the `to` field of the envelopes of a request stream
+TO_CALLER: Final = "reply"
+# A node delivers faster than most handlers run. While a queue is half full, the client pauses its reading, so that the
+# burst waits in the socket.
+_READ_PAUSE_S: Final = 50e-6  # the read pause for each message to a half-full queue
+_READ_PAUSE_MESSAGES: Final = 64  # messages that share one read pause
+
+
+class CoreJobs:
+    """The base of `fdn.client.core.Core` that starts, queues and ends jobs. That class creates the attributes."""
+
+    drops: DropLog
+    reads_paused_until: float
+    _effects: list[ConnectionEffect | StartJob | CancelJob]
+    _services: dict[str, ServedName]
+    _backlogged_count: int
+
+    # -- called by the driver
+
+    def fill_slots(self, service: ServedName, now: float) -> None:
+        """Start the waiting jobs of a service, as far as its `concurrency` allows."""
+        while (job := service.next_job(now)) is not None:
+            self._effects.append(StartJob(job))
+        if service.expired:
+            self.drops.report("cast", service.name, EXPIRED, service.expired)
+            service.expired = 0
+
+    def begin_items(self, job: ClientJob) -> None:
+        """Send credit for a job's request stream, because its handler is ready to read."""
+        self._grant_items(job)
+
+    def take_request(self, job: ClientJob) -> Any:
+        """Take the oldest item of a job's request stream, and send new credit if it is due. There must be an item."""
+        assert job.request is not None
+        item = job.request.take()
+        self._grant_items(job)
+        return item
+
+    def reply(self, job: ClientJob, value: Any, now: float) -> None:
+        """End a job with its handler's result. A result that cannot be sent fails the job."""
+        if not job.number:  # the result of a cast is discarded
+            self._finish_job(job, Kind.REPLY, b"", now)
+            return
+        try:
+            body = encode(value)
+            job.link.send_queue.check_size(body)
+        except BadRequest as error:
+            self.fail(job, blame_handler(error), now)
+            return
+        self._finish_job(job, Kind.REPLY, body, now)
+
+    def abandon(self, job: ClientJob, reason: str, now: float) -> None:
+        """End a job whose handler cannot run or finish."""
+        if not job.number and not job.done:
+            self.drops.report("cast", job.service.name, reason)
+        self._finish_job(job, Kind.END if job.streamed else Kind.ERROR, encode(to_wire(Error(reason))), now)
+
+    def fail(self, job: ClientJob, error: BaseException, now: float) -> None:
+        """End a job with its handler's exception. A failed cast is logged, because it has no waiting caller."""
+        from fdn.values.exception_reports import message_of, release_frames
+
+        if not job.number and not job.done:
+            from fdn.runtime.diagnostics.redaction import redacted
+
+            failure = redacted(f"{type(error).__name__}: {message_of(error)}")
+            self.drops.report("cast", job.service.name, f"the handler has failed with {failure}")
+        # Called for its side effect: it stores its verdict on the error.
+        is_handler_fault(error)
+        body = encode(to_wire(may_have_run(error) if job.streamed else error))
+        release_frames(error)
+        # After items, the error travels in an END. An ERROR needs no credit, and would overtake the items.
+        self._finish_job(job, Kind.END if job.streamed else Kind.ERROR, body, now)
+
+    def reply_item(self, job: ClientJob, body: bytes) -> None:
+        """Queue one item of a job's reply stream."""
+        job.streamed = True
+        job.reply.sent(len(body))
+        job.link.send_queue.put(QueuedEnvelope(Kind.ITEM, "", job.number, body))
+
+    def report_begun(self, job: ClientJob) -> None:
+        """Notify the node that a task worker's function begins."""
+        if not job.over:
+            job.link.send_queue.put(QueuedEnvelope(Kind.ACK, "begun", job.number))
+
+    def report_progress(self, job: ClientJob, progress: Any) -> None:
+        """Send the progress of a worker's run, unless the connection is busy."""
+        if not job.over and not job.link.send_queue.full:
+            job.link.send_queue.put(QueuedEnvelope(Kind.ITEM, "progress", job.number, encode(progress)))
+
+    def end_reply(self, job: ClientJob, now: float) -> None:
+        """End a job's reply stream, because its generator has finished."""
+        self._finish_job(job, Kind.END, encode(None), now)
+
+    # -- received envelopes
+
+    def _on_call(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
+        """Start, queue or refuse an incoming CALL or CAST."""
+        service = self._services.get(received.to)
+        if service is None:
+            if received.kind == Kind.CALL:
+                refuse(link, received.id, NotFound(f"this client does not serve {received.to!r} any more"))
+            else:
+                self.drops.report("cast", received.to, "the client does not serve it any more")
+            return
+        job = ClientJob(service, received, link, now)
+        rejection = service.validate(job)
+        # `begin` takes a free slot, and `admit` otherwise queues the job. Both return False if they have no capacity.
+        if rejection is None and ((begins := service.begin()) or service.admit(job)):
+            if job.number:
+                link.jobs[job.number] = job
+            if begins:
+                self._effects.append(StartJob(job))
+            elif backlog_weight := service.backlog_weight:
+                self._on_backlogged(backlog_weight, now)
+        elif job.number:
+            refuse(
+                link,
+                job.number,
+                rejection or Overloaded(f"{service.name} has too many requests waiting", hint="call it less"),
+            )
+        else:
+            service.dropped += 1
+            self.drops.report("cast", service.name, rejection or "too many requests wait for the handler")
+
+    def _on_cast_run(self, link: ClientLink, run: ReceivedEnvelope, now: float) -> None:
+        """Start or queue the casts of a RUN. If the service cannot take them together, handle each as a CAST."""
+        service = self._services.get(run.to)
+        if service is None or not service.admit_run(run, link, now):
+            for body in run.body:
+                self._on_call(link, run._replace(kind=Kind.CAST, body=body), now)
+            return
+        if service.chains_casts and service.queued == len(run.body) and (first := service.next_job(now)):
+            first.leads_run = True
+            self._effects.append(StartJob(first))
+        else:
+            self.fill_slots(service, now)
+        # Let the handlers run before the next read. Otherwise a burst would fill the queue, and cause read pauses.
+        self.reads_paused_until = max(self.reads_paused_until, now)
+
+    def _on_cancel(self, job: ClientJob) -> None:
+        # A task worker's job stays in its link's `jobs`, because the node still awaits its reply.
+        if job.service.replies_if_cancelled:
+            job.is_cancelled = True
+            job.abort_items()
+            self._effects.append(CancelJob(job))
+        else:
+            self._cancel_job(job.link.jobs.pop(job.number))
+
+    def _on_item(self, job: ClientJob, received: ReceivedEnvelope, now: float) -> None:
+        if job.request is None:
+            return
+        if received.kind == Kind.END:
+            job.request.end(None if received.body is None else from_wire(received.body))
+        elif not job.request.ended and not job.request.put(received.body, received.size):
+            refuse(job.link, job.number, BadRequest(f"more items for {job.service.name} than were asked for"))
+            self._cancel_job(job.link.jobs.pop(job.number))
+        job.signal.fire()
+
+    def _finish_job(self, job: ClientJob, kind: int, body: bytes, now: float) -> None:
+        """End a job, send its last envelope if the caller still waits, and start the next job. Idempotent."""
+        if job.done:
+            return
+        job.done = True
+        # After a lost connection, another job may have the same id.
+        if job.number and job.link.jobs.get(job.number) is job:
+            del job.link.jobs[job.number]
+            if not job.over:
+                job.link.send_queue.put(QueuedEnvelope(kind, "", job.number, body))
+        job.end()
+        # Frees the job's slot, and returns whether another job waits.
+        if job.service.on_done():
+            self.fill_slots(job.service, now)
+
+    def _cancel_job(self, job: ClientJob) -> None:
+        job.end()
+        self._effects.append(CancelJob(job))
+
+    def _end_jobs(self, link: ClientLink) -> None:
+        for job in link.jobs.values():
+            self._cancel_job(job)
+        link.jobs.clear()
+
+    def _grant_items(self, job: ClientJob) -> None:
+        granted = job.request.grant() if job.request is not None and not job.over else None
+        if granted is not None:
+            job.link.send_queue.put(QueuedEnvelope(Kind.CREDIT, TO_CALLEE, job.number, encode(granted)))
+
+    def _on_backlogged(self, messages: int, now: float) -> None:
+        """Count messages to a half-full queue, and pause reading after every `_READ_PAUSE_MESSAGES` of them."""
+        self._backlogged_count += messages
+        if self._backlogged_count >= _READ_PAUSE_MESSAGES:
+            self.reads_paused_until = max(self.reads_paused_until, now) + self._backlogged_count * _READ_PAUSE_S
+            self._backlogged_count = 0
+
+
+def refuse(link: ClientLink, number: int, error: Error) -> None:
+    """Answer an incoming call with an error."""
+    link.send_queue.put(QueuedEnvelope(Kind.ERROR, "", number, encode(to_wire(error))))
