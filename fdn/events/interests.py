@@ -193,8 +193,10 @@ class Interests:
         route.is_stamped = any(map(self._drains, plain))
         return route
 
-    def _group(self, name: str, nodes: Iterable[str]) -> QueueGroup:
-        healthy = tuple(sorted(node for node in nodes if self._is_node_healthy(node))) or tuple(sorted(nodes))
+    def _group(self, name: str, nodes: Collection[str]) -> QueueGroup:
+        # A draining node is the last resort. Otherwise a moving client would get events from two nodes in turn.
+        staying = [node for node in nodes if not self._drains(node)] or list(nodes)
+        healthy = tuple(sorted(filter(self._is_node_healthy, staying))) or tuple(sorted(staying))
         # All subjects share one rotation. Otherwise the first node would get the first event of every subject.
         group = self._groups.get((name, healthy))
         if group is None:

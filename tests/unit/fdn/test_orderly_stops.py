@@ -162,12 +162,20 @@ async def test_a_backlog_at_the_former_node_stays_ahead_and_delays_no_other_rece
 async def test_the_restart_of_the_only_node_loses_nothing_that_a_client_has_sent(kind):
     got = []
     app = fdn.App("lab")
+
+    @app.service("report")
+    async def report() -> None:
+        await asyncio.sleep(1)
+
     app.service("reading")(lambda number: got.append(number))
     app.subscribe("reading")(lambda number: got.append(number))
     async with slow_cluster(1, app=app) as cluster, cluster.client() as sensor:
         async with traffic(lambda number: getattr(sensor, kind)("reading", number)) as sent:
+            reporting = asyncio.create_task(sensor.call("report"))  # makes the drain last
+            await asyncio.sleep(0.1)
             await cluster.stop("n1")
             await cluster.start("n1")
+        await reporting
         await sensor.flush()
         assert got == sent
 

@@ -13,12 +13,16 @@ from fdn.runtime.membership.view import Member, NodeState, View
 ME = "n1"
 
 
+def interest(pattern: str, queue: str = "", moving: str = "") -> Interest:
+    return Interest(pattern, queue, moving=bool(moving))
+
+
 def view(wants: dict[str, list[str]], **changes: dict[str, Any]) -> View:
     """Members, and what they want: `pattern` or `pattern queue`. `changes` are of the members, by node."""
     usual = {"status": "alive", "incarnation": (1, 0), "endpoints": {}, "tags": {}}
     members = {node: Member(node, node, **usual | changes.get(node, {})) for node in wants}
     offers = {
-        node: encode_offers(Offers(interests=tuple(Interest(*wish.split()) for wish in wishes)))
+        node: encode_offers(Offers(interests=tuple(interest(*wish.split()) for wish in wishes)))
         for node, wishes in wants.items()
     }
     return View(types.MappingProxyType(members), types.MappingProxyType(offers))
@@ -83,6 +87,14 @@ def test_members_that_may_recover_are_selected_when_none_is_healthy():
 def test_dead_and_leaving_members_get_nothing(change: dict[str, Any]):
     table = interests({"n2": ["a", "a q"]}, n2=change)
     assert (table.route("a").nodes, table.route("a").groups) == ((), ())
+
+
+def test_a_draining_member_gets_the_events_of_its_moving_clients_until_another_member_takes_them():
+    draining, stalled = {"state": NodeState.DRAINING}, {"state": NodeState.STALLED}
+    table = interests({"n2": ["a q moving"]}, n2=draining)
+    assert groups(table, "a") == {"q": ("n2",)}
+    table.on_view(view({"n2": ["a q moving"], "n3": ["a q"]}, n2=draining, n3=stalled))
+    assert groups(table, "a") == {"q": ("n3",)}
 
 
 def test_a_stalled_plain_subscriber_still_gets_it():
