@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
 import fdn
@@ -46,6 +47,22 @@ def headers(context: fdn.Context) -> dict[str, str]:
 @app.service("note")
 def note(name: str) -> None:
     _state[name] += 1
+
+
+@app.service("journal", concurrency=1)
+async def journal(message: tuple[int, bytes]) -> None:
+    _append_to_journal(message[0])
+
+
+@app.subscribe("journal")
+async def journal_event(message: tuple[int, bytes]) -> None:
+    _append_to_journal(message[0])
+
+
+def _append_to_journal(number: int) -> None:
+    """Write to a file in the working directory, which outlasts a restart."""
+    with Path("journal").open("a") as file:
+        print(number, file=file)
 
 
 @app.service("slow")

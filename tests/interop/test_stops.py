@@ -5,18 +5,21 @@ that it has sent or handled. A sender with the count 0, and each receiver, go on
 """
 
 import contextlib
+import functools
 import itertools
 import re
 import subprocess
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
+import fdn.sync
 from fdn.hosting.processes.launcher import launch
 from fdn.testing import ProcessCluster, eventually
+from tests.interop.conformance import APP
 from tests.interop.peers import C_FLAGS, HERE, PATIENCE_S, PATIENT, build, c_objects
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -43,7 +46,7 @@ class Run:
 
     @property
     def errors(self) -> str:
-        return self._errors.read_text()
+        return self._errors.read_text(errors="replace")
 
     def stop(self, how: str = "close") -> None:
         self.process.communicate(f"{how}\n".encode(), 2 * PATIENCE_S)
@@ -112,8 +115,8 @@ def send(script, role, number) -> None:
 
 
 @contextlib.contextmanager
-def traffic(script, receivers) -> Iterator[list[int]]:
-    """Send to each receiver until the block ends, and yield the numbers so far."""
+def traffic(script, receivers) -> Iterator[Callable[[], list[int]]]:
+    """Send to each receiver until the block ends. Yield a function that returns the live list of the sent numbers."""
     sent, failures, has_ended = [], [], threading.Event()
 
     def send_all():
@@ -125,14 +128,19 @@ def traffic(script, receivers) -> Iterator[list[int]]:
         except Exception as error:
             failures.append(error)
 
+    def numbers():
+        if failures:
+            pytest.fail(f"the script has failed: {failures}")
+        return sent
+
     thread = threading.Thread(target=send_all)
     thread.start()
     try:
-        yield sent
+        yield numbers
     finally:
         has_ended.set()
         thread.join()
-    assert not failures
+    numbers()
 
 
 def goes_on(*counted) -> None:
@@ -197,9 +205,28 @@ def test_a_close_counts_the_messages_that_a_frozen_node_has_not_taken(run):
 # -- the node stops
 
 
-@pytest.mark.parametrize("node_count", [1, 2])
-def test_senders_lose_nothing_when_their_node_restarts(run, cluster, node_count):
-    nodes = cluster.start(node_count)
+@pytest.mark.parametrize("role", ["publish", "cast"])
+def test_a_sender_loses_nothing_when_the_only_node_restarts(run, cluster, role):
+    [node] = cluster.start(1, app=APP)
+    (journal := cluster.folder / "journal").touch()
+
+    def heard():
+        return [*map(int, journal.read_text().split())]
+
+    sender = run(role, node, pause_ms=2, name="journal")
+    goes_on(heard)
+    node.restart()
+    goes_on(heard)
+    sender.stop()
+    node.stop()
+    assert sender.errors == ""
+    assert heard() == sorted(set(heard()))
+    # While the only instance of a service drains, its node counts the casts that it refuses.
+    assert len(sender.numbers) - len(heard()) == (dropped(node.log, "journal") if role == "cast" else 0), node.log
+
+
+def test_senders_lose_nothing_when_their_node_restarts(run, cluster):
+    nodes = cluster.start(2)
     has_begun, is_stopping = threading.Event(), threading.Event()
 
     def long(message):
@@ -225,24 +252,62 @@ def test_senders_lose_nothing_when_their_node_restarts(run, cluster, node_count)
             assert heard[sender.role] == sender.numbers, sender.role
 
 
-@pytest.mark.parametrize("node_count", [1, 3])
-def test_receivers_miss_nothing_when_the_nodes_restart_in_turn(run, cluster, node_count):
-    nodes = cluster.start(node_count)
-    with nodes[-1].client(PATIENCE_S) as script:
-        script.streams.create("stored", "consume", copies=node_count)
+def have_handled(receivers, sent) -> None:
+    for receiver in receivers:
+        eventually("the last message arrives", lambda it=receiver: sent[-1] in it.numbers, PATIENCE_S)
+        receiver.stop("drain")
+        assert (sorted(receiver.numbers) if receiver.role == "work" else receiver.numbers) == sent, receiver.role
+
+
+def test_receivers_miss_nothing_when_the_nodes_restart_in_turn(run, cluster):
+    nodes = cluster.start(3)
+    with fdn.sync.Client(nodes[-1].endpoint, cluster="test", timeout=PATIENCE_S, key_file="") as script:
+        script.streams.create("stored", "consume")
         receivers = [run(role, nodes[0]) for role in RECEIVERS]
         with traffic(script, receivers) as sent:
             for node in nodes:
-                goes_on(lambda: sent)
+                goes_on(sent)
                 node.restart()
-            goes_on(lambda: sent)
-        for receiver in receivers:
-            with contextlib.suppress(AssertionError):
-                eventually("the last message arrives", lambda it=receiver: sent[-1] in it.numbers, PATIENCE_S)
-            receiver.stop("drain")
-            handled = sorted(receiver.numbers) if receiver.role == "work" else receiver.numbers
-            assert handled == sent, receiver.role
-            assert node_count == 1 or receiver.errors == ""
+            goes_on(sent)
+            numbers = sent()
+    have_handled(receivers, numbers)
+    assert [receiver.errors for receiver in receivers] == [""] * len(receivers)
+
+
+def test_receivers_finish_their_backlogs_and_go_on_when_the_only_node_restarts(run, cluster):
+    [node] = cluster.start(1)
+    with node.client(PATIENCE_S) as script:
+        script.streams.create("stored", "consume", copies=1)
+        receivers = [run(role, node, pause_ms=20) for role in RECEIVERS]
+        for number, role in itertools.product(range(1, 50), RECEIVERS):
+            send(script, role, number)
+        script.flush()
+    node.restart()
+    with node.client(PATIENCE_S) as script:
+        for key, name, group in (("call", "serve", ""), ("publish", "subscribe", ""), ("publish", "group", "group")):
+            receivers_of = functools.partial(script.call, "fdn.node.receivers", {key: name}, channel="coordination")
+            eventually(f"{name} is back", lambda it=receivers_of, group=group: group in it(), PATIENCE_S)
+        for role in RECEIVERS:
+            send(script, role, 50)
+    have_handled(receivers, [*range(1, 51)])
+
+
+@pytest.mark.parametrize("language", ["typescript", "c"])
+def test_confirmed_casts_outlast_a_lost_connection_while_the_client_sends_nothing(start, language):
+    count = 200
+    with ProcessCluster(environment=PATIENT | {"FDN_CALLS__MAILBOX_MAX": "16"}, faults=True) as cluster:
+        [first], [second] = cluster.start(1, app=APP), cluster.start(1)
+        peer = start(first, second)
+        peer.news("connected")
+        peer.ask("serve", to="mirror", **{"as": "echo"})  # it opens `data` at the next node
+        for _ in range(count):
+            peer.tell("cast", to="queue", body=[0.02, "kept"])
+        peer.ask("call", to="fdn.node.ping")
+        cluster.cut_clients(first, reset=True)
+        assert peer.news("connected")["connected"]["name"] == second.name
+        with second.client(PATIENCE_S) as script:
+            eventually("every cast is handled", lambda: script.call("state", "kept") == count, PATIENCE_S)
+        assert peer.ask("call", to="echo", body=7) == 7
 
 
 @pytest.mark.parametrize("program", ["c"], indirect=True)

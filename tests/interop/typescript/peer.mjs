@@ -27,6 +27,7 @@ const COMMANDS = {
     return "end";
   },
   cancel: ({ of }) => aborters.get(of).abort(),
+  cast: ({ to, body }) => client.cast(to, body),
   publish: ({ to, body }) => client.publish(to, body),
   async subscribe({ id, to, queue }) {
     const subscription = await client.subscribe(to, { queue });
