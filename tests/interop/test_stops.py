@@ -305,6 +305,7 @@ def test_confirmed_casts_outlast_a_lost_connection_while_the_client_sends_nothin
         peer.ask("call", to="fdn.node.ping")
         cluster.cut_clients(first, reset=True)
         assert peer.news("connected")["connected"]["name"] == second.name
+        cluster.heal()
         with second.client(PATIENCE_S) as script:
             eventually("every cast is handled", lambda: script.call("state", "kept") == count, PATIENCE_S)
         assert peer.ask("call", to="echo", body=7) == 7

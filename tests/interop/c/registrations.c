@@ -10,6 +10,7 @@
 #include <string.h>
 
 #define RESUBSCRIBE_MS 1000
+#define CONSUMER_PREFIX "fdn.durable."
 #define STOPPED "its subscription or service has stopped"
 
 static leg *leg_at(fdn *client, registration *made, const session *at)
@@ -33,6 +34,24 @@ static bool is_behind(fdn *client, registration *made, const session *at)
     return false;
 }
 
+static void drain_leg(fdn *client, registration *made, session *at)
+{
+    connection *through = &at->connections[made->channel];
+    leg *drained = leg_at(client, made, at);
+    if (drained->state != SUBSCRIBED && drained->state != CONFIRMED)
+        return;
+    bool has_subscription_end = !made->service && through->state == OPEN && through->has_subscription_end;
+    drained->state = at->connections[COORDINATION].has_handover || has_subscription_end ? DRAINING : ENDED;
+    if (drained->state == DRAINING)
+        enqueue(through, (envelope){.kind = UNSUBSCRIBE, .to = text_span("drain"), .id = made->id}, NULL, NEVER);
+}
+
+static void drain_legs_before(fdn *client, registration *made, const session *later)
+{
+    for (uint64_t number = client->oldest; session_at(client, number) != later; number++)
+        drain_leg(client, made, session_at(client, number));
+}
+
 static void subscribe(fdn *client, registration *made)
 {
     mp_writer moved = {0};
@@ -48,22 +67,13 @@ static void subscribe(fdn *client, registration *made)
         mp_bool(&moved, true);
         sent.body = mp_written(&moved);
     }
+    /* A stream keeps a consumer's events, and two members of its group would take them out of order. */
+    if (strncmp(made->to, CONSUMER_PREFIX, strlen(CONSUMER_PREFIX)) == 0)
+        drain_legs_before(client, made, current(client));
     made->due_at = NEVER;
     leg_at(client, made, current(client))->state = SUBSCRIBED;
     enqueue(&current(client)->connections[made->channel], sent, NULL, NEVER);
     mp_free(&moved);
-}
-
-static void drain_leg(fdn *client, registration *made, session *at)
-{
-    connection *through = &at->connections[made->channel];
-    leg *drained = leg_at(client, made, at);
-    if (drained->state != SUBSCRIBED && drained->state != CONFIRMED)
-        return;
-    bool has_subscription_end = !made->service && through->state == OPEN && through->has_subscription_end;
-    drained->state = at->connections[COORDINATION].has_handover || has_subscription_end ? DRAINING : ENDED;
-    if (drained->state == DRAINING)
-        enqueue(through, (envelope){.kind = UNSUBSCRIBE, .to = text_span("drain"), .id = made->id}, NULL, NEVER);
 }
 
 static bool has_unanswered_calls(const fdn *client, const registration *made)
@@ -77,8 +87,7 @@ static bool has_unanswered_calls(const fdn *client, const registration *made)
 /* Drains each leg, and withdraws the registration when its last message is handled. */
 static void drain_registration(fdn *client, registration *made)
 {
-    for (uint64_t number = client->oldest; number <= client->newest; number++)
-        drain_leg(client, made, session_at(client, number));
+    drain_legs_before(client, made, session_at(client, client->newest + 1));
     made->due_at = NEVER;
     if (!is_behind(client, made, session_at(client, client->newest + 1)) && !has_unanswered_calls(client, made))
         fdn_withdraw(client, made->id);
@@ -193,8 +202,7 @@ void on_registration_reply(connection *from, registration *made)
     made->was_accepted = true;
     if (confirmed->state == SUBSCRIBED)
         confirmed->state = CONFIRMED;
-    for (uint64_t number = client->oldest; session_at(client, number) != from->session; number++)
-        drain_leg(client, made, session_at(client, number));
+    drain_legs_before(client, made, from->session);
 }
 
 void on_registration_end(connection *from, registration *made)
@@ -241,8 +249,8 @@ void end_registrations(fdn *client, session *at)
         for (outgoing *entry = ended->kept.first; entry; entry = entry->next)
             entry->dropped = !is_post(entry); /* no answer can reach that node */
         /* The former nodes need not wait for a confirmation that will not come. The client may have to return to one. */
-        for (uint64_t number = client->oldest; at == current(client) && number < client->newest; number++)
-            drain_leg(client, made, session_at(client, number));
+        if (at == current(client))
+            drain_legs_before(client, made, at);
     }
 }
 

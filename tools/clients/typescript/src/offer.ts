@@ -138,6 +138,8 @@ export class Offer {
     const registration = new Registration(this, session);
     this.#latest = registration;
     if (former && !former.session.isHandingOver) former.end(true);
+    // A stream keeps a consumer's events, and two members of its group would take them out of order.
+    if (this.to.startsWith("fdn.durable.")) former?.drain();
     const isHandedOver = !this.isQuiet && this.channel === "events";
     registration.hasGap = former !== undefined && this.isQuiet;
     if (this.#registrations.push(registration) === 1) registration.release();
