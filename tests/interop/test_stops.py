@@ -294,14 +294,18 @@ def test_receivers_finish_their_backlogs_and_go_on_when_the_only_node_restarts(r
 
 @pytest.mark.parametrize("language", ["typescript", "c"])
 def test_confirmed_casts_outlast_a_lost_connection_while_the_client_sends_nothing(start, language):
-    count = 200
-    with ProcessCluster(environment=PATIENT | {"FDN_CALLS__MAILBOX_MAX": "16"}, faults=True) as cluster:
-        [first], [second] = cluster.start(1, app=APP), cluster.start(1)
+    count = 2000
+    with ProcessCluster(environment=PATIENT, faults=True) as cluster:
+        [first] = cluster.start(1)
+        cluster.environment["FDN_DATA__CREDIT_MESSAGES"] = "16"  # so the casts wait at the first node
+        [second] = cluster.start(1, app=APP)
         peer = start(first, second)
         peer.news("connected")
         peer.ask("serve", to="mirror", **{"as": "echo"})  # it opens `data` at the next node
+        with second.client(PATIENCE_S) as script:
+            assert script.call("mirror", 7) == 7  # the cut would prevent a new link between the nodes
         for _ in range(count):
-            peer.tell("cast", to="queue", body=[0.02, "kept"])
+            peer.tell("cast", to="queue", body=[0.002, "kept"])
         peer.ask("call", to="fdn.node.ping")
         cluster.cut_clients(first, reset=True)
         assert peer.news("connected")["connected"]["name"] == second.name
