@@ -16,6 +16,8 @@ Every end of a node passes through `_tear_down`, which runs the `_closers` that 
 - A later stop runs in the one task `_stopping`. It drains, exits the lifespans and leaves the cluster while the state
   is still "running". Only the teardown is "stopping".
 - A node whose identity another process uses (`_conflict`) neither drains nor leaves. It only tears down.
+- A node that the program leaves running stops before its loop ends; see `fdn.runtime.loops.loop_end`. Ctrl-C during
+  a stop replaces `_stopping` by a task that leaves without a drain.
 """
 
 import asyncio
@@ -52,8 +54,9 @@ from fdn.runtime.diagnostics.facts import DrainStageEnded
 from fdn.runtime.links.address_watch import AddressWatch
 from fdn.runtime.links.binding import advertised, bind_all
 from fdn.runtime.loops.fork import detach_loop, drop_inherited
+from fdn.runtime.loops.loop_end import stop_with_loop, unregister
 from fdn.runtime.membership.identity import establish_identity
-from fdn.scopes.background import TaskSet, cancel, done_within, start_task
+from fdn.scopes.background import TaskSet, cancel, done_within, start_task, stop_task
 from fdn.scopes.context import scope_var
 from fdn.scopes.scope_blocks import warning_logs
 from fdn.scopes.tracing import carry_through_executors
@@ -76,6 +79,7 @@ if TYPE_CHECKING:
     from fdn.app import App
     from fdn.coordination.job_queue.queue_consumers import QueueConsumers
     from fdn.face_types import NodeHandles, SettingOverrides
+    from fdn.sync.node_streams import NodeSubscription
     from fdn.workers.pool_limits import PoolLimits
 else:
     # `NodeHandles` only declares the handles for type checkers. `add_handles` below adds the real ones.
@@ -88,6 +92,8 @@ _log = logging.getLogger(__name__)
 _SETTLE_TIMEOUT_S = 1.0
 _DRAIN_ANNOUNCE_TIMEOUT_S = 2.0  # the longest wait of a draining node for the members to acknowledge the drain
 _GOODBYE_SHARE = 0.1
+_SOCKETS_SHARE = 0.5  # of `stop_timeout_s`, for the messages that are in the sockets when the drain's time is over
+_CONFIRM_AT_ONCE_S = 0.1  # the same wait after Ctrl-C
 _FLUSH_POLL_S = 0.005  # between two polls of the send queues during a drain
 _CLOSE_TIMEOUT_S_MIN = 0.5  # each component's time to close after another has used up `stop_timeout_s`
 _running: "weakref.WeakSet[Node]" = weakref.WeakSet()
@@ -110,7 +116,8 @@ class Node(
         assert await node.call("math.add", {"a": 2, "b": 3}) == 5
     ```
 
-    Use a node only on the loop that started it, and never in a forked child.
+    Use a node only on the loop that started it, and never in a forked child. A node that still runs when its loop or
+    the program ends is stopped first.
 
     Args:
         *apps: Apps whose services, subscriptions, timers and lifespans the node runs.
@@ -184,6 +191,9 @@ class Node(
         self._stopping: asyncio.Task[None] | None = None
         # The addresses on which the node listens, which may differ from the advertised `_endpoints`.
         self._bound: tuple[str, ...] = ()
+        self._stops_with_loop = transport is None  # the peers of a simulated node end with its loop too
+        # The subscriptions of `fdn.sync.Node`, which have buffers and threads of their own.
+        self._blocking_readers: weakref.WeakSet[NodeSubscription[Any]] = weakref.WeakSet()
         self._guard.on_fork = self._detach_after_fork
         self._disable_sends()
 
@@ -214,6 +224,8 @@ class Node(
         carry_through_executors(self._loop)
         self._thread = get_ident()
         self._stopped = asyncio.Event()
+        if self._stops_with_loop:
+            stop_with_loop(self, self._loop)
         token = scope_var.set(None)  # the node must not inherit a trace or deadline from the code that starts it
         try:
             self._identity = establish_identity(self._load_credentials(), self.settings.data_dir)
@@ -641,7 +653,7 @@ class Node(
             Stage("members", notify_members, lambda: len(unaware)),
             Stage("calls", drain_calls, lambda: self._dispatcher.unfinished),
             Stage("clients", drain_clients, lambda: 0 if clients.built is None else clients.built.unfinished),
-            Stage("events", self._drain_handlers, lambda: self._events.handling),
+            Stage("events", self._drain_handlers, lambda: self._events.handling + self._busy_readers()),
             Stage("deliveries", self._drain_deliveries, lambda: 0 if acked.built is None else acked.built.unacked),
             Stage("sends", self._flush_sends, self._data.links.queued),
         )
@@ -661,9 +673,15 @@ class Node(
     async def _drain_handlers(self) -> None:
         # Event handlers and cast handlers may each create work for the other kind.
         await self._events.drain()
-        while self._dispatcher.unfinished or self._events.handling:
+        while self._dispatcher.unfinished or self._events.handling or self._busy_readers():
             await self._dispatcher.drain()
             await self._events.drain()
+            if self._busy_readers():
+                await self._caller.sleep(_FLUSH_POLL_S)
+
+    def _busy_readers(self) -> int:
+        """Return the number of blocking subscriptions whose handlers have queued or running events."""
+        return sum(reader._is_busy() for reader in self._blocking_readers)
 
     async def _drain_deliveries(self) -> None:
         if self._acked.built is not None:
@@ -709,25 +727,86 @@ class Node(
             drain_ends_at = self._loop.time() + self.settings.drain_timeout_s
             # Each of the two last waits gets the rest of the drain's time, or else a share of `stop_timeout_s`.
             least_s = _GOODBYE_SHARE * self.settings.stop_timeout_s
+            peers = self._data.links.connected_peers()
             await self.drain()
             await done_within(max(drain_ends_at - self._loop.time(), least_s), self._take_last_messages())
             if not await done_within(self.settings.stop_timeout_s, self._lifespans.leave()):
                 _log.error("a lifespan did not exit within stop_timeout_s=%g", self.settings.stop_timeout_s)
             if self._runner.submissions:
                 await asyncio.wait(self._runner.submissions, timeout=self.settings.stop_timeout_s)
-            await done_within(max(drain_ends_at - self._loop.time(), least_s), self._say_goodbye())
+            late: set[str] = set()
+            if not await done_within(max(drain_ends_at - self._loop.time(), least_s), self._say_goodbye()):
+                late = await self._give_up_sends(_SOCKETS_SHARE * self.settings.stop_timeout_s)
+            self._warn_of_unconfirmed(peers, late)
             await self._parts.leave()
             await self._host.call(lambda: self._control.leave("stopped"))
         await self._tear_down()
 
-    async def _tear_down(self) -> None:
-        """Close the components in reverse order of opening. One that exceeds the timeout is logged and abandoned."""
+    async def _give_up_sends(self, timeout_s: float) -> set[str]:
+        """Drop and count the queued messages, and wait for those in the sockets. Return the members that are late."""
+        self._data.links.drop_queued("the node has stopped")
+        return {link.peer for link in await self._barrier.confirm_links(timeout_s)}
+
+    def _warn_of_unconfirmed(self, peers: set[str], late: set[str]) -> None:
+        """Warn of the `late` members, and of those `peers` that have fallen silent without leaving."""
+        for node in sorted(peers | late):
+            member = self._view.members.get(node)
+            if member is not None and member.status != "left" and (node in late or not member.reachable):
+                _log.warning(
+                    "node %s stops, but %s has not confirmed its last messages, so they may be lost",
+                    self.name,
+                    member.name,
+                    extra={"node": self.id, "peer": node},
+                )
+
+    @property
+    def _stop_s_max(self) -> float:
+        """The time after which the program's exit abandons a stop, because something blocks the loop."""
+        return self.settings.drain_timeout_s + 2 * self.settings.stop_timeout_s
+
+    async def _stop_at_exit(self, *, is_interrupted: bool) -> None:
+        """Stop because the loop ends, and count the events that no iterator will read."""
+        self._thread = get_ident()  # the loop may have run on another thread
+        subscriptions = self._events.subscriptions() if self._state == "running" else []
+        try:
+            await (self._stop_at_once() if is_interrupted else self.stop())
+        finally:
+            if self._state == "stopped":
+                for subscription in subscriptions:
+                    subscription._discard(subscription._queue.items, "the program has ended")
+                    subscription._queue.clear()
+            elif self._stopping is not None and self._stopping.done():  # the loop's end has cancelled a part of it
+                await self._stop_at_once()
+
+    async def _stop_at_once(self) -> None:
+        """Stop without waiting for any work, also if a stop is in progress."""
+        former = self._stopping
+
+        async def leave_at_once() -> None:
+            await stop_task(former)
+            if self._state == "running" and self._conflict is None:
+                peers = self._data.links.connected_peers()
+                self._warn_of_unconfirmed(peers, await self._give_up_sends(_CONFIRM_AT_ONCE_S))
+                await self._host.call(lambda: self._control.leave("stopped"))
+            await self._tear_down(0.0)
+
+        is_torn_down = self._state == "stopping" and former is not None and not former.done()
+        if self._starting is None and self._state != "stopped" and not is_torn_down:
+            self._stopping = start_task(leave_at_once(), self._loop)
+        await self.stop()
+
+    async def _tear_down(self, timeout_s: float | None = None) -> None:
+        """Close the components in reverse order of opening. One that exceeds the timeout is logged and abandoned.
+
+        Args:
+            timeout_s: None stands for `stop_timeout_s`.
+        """
         self._state = "stopping"
         _running.discard(self)
         cancel(*self._runner.submissions)
         warning_logs.discard(self._warnings)
         self._disable_sends()
-        ends_at = self._loop.time() + self.settings.stop_timeout_s
+        ends_at = self._loop.time() + (self.settings.stop_timeout_s if timeout_s is None else timeout_s)
         while self._closers:
             close = self._closers.pop()
             try:
@@ -737,6 +816,8 @@ class Node(
                     await close()
             except TimeoutError:
                 _log.error("node %s did not stop within stop_timeout_s=%g", self.name, self.settings.stop_timeout_s)
+        for reader in tuple(self._blocking_readers):
+            reader._on_node_stopped()
         flush_failure_logs(self._loop)
         if hasattr(self, "_recorder"):  # a start may fail before the node has one
             self._recorder.drops.flush()
@@ -745,6 +826,7 @@ class Node(
         if self._identity is not None:
             self._identity.release()
         self._state = "stopped"
+        unregister(self, self._loop)
         assert self._stopped is not None
         self._stopped.set()
 
@@ -816,10 +898,7 @@ def _override(settings: Settings, overrides: Mapping[str, Any]) -> Settings:
 
 @atexit.register
 def _stop_control_loops() -> None:
-    """Stop the control plane's loop of each node that the program has not stopped, so that nothing blocks the exit.
-
-    The node does not leave the cluster. The members detect its death.
-    """
+    """Stop the control plane's loop of each node with a custom transport, so that nothing blocks the exit."""
     for node in list(_running):
-        if not node._guard.forked:
+        if not node._guard.forked and not node._stops_with_loop:
             node._host.post(node._host.loop.stop)

@@ -35,7 +35,7 @@ from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.open_run import CLOSED_RUN, OpenRun
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, Buffer, Parcel, lay_out
 from fdn.transports.priority_queue import RankedQueue
-from fdn.transports.send_order import HeldMessage, OnExpired, OrderedMessage, SendRank, order_keys
+from fdn.transports.send_order import HeldMessage, OnExpired, OrderedMessage, SendOrder, SendRank, order_keys
 from fdn.transports.send_queue_drain import QueuedBatch, SendQueueDrain
 from fdn.transports.shm.handles import as_handles, handle_weight
 from fdn.transports.transport import ATTACHMENTS, CHUNKS, RUNS, SENT
@@ -236,6 +236,33 @@ class SendQueue(SendQueueDrain):
             if follower.envelope.id == message_id and follower.envelope.kind in kinds:
                 self._drop_follower(follower)
                 return
+
+    @property
+    def is_transmitting(self) -> bool:
+        """See `Connection.is_transmitting`."""
+        return False
+
+    def drop_queued(self, reason: str) -> None:
+        """See `Connection.drop_queued`."""
+        for envelope in self._unsent():
+            self._dropped += len(envelope.body) if type(envelope.body) is list else 1
+            self.on_dropped(envelope, reason)
+        for transfer in tuple(self._transfers):
+            self._transfers.drop(transfer)
+        self._transfers.order = SendOrder()
+        self._take_open()
+        self._sealed.clear()
+        self._n_departed = self._n_sealed
+        if self._ranked is not None:
+            self._ranked.clear()
+        self._messages_queued = sum(batch.messages for batch in self._exempt)
+        self._bytes_queued = sum(batch.size for batch in self._exempt)
+        self._after_transfer()
+        self._settle_departures()
+        if self.full:
+            self._clear_full()
+        if self._writable:
+            self._continue_sending()
 
     def on_refused(self, transfer_id: int) -> Envelope | None:
         """See `Connection.on_refused`."""

@@ -5,8 +5,10 @@ The default executor of an event loop belongs to the program. Sharing it would l
 
 import collections
 import concurrent.futures
+import contextlib
 import functools
 import os
+import queue
 import threading
 import weakref
 from collections.abc import Callable
@@ -35,11 +37,46 @@ class DiskExecutor(concurrent.futures.Executor):
     is_busy = False
 
 
-class DiskThread(concurrent.futures.ThreadPoolExecutor, DiskExecutor):
-    """One thread that runs a store's jobs in order."""
+class DiskThread(DiskExecutor):
+    """One thread that runs a store's jobs in order. It starts with the first job.
+
+    Unlike a `ThreadPoolExecutor`, it still works during the interpreter's exit, when a node closes its stores.
+    """
 
     def __init__(self, name: str) -> None:
-        super().__init__(1, name)
+        self._jobs: queue.SimpleQueue[_Task | None] = queue.SimpleQueue()
+        self._thread = threading.Thread(target=_run_in_order, args=(self._jobs,), name=name, daemon=True)
+        self._is_shut_down = False
+        weakref.finalize(self, self._jobs.put, None).atexit = False
+
+    def submit(self, fn: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> concurrent.futures.Future[_T]:
+        """Run `fn` after the earlier jobs. Only one thread may submit."""
+        if self._is_shut_down:
+            raise RuntimeError("cannot schedule new futures after shutdown")
+        future: concurrent.futures.Future[_T] = concurrent.futures.Future()
+        job = (future, functools.partial(fn, *args, **kwargs))
+        if self._thread.ident is None:
+            with contextlib.suppress(RuntimeError):  # Python 3.12 starts no thread during the exit
+                self._thread.start()
+        if self._thread.ident is not None:
+            self._jobs.put(job)
+        elif deliver := _run(job):
+            deliver()
+        return future
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """End the thread after the submitted jobs."""
+        self._is_shut_down = True
+        self._jobs.put(None)
+        if wait and self._thread.ident is not None:
+            self._thread.join()
+
+
+def _run_in_order(jobs: "queue.SimpleQueue[_Task | None]") -> None:
+    while (job := jobs.get()) is not None:
+        if deliver := _run(job):
+            deliver()
+        del job, deliver  # an idle thread keeps no arguments and no result
 
 
 class OnDemandExecutor(concurrent.futures.Executor):
@@ -63,11 +100,15 @@ class OnDemandExecutor(concurrent.futures.Executor):
         future: concurrent.futures.Future[_T] = concurrent.futures.Future()
         job = (future, functools.partial(fn, *args, **kwargs))
         with self._lock:
-            if self._threads < self._threads_max:
+            if self._threads >= self._threads_max:
+                self._jobs.append(job)
+                return future
+            with contextlib.suppress(RuntimeError):
                 threading.Thread(target=self._work, args=(job,), name=self._name, daemon=self._daemon).start()
                 self._threads += 1
-            else:
-                self._jobs.append(job)
+                return future
+        if deliver := _run(job):  # Python 3.12 starts no thread during the exit
+            deliver()
         return future
 
     def reap(self) -> None:
@@ -85,13 +126,7 @@ class OnDemandExecutor(concurrent.futures.Executor):
 
     def _work(self, job: _Task | None) -> None:
         while job is not None:
-            future, function = job
-            deliver = None
-            if future.set_running_or_notify_cancel():
-                try:
-                    deliver = functools.partial(future.set_result, function())
-                except BaseException as error:
-                    deliver = functools.partial(future.set_exception, error)
+            deliver = _run(job)
             with self._lock:
                 job = self._jobs.popleft() if self._jobs else None
                 if job is None:
@@ -99,6 +134,17 @@ class OnDemandExecutor(concurrent.futures.Executor):
                     self._finished.add(threading.current_thread())
             if deliver is not None:
                 deliver()
+
+
+def _run(job: _Task) -> Callable[[], None] | None:
+    """Run a job, and return the function that completes its future. Return None for a cancelled job."""
+    future, function = job
+    if not future.set_running_or_notify_cancel():
+        return None
+    try:
+        return functools.partial(future.set_result, function())
+    except BaseException as error:
+        return functools.partial(future.set_exception, error)
 
 
 EXECUTOR: Final = OnDemandExecutor("offload", 32, daemon=False)  # exit waits until files are written

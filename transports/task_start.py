@@ -5,18 +5,25 @@ Much code relies on that order: it starts a task, and then stores it or fills it
 fdn can neither recognise an eager factory nor bypass it. Under a program's factory, a task therefore checks whether it
 runs too early, and then yields once.
 
+`asyncio.run` ends by cancelling all tasks, and a node needs its own tasks to drain. So on a loop in
+`before_cancel_all`, each task is *guarded*: that cancellation first calls the loop's function, which stops the nodes.
+
 The module lies in this package because every layer needs it. The higher layers import it through
 `fdn.scopes.background`.
 """
 
 import asyncio
 import contextvars
-from collections.abc import Awaitable, Coroutine
+import functools
+import sys
+import weakref
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
-__all__ = ("as_future", "start_task")
+__all__ = ("as_future", "before_cancel_all", "is_guarded", "start_task")
 
 _T = TypeVar("_T")
+before_cancel_all: dict[asyncio.AbstractEventLoop, Callable[[], None]] = {}
 
 
 def start_task(
@@ -29,6 +36,34 @@ def start_task(
     """Do what `loop.create_task` does by default, under any task factory. None is the running loop."""
     if loop is None:
         loop = asyncio.get_running_loop()
+    task = _start_lazily(work, loop, name, context)
+    if loop in before_cancel_all:
+        # An attribute works under any task factory. The reference is weak, so that a task forms no cycle.
+        task.cancel = functools.partial(_cancel_guarded, weakref.ref(task))  # type: ignore[method-assign]
+    return task
+
+
+def is_guarded(task: asyncio.Task[Any]) -> bool:
+    """Return whether `start_task` has started a task while its loop was in `before_cancel_all`."""
+    return getattr(task.cancel, "func", None) is _cancel_guarded
+
+
+def _cancel_guarded(reference: "weakref.ref[asyncio.Task[Any]]", msg: object = None) -> bool:
+    if (task := reference()) is None:
+        return False
+    loop = task.get_loop()
+    # A program that cancels tasks by itself may go on using its node.
+    if not loop.is_running() and loop in before_cancel_all and sys._getframe(1).f_globals is vars(asyncio.runners):
+        before_cancel_all[loop]()
+    return type(task).cancel(task, msg)
+
+
+def _start_lazily(
+    work: Coroutine[Any, Any, _T],
+    loop: asyncio.AbstractEventLoop,
+    name: str | None,
+    context: contextvars.Context | None,
+) -> asyncio.Task[_T]:
     factory = loop.get_task_factory()
     if factory is None or getattr(factory, "__self__", None) is loop:  # the virtual loop's own factory is lazy
         return loop.create_task(work, name=name, context=context)

@@ -231,6 +231,13 @@ class Connection(Protocol):
         """Lower the byte size at which batches close. A size above the transport's limit has no effect."""
 
     @property
+    def is_transmitting(self) -> bool:
+        """Whether the socket holds bytes that the peer's host has not acknowledged. False if that is unknown."""
+
+    def drop_queued(self, reason: str) -> None:
+        """Drop the queued messages that need credit, and abort the transfers. `on_dropped` reports each message."""
+
+    @property
     def backoff_s(self) -> float:
         """TCP's current delay between retransmissions of unacknowledged packets; 0 if none are known to be lost."""
 

@@ -4,16 +4,14 @@ This module holds the methods that differ from their asyncio forms. `add_blockin
 """
 
 import asyncio
-import atexit
 import concurrent.futures
+import contextlib
 import functools
-import logging
 import math
 import os
 import sys
 import threading
 import time
-import weakref
 from collections.abc import AsyncIterable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, TypeVar, Unpack, overload
 
@@ -32,6 +30,7 @@ from fdn.registry.check import CheckSpec
 from fdn.runner.slot_lending import holding_var, wait_in_slices
 from fdn.runner.virtual_time import hold_virtual_clock
 from fdn.runtime.diagnostics.call_site import call_site
+from fdn.runtime.loops.loop_end import AT_ONCE_S
 from fdn.scopes.process_exits import run_loop
 from fdn.settings import Settings
 from fdn.settings.policy import Policy
@@ -55,8 +54,6 @@ else:
 
 __all__ = ("Node",)
 
-_log = logging.getLogger(__name__)
-_EXIT_S: Final = 2.0  # how long the program's exit waits for a node to leave its cluster
 _R = TypeVar("_R")
 _HANDLER_THREADS: Final = 4
 # These members of `fdn.Node` are safe on any thread, and work before the start and after the stop.
@@ -65,8 +62,6 @@ _ANY_THREAD: Final = {
     *("members", "reachable", "neighbours", "shared_buffer", "shared_array"),
 }
 _Section = TypeVar("_Section", bound="Config")
-# The started nodes, which `_stop_at_exit` stops.
-_running: "weakref.WeakSet[Node]" = weakref.WeakSet()
 
 
 class _OnceOptions(TypedDict, total=False):
@@ -107,6 +102,7 @@ class Node(BlockingNodeVerbs):
             time.monotonic = freezegun.real_monotonic
             settings.setdefault("wall", freezegun.real_time)
         self._attach(async_node.Node(*apps, **settings))
+        self._node._stops_with_loop = True
 
     @classmethod
     def _wrap(cls, node: async_node.Node) -> "Node":
@@ -152,7 +148,6 @@ class Node(BlockingNodeVerbs):
         self._thread = threading.Thread(target=self._run_loop, args=(started,), name="fdn-sync-node", daemon=True)
         self._thread.start()
         started.wait()
-        _running.add(self)
         try:
             self._do(self._node.start)
         except BaseException:
@@ -160,7 +155,7 @@ class Node(BlockingNodeVerbs):
             raise
 
     def stop(self) -> None:
-        """Drain, leave the cluster, and release everything. Idempotent."""
+        """Drain, leave the cluster, and release everything. Idempotent. Ctrl-C cuts the drain short."""
         if self._pid != os.getpid() or self._loop is None or self._loop.is_closed():
             return
         self._check_thread()
@@ -169,6 +164,10 @@ class Node(BlockingNodeVerbs):
         except Error:
             if not self._is_ending:  # otherwise another thread has stopped the node first
                 raise
+        except KeyboardInterrupt:
+            with contextlib.suppress(Error, TimeoutError):
+                self._do(self._node._stop_at_once, AT_ONCE_S)
+            raise
         finally:
             self._end_loop()
 
@@ -449,10 +448,7 @@ class Node(BlockingNodeVerbs):
             started.set()
             await self._ended.wait()
 
-        try:
-            run_loop(until_ended())
-        finally:
-            _running.discard(self)
+        run_loop(until_ended())
 
     def _end_loop(self) -> None:
         """End the event loop, and join its thread."""
@@ -491,17 +487,3 @@ def _forward(node: Node, /, *arguments: Any, **options: Any) -> Any:
 
 # Give `Node` a blocking form of each public member of `fdn.Node` that it does not define itself.
 add_blocking_forms(Node, async_node.Node, _forward, of="fdn.Node", without=("aclose",))
-
-
-@atexit.register
-def _stop_at_exit() -> None:
-    """Stop the nodes that still run when the program exits, and wait at most `_EXIT_S` for each."""
-    for node in list(_running):
-        if node._pid != os.getpid() or node._loop is None or node._loop.is_closed():
-            continue
-        try:
-            node._do(node._node.stop, _EXIT_S)
-        except Exception as error:
-            # The peers will detect the failure. Suppress asyncio's useless messages about destroyed pending tasks.
-            node._loop.set_exception_handler(lambda loop, context: None)
-            _log.debug("the node was left behind: %r", error)

@@ -10,6 +10,7 @@ import collections
 import contextlib
 import contextvars
 import functools
+import logging
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -18,11 +19,12 @@ import msgspec
 
 from fdn.calls.reply_stream import Stream
 from fdn.errors import BadRequest, Error
-from fdn.events.handler_options import OrderedBy
+from fdn.events.handler_options import OrderedBy, own_subscription_var
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription, meta_to_forward
 from fdn.messages.conflation import Series
 from fdn.messages.delivery_receipt import Receipt
+from fdn.messages.drop_log import describe_drop
 from fdn.runner.on_thread import on_thread
 from fdn.runner.thread_pool import WorkerThreads
 from fdn.sync.readers import BlockingReader, BlockingStream
@@ -33,9 +35,11 @@ if TYPE_CHECKING:
 
 __all__ = ("NodeStream", "NodeSubscription", "iterate_on_thread")
 
+_log = logging.getLogger(__name__)
 T = TypeVar("T")
 _EVENTS_AT_ONCE_MAX: Final = 256  # events fetched in one round trip to the loop
 _END: Final = object()
+_STOPPED: Final = "the node has stopped"
 
 
 class NodeStream(BlockingStream[T]):
@@ -83,10 +87,16 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
         # the receipts of all fetched, unhandled events; only the loop touches it
         self._receipts: dict[Receipt, None] = {}
         self._was_closed = False
+        self._is_fetching = False  # whether the reader's thread waits for the loop to bring an event
+        # By thread, whether the event that the handler has begun is lost if the handler does not finish.
+        self._running: dict[int, bool] = {}
         # The subscription reports where a slow reader waits. `self._reader` is the id of the thread that has read last.
         subscription._reader = lambda: self._reader
         if handler is not None:
             subscription._find_holdup = lambda: self._holdup(self.pending)
+            subscription._warns_of_discards = True
+        with contextlib.suppress(RuntimeError):  # the node has just stopped
+            node._node._loop.call_soon_threadsafe(node._node._blocking_readers.add, self)
         self._begin_handling(handler, retries, concurrency, ordered_by, lambda: subscription._warnings)
 
     def __repr__(self) -> str:
@@ -138,8 +148,52 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
 
     def _unsubscribe(self) -> None:
         self._was_closed = True
-        self._fetched.clear()
-        self._node._do_unless_stopped(self._close)
+        unread = self._take_fetched()
+        self._node._do_unless_stopped(lambda: self._close(unread))
+
+    async def _handle(self, event: Event[T] | Gap) -> None:
+        thread = threading.get_ident()
+        self._running[thread] = not isinstance(event, Gap) and not (self.queue and self._receipts)
+        try:
+            await super()._handle(event)
+        finally:
+            self._running.pop(thread, None)
+
+    def _is_busy(self) -> bool:
+        """On the loop, return whether a drain must wait for the handler. It cannot if the handler has begun it."""
+        if self._ended is None or self._ended.is_set() or own_subscription_var.get() is self:
+            return False
+        return not self._is_fetching or bool(self.pending or (self._runs is not None and self._runs._running))
+
+    def _on_node_stopped(self) -> None:
+        """On the loop, drop and count the events that no thread has finished."""
+        self._was_closed = True
+        queue = self._subscription._queue
+        self._subscription._discard(queue.items, _STOPPED)
+        queue.clear()
+        self._count_unread(self._take_fetched(), _STOPPED)
+        if own_subscription_var.get() is not self:  # otherwise the handler waits for this stop, and then goes on
+            self._count_unread(sum(self._running.copy().values()), _STOPPED)
+        if self._runs is not None:
+            self._runs.drop_held()
+
+    def _take_fetched(self) -> int:
+        """Empty the buffer, while the reader may take from it too. Return the number of events that are lost.
+
+        An at-least-once event of a group goes to another member instead.
+        """
+        lost = 0
+        with contextlib.suppress(IndexError):
+            while True:
+                event, receipt, _ = self._fetched.popleft()
+                lost += not isinstance(event, Gap) and (receipt is None or not self.queue)
+        return lost
+
+    def _count_unread(self, count: int, reason: str) -> None:
+        if self._subscription._warns_of_discards:
+            self._subscription._drops.report("event", self.pattern, reason, count)
+        elif count:
+            _log.info("%s", describe_drop("event", self.pattern, reason, count))
 
     def _meta_of(self, event: Event[T] | Gap) -> Mapping[int, Any]:
         return {} if isinstance(event, Gap) else meta_to_forward(event)
@@ -162,7 +216,8 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
             del self._receipts[receipt]
             receipt.handled()
 
-    async def _close(self) -> None:
+    async def _close(self, unread: int) -> None:
+        self._count_unread(unread + self._take_fetched(), "the subscription was closed")
         receipts, self._receipts = self._receipts, {}
         for receipt in receipts:
             receipt.give_back()
@@ -190,6 +245,7 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
 
         A round trip between threads costs far more than an event.
         """
+        self._is_fetching = True
         try:
             async with asyncio.timeout(timeout):
                 self._keep(await anext(self._subscription))
@@ -200,6 +256,8 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
                         self._keep(await anext(self._subscription))
         except (TimeoutError, StopAsyncIteration):
             pass  # no event came in time, or the subscription has ended
+        finally:
+            self._is_fetching = False
 
     def _keep(self, event: Event[T] | Gap) -> None:
         receipt = self._subscription._take_receipt()

@@ -36,7 +36,7 @@ from fdn.transports.zmq.dial_diagnosis import lacks_keys, probe, resolve
 from fdn.transports.zmq.monitor import Monitor
 from fdn.transports.zmq.reactor import Reactor, SocketPump
 from fdn.transports.zmq.sockets import make_socket, milliseconds, read_message, send_frame, send_message
-from fdn.transports.zmq.tcp_backoff import backoff_s, bound_backoff
+from fdn.transports.zmq.tcp_backoff import backoff_s, bound_backoff, unacknowledged_bytes
 from fdn.transports.zmq.unread_limit import ConnectionTally, Traffic, received_bytes, shut_down_connection
 
 __all__ = ("ZmqConnection",)
@@ -145,6 +145,12 @@ class ZmqConnection(SendQueue):
     def backoff_s(self) -> float:
         """See `Connection.backoff_s`."""
         return max(backoff_s(self._descriptor), 0.0 if self._detour is None else self._detour.backoff_s)
+
+    @property
+    def is_transmitting(self) -> bool:
+        """See `Connection.is_transmitting`. While libzmq has a backlog, it keeps the kernel's buffer filled."""
+        is_striping = isinstance(self._detour, StripeOutlet) and self._detour.is_transmitting
+        return is_striping or bool(self._held) or unacknowledged_bytes(self._descriptor) > 0
 
     @property
     def is_host_silent(self) -> bool:

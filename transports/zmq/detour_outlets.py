@@ -30,6 +30,9 @@ class Stripe(Protocol):
     @property
     def backoff_s(self) -> float: ...
 
+    @property
+    def is_transmitting(self) -> bool: ...
+
     def try_write(self, frame: bytes, attachments: Sequence[Buffer] = ()) -> bool: ...
 
     def close(self, linger_s: float = 0.0) -> None: ...
@@ -112,6 +115,11 @@ class StripeOutlet:
     def backoff_s(self) -> float:
         """The longest retransmission back-off of a stripe in use."""
         return max((self._stripes[number].backoff_s for number in self._turns if number), default=0.0)
+
+    @property
+    def is_transmitting(self) -> bool:
+        """Whether a stripe in use has bytes that the peer's host has not acknowledged."""
+        return any(self._stripes[number].is_transmitting for number in self._turns if number)
 
     def divert(self, frame: bytes, attachments: Sequence[Buffer]) -> bytes | None:
         """Return the frame that replaces the message, or None if the main connection must carry it."""

@@ -1,5 +1,6 @@
 """Socket options, and the reading and sending of messages, for all sockets of the ZeroMQ transport."""
 
+import atexit
 import math
 from collections.abc import Callable, Sequence
 
@@ -12,7 +13,7 @@ from fdn.transports.endpoint import Endpoint
 from fdn.transports.limits import Limits
 from fdn.transports.parcel import Buffer
 
-__all__ = ("make_socket", "milliseconds", "read_message", "send_frame", "send_message")
+__all__ = ("keep_collector_at_exit", "make_socket", "milliseconds", "read_message", "send_frame", "send_message")
 
 _ACCEPT_QUEUE = 4096  # in a join storm all nodes dial their seed at once, and libzmq's 100 would drop most attempts
 
@@ -108,8 +109,21 @@ def send_message(socket: "zmq.Socket[bytes]", frame: bytes, attachments: Sequenc
 def _send_part(socket: "zmq.Socket[bytes]", part: Buffer, flags: int) -> None:
     if len(part) <= _COPY_SENT_BYTES_MAX:
         socket.send(part, flags)
-    else:
+        return
+    try:
         socket.send(give_to_socket(part), flags, copy=False)
+    except RuntimeError:  # pyzmq's collector needs a thread, and Python 3.12 starts none during the exit
+        socket.send(part, flags)
+
+
+def keep_collector_at_exit() -> None:
+    """Keep pyzmq from stopping its collector at the exit, which would free the buffers that libzmq is still sending.
+
+    The collector's thread is a daemon, so it does not delay the exit.
+    """
+    from zmq.utils.garbage import gc
+
+    atexit.unregister(gc._atexit)
 
 
 def milliseconds(seconds: float) -> int:

@@ -4,14 +4,16 @@ TCP doubles its delay after each lost retransmission. After a cut of 13 s, a con
 """
 
 import contextlib
+import fcntl
 import socket
 import struct
 import sys
+import termios
 from typing import Final
 
 from fdn.transports.zmq.unread_limit import borrowed_socket
 
-__all__ = ("backoff_s", "bound_backoff")
+__all__ = ("backoff_s", "bound_backoff", "unacknowledged_bytes")
 
 # Linux's numbers of TCP options.
 _INFO: Final = 11
@@ -54,6 +56,16 @@ def backoff_s(descriptor: int) -> float:
         return rto_us / 1e6
     # While its interface is down, TCP sends probes. A live peer that merely does not read acknowledges each probe.
     return (rto_us << doublings) / 1e6 if probes > 1 else 0.0
+
+
+def unacknowledged_bytes(descriptor: int) -> int:
+    """Return the bytes in a socket that the peer's kernel has not acknowledged; 0 if the system does not report it."""
+    if sys.platform != "linux" or descriptor < 0:
+        return 0
+    try:
+        return int.from_bytes(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+    except OSError:
+        return 0
 
 
 def _info(connection: socket.socket) -> tuple[int, ...]:

@@ -17,6 +17,7 @@ from fdn.transports.zmq.connection import ZmqConnection
 from fdn.transports.zmq.io_threads import name_threads, set_nice
 from fdn.transports.zmq.listener import ZmqListener
 from fdn.transports.zmq.reactor import Reactor
+from fdn.transports.zmq.sockets import keep_collector_at_exit
 from fdn.transports.zmq.unread_limit import Traffic, UnreadLimit
 from fdn.transports.zmq.unread_watchdog import watch
 from fdn.transports.zmq.zap import ZapHandler
@@ -74,6 +75,7 @@ class ZmqTransport:
         self._closing: asyncio.Task[None] | None = None
         # the process's watchdog thread calls `close_flooders` when memory grows
         watch.add(self)
+        keep_collector_at_exit()
 
     def listen(self, channel: Channel, endpoint: str, receive: Receive) -> ZmqListener:
         """See `Transport.listen`.
@@ -207,7 +209,11 @@ class ZmqTransport:
         # Termination waits for the messages that linger inside libzmq, so it must not run on the loop.
         terminated = asyncio.Event()
         thread = threading.Thread(target=self._terminate, args=(terminated,), name="zmq-term", daemon=True)
-        thread.start()
+        try:
+            thread.start()
+        except RuntimeError:  # Python 3.12 starts no thread during the exit, when the loop has no other work
+            self._context.term()
+            return
         timeout_s = max(0.0, self._linger_until - self._loop.time()) + _TERM_SLACK_S
         try:
             async with asyncio.timeout(timeout_s):

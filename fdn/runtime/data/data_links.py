@@ -306,6 +306,16 @@ class DataLinks:
             for link in self.all_links()
         )
 
+    def connected_peers(self) -> set[str]:
+        """Return the nodes to which a link is open."""
+        return {link.peer for link in self.all_links() if link.connection is not None}
+
+    def drop_queued(self, reason: str) -> None:
+        """Drop and count the messages that wait on all links. Those in the sockets go on."""
+        for link in self.all_links():
+            if link.connection is not None:
+                link.connection.drop_queued(reason)
+
     def to(self, node: str) -> Iterator[Link]:
         """Return all links on which this node may have been sent something."""
         for channel in DATA_CHANNELS:
@@ -478,7 +488,8 @@ class DataLinks:
             sent = stats.messages_sent
             # `link.users` holds the objects that need the connection to stay open, such as the outlets of quiet
             # streams.
-            if self._sent_before.get(link) == sent and not stats.queued_messages and not link.users:
+            is_idle = self._sent_before.get(link) == sent and not stats.queued_messages and not link.users
+            if is_idle and not link.connection.is_transmitting:
                 link.hang_up("idle")
             self._sent_before[link] = sent
         self._sweep = self._loop.call_later(self._settings.links.idle_close_s / 2, self._close_idle)

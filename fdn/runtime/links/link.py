@@ -470,6 +470,11 @@ class Link:
                 self._timeout_s += more_s
                 self._timer = StallAwareTimeout(self._loop, more_s, lambda: self._on_handshake_timeout(epoch))
                 return
+            former = self._dialled if self.state is LinkState.DRAINING else None
+            if former is not None and former.is_transmitting and former.backoff_s < _STALLED_S:
+                # The second HELLO still waits behind earlier messages. The heartbeat ends a connection that stalls.
+                self._timer = StallAwareTimeout(self._loop, self._timeout_s, lambda: self._on_handshake_timeout(epoch))
+                return
             self._lost(EventKind.UNREACHABLE, f"no WELCOME within {self._timeout_s:g} s")
 
     def _lost(self, kind: EventKind, detail: str) -> None:
