@@ -723,6 +723,7 @@ class Node(
 
     async def _stop(self) -> None:
         """Drain, exit the lifespans, leave the cluster, and close all components."""
+        close_s = self.settings.stop_timeout_s
         if self._state == "running" and self._conflict is None:  # a duplicate must not announce that the member leaves
             drain_ends_at = self._loop.time() + self.settings.drain_timeout_s
             # Each of the two last waits gets the rest of the drain's time, or else a share of `stop_timeout_s`.
@@ -736,11 +737,13 @@ class Node(
                 await asyncio.wait(self._runner.submissions, timeout=self.settings.stop_timeout_s)
             late: set[str] = set()
             if not await done_within(max(drain_ends_at - self._loop.time(), least_s), self._say_goodbye()):
-                late = await self._give_up_sends(_SOCKETS_SHARE * self.settings.stop_timeout_s)
+                began = self._loop.time()
+                late = await self._give_up_sends(_SOCKETS_SHARE * close_s)
+                close_s -= self._loop.time() - began
             self._warn_of_unconfirmed(peers, late)
             await self._parts.leave()
             await self._host.call(lambda: self._control.leave("stopped"))
-        await self._tear_down()
+        await self._tear_down(close_s)
 
     async def _give_up_sends(self, timeout_s: float) -> set[str]:
         """Drop and count the queued messages, and wait for those in the sockets. Return the members that are late."""
@@ -748,7 +751,9 @@ class Node(
         return {link.peer for link in await self._barrier.confirm_links(timeout_s)}
 
     def _warn_of_unconfirmed(self, peers: set[str], late: set[str]) -> None:
-        """Warn of the `late` members, and of those `peers` that have fallen silent without leaving."""
+        """Warn of the `late` members, and of `peers` that have fallen silent, and of unacknowledged messages."""
+        if (acked := self._acked.built) is not None and (left := acked.unacked):
+            _log.warning("node %s stops with %d unacknowledged message(s)", self.name, left, extra={"left": left})
         for node in sorted(peers | late):
             member = self._view.members.get(node)
             if member is not None and member.status != "left" and (node in late or not member.reachable):

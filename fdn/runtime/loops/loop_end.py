@@ -15,9 +15,11 @@ import atexit
 import concurrent.futures
 import contextlib
 import contextvars
+import functools
 import logging
 import os
 import sys
+import threading
 from collections.abc import Collection
 from typing import Any, Final, Protocol
 
@@ -142,6 +144,7 @@ def stop_with_loop(node: ExitingNode, loop: asyncio.AbstractEventLoop) -> None:
     if loop not in _ends:
         _ends[loop] = LoopEnd(loop)
     _ends[loop].nodes.append(node)
+    _stop_at_child_exit(os.getpid())
 
 
 def unregister(node: ExitingNode, loop: asyncio.AbstractEventLoop) -> None:
@@ -150,6 +153,18 @@ def unregister(node: ExitingNode, loop: asyncio.AbstractEventLoop) -> None:
         end.nodes.remove(node)
         if not end.nodes:
             _ends.pop(loop).unhook()
+
+
+@functools.cache
+def _stop_at_child_exit(pid: int) -> None:
+    """In a child of `multiprocessing`, which skips `atexit`, register with that module. `pid` only keys the cache."""
+
+    def stop_after_threads() -> None:
+        threading._shutdown()  # type: ignore[attr-defined]  # the child's other threads may still use a node
+        _stop_at_exit()
+
+    if (finalisers := sys.modules.get("multiprocessing.util")) and finalisers.process.parent_process() is not None:
+        finalisers.Finalize(None, stop_after_threads, exitpriority=-101)  # after the clients, which may use the node
 
 
 @atexit.register

@@ -216,3 +216,31 @@ def test_the_clients_of_a_node_that_exits_move_without_loss(pair):
         subscription.drain()
     receiver.wait_exit()
     assert seen == list(range(count))
+
+
+@pytest.mark.parametrize("has_handler", [True, False])
+def test_closing_a_blocking_subscription_counts_its_buffer(caplog, has_handler):
+    caplog.set_level("INFO")
+    begun, released = threading.Event(), threading.Event()
+
+    def handle(event):
+        begun.set()
+        released.wait(WAIT_S)
+
+    with fdn.sync.Node(bind="tcp://127.0.0.1:0") as node:
+        subscription = node.subscribe("numbers", handle if has_handler else None)
+        for number in range(300):
+            node.publish("numbers", number)
+        assert begun.wait(WAIT_S) if has_handler else next(subscription).payload == 0
+        subscription.close()
+        released.set()
+    assert sum(map(int, re.findall(r"dropped (\d+) event", caplog.text))) == 299
+
+
+def test_a_blocking_handler_can_stop_its_node(caplog):
+    stopped = threading.Event()
+    with fdn.sync.Node(bind="tcp://127.0.0.1:0", drain_timeout_s=10 * WAIT_S) as node:
+        node.subscribe("quit", lambda event: (node.stop(), stopped.set()))
+        node.publish("quit", None)
+        assert stopped.wait(WAIT_S)
+    assert "dropped" not in caplog.text

@@ -279,7 +279,7 @@ def test_the_lifecycle_of_a_blocking_node():
 
 def nodes_run(thread: threading.Thread) -> bool:
     """Whether it belongs to a node of another test."""
-    return any(node._thread is thread for node in list(fdn.sync.node._running))
+    return any(node._thread == thread.ident for node in list(fdn.node._running))
 
 
 def test_a_start_that_fails_leaves_nothing():
