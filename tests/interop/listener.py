@@ -22,7 +22,9 @@ class Listener:
         beside: The frames that came behind the last batch.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, name: str = "fake", features: tuple[str, ...] = ("attachments",)) -> None:
+        self._name = name
+        self._features = features
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._socket = self._context.socket(zmq.ROUTER)
         port = self._socket.bind_to_random_port("tcp://127.0.0.1")
@@ -56,10 +58,10 @@ class Listener:
             welcome = {
                 "version": 1,
                 "cluster": hello["cluster"],
-                "identity": {"node": "fake-0123456789abcdef", "name": "fake", "endpoints": endpoints},
+                "identity": {"node": f"{self._name}-0123456789abcdef", "name": self._name, "endpoints": endpoints},
                 "epoch": hello["epoch"],
                 "credit": [3, 1 << 20],
-                "features": ["attachments"],
+                "features": self._features,
                 "of a later version": None,
             }
             self.send(hello["channel"], [_WELCOME, "", 0, 0, None, welcome])

@@ -7,6 +7,7 @@ from tests.interop.listener import Listener
 from tests.interop.peers import Failure, Peer
 
 HELLO, CALL, REPLY, ITEM, CANCEL, CAST, SUBSCRIBE, CREDIT = 1, 5, 6, 8, 10, 11, 12, 16
+BYE, CORE = 4, 18
 
 
 @pytest.fixture
@@ -29,6 +30,28 @@ def test_the_hello_identifies_the_client(greeted: Peer, listener: Listener) -> N
         assert not hello["identity"].get("endpoints")
     assert first["identity"] == second["identity"]
     assert second["epoch"] > first["epoch"] > 0
+
+
+@pytest.mark.parametrize("language", ["typescript", "c"])
+def test_a_library_names_its_lost_connection_only_before_its_next_message(start: StartPeer) -> None:
+    features = ("flows", "handover")
+    with Listener("first", features) as first, Listener("second", features) as second:
+        peer = start()
+        number = peer.tell("connect", endpoints=[first.endpoint, second.endpoint], cluster="bytes", name="script")
+        assert first.read()[0] == HELLO
+        peer.result(number)
+        peer.tell("cast", to="a.b", body=1)
+        assert first.read()[0] == CAST
+        peer.tell("serve", to="a.c", **{"as": "echo"})
+        assert first.read()[0] == SUBSCRIBE
+        first.send("coordination", [BYE, "", 0, 0, None, {"reason": "test"}])
+        assert [second.read()[0] for _ in range(2)] == [HELLO, SUBSCRIBE]
+        assert "former" not in second.hellos["data"]
+        peer.tell("cast", to="a.b", body=2)
+        former = ["first-0123456789abcdef", first.hellos["data"]["epoch"]]
+        assert second.read() == [CORE, "fdn.moved", 0, 0, None, former]
+        second.send("data", [CORE, "fdn.moved", 0, 0, None, 0])
+        assert second.read()[5] == 2
 
 
 def test_keeps_to_the_credit_and_what_needs_none_goes_ahead(greeted: Peer, listener: Listener) -> None:
