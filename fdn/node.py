@@ -188,7 +188,6 @@ class Node(
         # The caller's task, while it is inside `start`.
         self._starting: asyncio.Task[Any] | None = None
         self._conflict: Error | None = None  # set if another process has this node's identity
-        self._stopping: asyncio.Task[None] | None = None
         # The addresses on which the node listens, which may differ from the advertised `_endpoints`.
         self._bound: tuple[str, ...] = ()
         self._stops_with_loop = transport is None  # the peers of a simulated node end with its loop too

@@ -184,6 +184,7 @@ class Assembly:
         self._draining = False
         self._hands_over = False  # whether this node drains, and its clients can move to another member
         self._has_drained_for_stop = False
+        self._stopping: asyncio.Task[None] | None = None
         self._announcer = RecordAnnouncer(
             compose=lambda: self._own_services.compose(self._dispatcher.offers().services),
             compose_one=lambda service: self._own_services.compose_one(service),
@@ -673,7 +674,7 @@ class Assembly:
     def _build_client_gateways(self) -> "ClientGateways":
         from fdn.assembly.client_gateways import ClientGateways
 
-        return ClientGateways(
+        clients = ClientGateways(
             self._kernel,
             self._holdups,
             self._barrier,
@@ -682,6 +683,8 @@ class Assembly:
             self._announce,
             self._has_successor,
         )
+        clients.calls.is_last_to_stop = lambda: self._stopping is not None and not self._hands_over
+        return clients
 
     def _build_acked_delivery(self) -> "AckedDelivery":
         from fdn.events.delivery.acked_delivery import AckedDelivery

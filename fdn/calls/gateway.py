@@ -135,6 +135,7 @@ class Gateway:
     Attributes:
         dropped: The casts without credit that were dropped, because `calls.in_flight_max` messages of their client
             waited.
+        is_last_to_stop: Returns whether this node stops, and no other member can take over its clients.
         overruns: The items of clients' request streams that exceeded the granted credit.
     """
 
@@ -190,6 +191,7 @@ class Gateway:
         self._n_calls = 0
         self.dropped = 0
         self.overruns = 0
+        self.is_last_to_stop: Callable[[], bool] = bool
 
     @property
     def count(self) -> int:
@@ -531,7 +533,7 @@ class Gateway:
             if call is None:
                 _check_public(envelope.to)
                 # a stopping node would cut the call off; a refusal is safe to retry
-                self._caller.check_ready(envelope.to)
+                self._check_ready(forwarded)
             if envelope.to in DATA_REQUESTS:
                 forwarded.release()
                 reply = await self._serve_data_request(forwarded, sender, timeout_s)
@@ -546,6 +548,14 @@ class Gateway:
         # `STREAMED` means that the reply has been sent already, as a stream.
         if reply is not STREAMED:
             await self._send_reply(forwarded.origin, Envelope(kind, "", envelope.id, 0, None, reply))
+
+    def _check_ready(self, forwarded: _ForwardedCall) -> None:
+        try:
+            self._caller.check_ready(forwarded.envelope.to)
+        except Error as refusal:
+            if forwarded.origin.has_handover and self.is_last_to_stop():
+                refusal.facts["stopping"] = True  # the client repeats the call, perhaps after the node's restart
+            raise
 
     async def _wait_turn(self, forwarded: _ForwardedCall, turn: "asyncio.Future[None]") -> float:
         """Wait behind the earlier casts of a call's flow. Return the seconds that are left of its timeout."""

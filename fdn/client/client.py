@@ -658,7 +658,10 @@ class Client(ClientMethods):
 
 def _wake(woken: asyncio.Future[None]) -> None:
     if not woken.done():
-        woken.set_result(None)
+        try:
+            woken.set_result(None)
+        except RuntimeError:
+            pass  # the program exits, and has closed the loop of the waiting task
 
 
 def _terminate(loop: asyncio.AbstractEventLoop, context: Any) -> asyncio.Future[None]:

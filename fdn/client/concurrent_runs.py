@@ -38,6 +38,7 @@ class ConcurrentRuns:
     """The runs of one subscription with `concurrency` above 1.
 
     Attributes:
+        running: The number of runs.
         order: The keys that are being handled, and the events that they hold back.
     """
 
@@ -49,7 +50,7 @@ class ConcurrentRuns:
         self._concurrency = concurrency
         self._ordered_by = ordered_by
         self._warn = warn
-        self._running = 0
+        self.running = 0
         self._runners: dict[Hashable, tuple[object, Any]] = {}  # each key's run and its task or thread, oldest first
         self._lock = threading.Lock()
         self._changed = reader._new_flag()
@@ -68,17 +69,17 @@ class ConcurrentRuns:
             return
         with self._lock:
             if may_begin := self.order.begin(key):
-                self._running += 1
+                self.running += 1
             # `hold` returns True if the event has replaced a held event of its conflation series.
             elif self.order.hold(key, (event, report), _size_of(event.payload), self._reader._series_of(event)):
                 self._reader._superseded += 1
         if may_begin:
             self._reader._start(functools.partial(self._run, key, (event, report)))
-        await self._wait(lambda: self._running < self._concurrency and not self.order.full)
+        await self._wait(lambda: self.running < self._concurrency and not self.order.full)
 
     async def finish(self) -> None:
         """Wait for the end of all runs."""
-        await self._wait(lambda: not self._running)
+        await self._wait(lambda: not self.running)
 
     def drop_held(self) -> None:
         """Drop and count the events that still wait for their keys, because the subscription has ended."""
@@ -125,7 +126,7 @@ class ConcurrentRuns:
                 self._changed.set()
         finally:
             with self._lock:
-                self._running -= 1
+                self.running -= 1
             self._changed.set()
 
     async def _wait(self, is_reached: Callable[[], bool]) -> None:

@@ -296,6 +296,7 @@ class Core(CoreJobs, ConnectionListener):
             self.drops.report("cast", service.name, _CLOSED, service.clear())
         self._withdrawn.clear()
         for inbox in self._inboxes.values():
+            inbox.was_idle |= bool(inbox.signal) and not inbox.is_draining
             inbox.is_discarding = True
             self._count_discarded(inbox, inbox.discard(), _CLOSED)
             inbox.on_drained()

@@ -32,6 +32,8 @@ __all__ = ("FormerNode",)
 
 # The prefixes of the system requests whose replies the client awaits before it leaves.
 _SHORT_REQUESTS: Final = ("fdn.kv.", "fdn.line.", "fdn.session.", "fdn.quorum.", "fdn.eventual.", "fdn.config.")
+_LONG_POLLS: Final = (".wait", ".watch", ".pull", ".config.get")  # their callers repeat them at the next node
+_OTHER_REQUESTS_S: Final = 1.0  # how long any other system request may delay the BYE
 _REPEAT_S: Final = 3.0  # a ping is repeated after this time, because a node drops a reply for a full connection
 
 
@@ -56,6 +58,7 @@ class FormerNode(ConnectionListener):
         self._fences: dict[ClientLink, Fence] = {}
         self._pings: dict[ClientLink, Confirmation] = {}  # the last request for a report, or the final confirmation
         self._repeats_at = now + _REPEAT_S
+        self._awaits_others_until = now + _OTHER_REQUESTS_S  # 0 afterwards
         # By id, the receivers whose END is outstanding, and those of them that have been asked to drain.
         self._receivers: dict[int, Inbox | ServedName] = {}
         self._draining: set[int] = set()
@@ -85,6 +88,8 @@ class FormerNode(ConnectionListener):
             if number not in self._draining and (receiver.confirmed or has_no_successor):
                 self._draining.add(number)
                 self._unsubscribe(receiver, "drain")
+        if now >= self._awaits_others_until:
+            self._awaits_others_until = 0.0
         is_late = now >= self._repeats_at
         if is_late:
             self._repeats_at = now + _REPEAT_S
@@ -102,7 +107,7 @@ class FormerNode(ConnectionListener):
 
     def next_deadline(self) -> float:
         """Return the time at which `tick` is due."""
-        return self.connection.next_deadline() or self._repeats_at
+        return self.connection.next_deadline() or self._awaits_others_until or self._repeats_at
 
     def close(self, now: float) -> None:
         """Say BYE. Long polls fail, and their callers repeat them at the next node."""
@@ -213,7 +218,7 @@ class FormerNode(ConnectionListener):
         return (it for it in self._core.open_calls() if it.link in self.links and it not in own)
 
     def _has_work(self) -> bool:
-        if self._receivers or any(map(_pins_client, self._open_calls())):
+        if self._receivers or any(map(self._is_awaited, self._open_calls())):
             return True
         core = self._core
         return any(
@@ -223,9 +228,8 @@ class FormerNode(ConnectionListener):
             for link in self.links
         )
 
-
-def _pins_client(pending: Pending) -> bool:
-    """Return whether a request is worth waiting for. A long poll is simply retried."""
-    request = pending.target
-    is_short = request.startswith(_SHORT_REQUESTS) and not request.endswith((".wait", ".watch", ".config.get"))
-    return pending.channel != "coordination" or is_short
+    def _is_awaited(self, pending: Pending) -> bool:
+        if pending.channel != "coordination":
+            return True
+        is_short = pending.target.startswith(_SHORT_REQUESTS) or bool(self._awaits_others_until)
+        return is_short and not pending.target.endswith(_LONG_POLLS)

@@ -139,6 +139,7 @@ class Inbox:
         is_draining: Whether the program wants no further events.
         is_drained: Whether the last event of a drain has arrived.
         is_discarding: Whether the client closes, and only counts further events.
+        was_idle: Whether the reader was waiting for an event when the client began to close.
         on_gap: Called when events may have been missed. It must not raise.
         is_handling: Returns whether the handler runs, other than in the calling task or thread.
     """
@@ -157,7 +158,7 @@ class Inbox:
         self.has_handler = False
         self.dropped = self.superseded = 0
         self.unreported = 0
-        self.is_draining = self.is_drained = self.is_discarding = False
+        self.is_draining = self.is_drained = self.is_discarding = self.was_idle = False
         self.on_gap: Callable[[], object] = bool
         self.is_handling: Callable[[], bool] = bool
         self.signal = Signal()

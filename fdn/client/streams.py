@@ -298,7 +298,8 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
 
     def _is_handling(self) -> bool:
         """Return whether a closing client has to wait for the handler's loop."""
-        return not self._ended.is_set() and own_subscription_var.get() is not self
+        is_idle = self._inbox.was_idle and (self._runs is None or not self._runs.running)
+        return not is_idle and not self._ended.is_set() and own_subscription_var.get() is not self
 
     def _on_unhandled(self, events: list[ClientEvent]) -> None:
         lost = sum(not event._number for event in events)  # the node gives at-least-once events to their group

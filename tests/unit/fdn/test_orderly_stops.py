@@ -157,7 +157,7 @@ async def test_a_backlog_at_the_former_node_stays_ahead_and_delays_no_other_rece
         assert handled == list(range(1101))
 
 
-@pytest.mark.parametrize("kind", ["cast", "publish"])
+@pytest.mark.parametrize("kind", ["cast", "publish", "call"])
 @virtual
 async def test_the_restart_of_the_only_node_loses_nothing_that_a_client_has_sent(kind):
     got = []
