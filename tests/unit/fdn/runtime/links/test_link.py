@@ -572,3 +572,17 @@ async def test_large_replies_that_wait_for_a_link_are_bounded(monkeypatch: pytes
     await bench.link.wait_open()
     assert sent(20_000)
     assert sent(20_000)
+
+
+@virtual
+async def test_a_change_of_route_waits_while_the_former_socket_is_sending(monkeypatch: pytest.MonkeyPatch):
+    bench = Bench(handshake_timeout_s=1.0)
+    bench.listen()
+    await bench.link.wait_open()
+    monkeypatch.setattr(MemoryConnection, "is_transmitting", True)
+    bench.answer = None
+    bench.link.reroute(bench.transport)
+    await asyncio.sleep(5)
+    assert (bench.link.state, bench.owner.lost) == (LinkState.DRAINING, [])
+    monkeypatch.undo()
+    await until(lambda: bench.owner.lost)
