@@ -30,6 +30,7 @@ from collections.abc import (
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from fdn.client.child_exit import run_at_child_exit
 from fdn.client.client_methods import ClientMethods
 from fdn.client.client_operations import END, Steps
 from fdn.client.client_sockets import ClientSockets
@@ -504,6 +505,7 @@ class Client(ClientMethods):
                 raise Error("this client belongs to another event loop", hint="make one for each loop")
             self._loop, self._timeouts = loop, WaitTimeouts(loop, self._clock)
             _open.add(self)
+            run_at_child_exit(_close_at_exit, self._pid)
         if self._flush_handle is not None:
             self._checked_on = get_ident()
         return loop
@@ -710,7 +712,7 @@ def _close_now(client: Client, waits: bool, begun: threading.Event, done: thread
     client._loop = None
     try:
         client._core.discard_backlogs()
-        for job in client._jobs.unfinished() if client._jobs else ():
+        for job in client._jobs.abandon() if client._jobs else ():
             client._core.abandon(job, _EXITS, client._clock())
         if waits and not client._in_memory:  # a node in memory has ended with the loop
             _run_blocking(client, client._stops.say_goodbye(runs_handlers=False))

@@ -5,6 +5,7 @@ Each client implements `call`, `cast` and `publish` itself, for speed.
 
 from __future__ import annotations  # evaluating annotations would slow the start of a script
 
+import contextvars
 import functools
 from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack, cast, overload
@@ -328,14 +329,17 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         """End all services, workers and subscriptions without loss. Return when their handlers have finished.
 
         Call it before `close`. Iterators can still read their queued events, and the client can still send.
+        A handler cannot wait for itself, so its call returns at once.
         """
+        if self._own_service() is not None or getattr(own_subscription_var.get(), "_client", None) is self:
+            contextvars.Context().run(self._in_background, self._drain_all)
+        else:
+            await self._drain_all()
+
+    async def _drain_all(self) -> None:
         for subscription in list(self._durable_subscriptions):
             await resolved(subscription.drain())
-        service = self._own_service()
-        own = service or getattr(own_subscription_var.get(), "_inbox", None)
-        await self._await_steps(self._stops.drain_all(own))
-        if service is not None:
-            await self._drain_service(service)
+        await self._await_steps(self._stops.drain_all())
 
     async def ping(self, channel: str = "data", timeout: Duration | None = None) -> float:
         """Return the round-trip time to the connected node on one channel, in seconds."""

@@ -54,6 +54,7 @@ _NEVER_MS: Final = 60 * 60 * 1000
 # Without reconnects, libzmq reports a refused connection as CLOSED, and a lost one as DISCONNECTED.
 _LOST: Final = zmq.EVENT_CLOSED | zmq.EVENT_DISCONNECTED
 _MONITOR_EVENT: Final = struct.Struct("=Hi")  # the first frame of a monitor's message: the event and its value
+_STALE_S: Final = 0.25  # less than a stopping node waits for a silent client
 _HEARTBEAT_MS: Final = 1000
 _SILENCE_MS: Final = 5000
 _KEEPALIVE_S: Final = 5
@@ -221,6 +222,7 @@ class ClientSockets:
         self._unread: set[str] = set()  # the sockets that must be read again, although their edge is consumed
         # The running host name lookups, by the name of the socket that waits for each.
         self._lookups: dict[str, NameLookup] = {}
+        self._is_stale_at = 0.0  # from then on, the sockets are read before the next send
         self._pid = os.getpid()
 
     def __del__(self) -> None:
@@ -236,6 +238,7 @@ class ClientSockets:
         Args:
             readable: The descriptors that have woken the driver. None checks all sockets.
         """
+        self._is_stale_at = self._clock() + _STALE_S
         if self._lookups:
             self._finish_lookups()
         for name, channel_socket in tuple(self._open.items()):
@@ -246,11 +249,15 @@ class ClientSockets:
                 self._read(channel_socket, name)
             if may_be_lost:
                 self._check_lost(channel_socket, name)
-        return self.push()
+        return self._send(self._clock())
 
     def push(self) -> bool:
         """Run the core's timers and effects, and send the queued frames. Return True if a `pump` is due."""
         now = self._clock()
+        # The program may have blocked its loop while the node stopped. A message for that node would be lost.
+        return self.pump() if now >= self._is_stale_at else self._send(now)
+
+    def _send(self, now: float) -> bool:
         self._core.tick(now)
         self._run_effects()
         for name in self._send_order:

@@ -18,7 +18,7 @@ from fdn.client.inbox import Inbox
 from fdn.client.pending import Confirmation
 from fdn.client.serving import ClientJob, ServedName
 from fdn.client.signals import Signal, Wait
-from fdn.errors import DeadlineExceeded, Error, Unreachable
+from fdn.errors import DeadlineExceeded, Error
 
 __all__ = ("ClientStops",)
 
@@ -66,13 +66,11 @@ class ClientStops:
         yield from self._begin_drain([service])
         yield from self._finish_service(service)
 
-    def drain_all(self, own: object) -> Steps[None]:
-        """Drain all subscriptions and services. Do not wait for `own`, whose handler is the caller."""
+    def drain_all(self) -> Steps[None]:
+        """Drain all subscriptions and services, and wait for their handlers."""
         receivers = self._core.receivers()
         yield from self._begin_drain(receivers)
         for receiver in receivers:
-            if receiver is own:
-                continue
             if isinstance(receiver, ServedName):
                 yield from self._finish_service(receiver)
                 continue
@@ -121,10 +119,15 @@ class ClientStops:
             yield from self._operations.sleep(_POLL_S)
 
     def _confirm(self, channel: str) -> Steps[None]:
-        """Wait until the node has read the earlier messages of one channel. The core logs a lost connection."""
-        if self._core.connection.links[channel].ready:
-            with contextlib.suppress(Unreachable):
-                yield from self._operations.ping(channel, None)
+        """Wait until the node has read the earlier messages of one channel. The core logs a lost or silent node."""
+        if (link := self._core.connection.links[channel]).ready:
+            ping = self._core.confirm(link)
+            ping.deadline_at = self._clock() + self._operations.timeout_s
+            try:
+                with contextlib.suppress(Error):
+                    yield from self._operations.wait_for_reply(ping)
+            finally:
+                self._core.forget(ping)
 
     # -- the goodbye
 

@@ -577,8 +577,8 @@ class Core(CoreJobs, ConnectionListener):
         Unsent messages, subscriptions and services wait for the next connection. Without reconnection, they end too.
         """
         self._members_at = 0.0
+        self.on_links_lost(list(self.connection.links.values()), error, is_orderly=bool(self._move_reason))
         self._move_reason, self._must_move = "", False
-        self.on_links_lost(list(self.connection.links.values()), error)
         self.failover.reset()
         for receiver in self.receivers():
             receiver.on_left()
@@ -589,8 +589,12 @@ class Core(CoreJobs, ConnectionListener):
         if not self._reconnect:
             self._end_for_good(error)
 
-    def on_links_lost(self, links: list[ClientLink], error: Error) -> None:
-        """End the calls and jobs of a connection. Its unsent calls belong to the main connection afterwards."""
+    def on_links_lost(self, links: list[ClientLink], error: Error, *, is_orderly: bool) -> None:
+        """End the calls and jobs of a connection. Its unsent calls belong to the main connection afterwards.
+
+        Args:
+            is_orderly: Whether the node has announced its stop, so that the program expects no loss.
+        """
         for pending in [each for each in self._calls.values() if self.link_of(each) in links]:
             pending.link = None
             if pending.sent or not self._reconnect:
@@ -607,7 +611,7 @@ class Core(CoreJobs, ConnectionListener):
         for link in links:
             if link.send_queue.unconfirmed:
                 self.lossy_channels.add(link.name)
-            if self.is_closing:
+            if self.is_closing or is_orderly:
                 self._warn_of_unconfirmed(link)
             link.send_queue.on_lost()
             self._end_jobs(link)
@@ -832,9 +836,10 @@ class Core(CoreJobs, ConnectionListener):
         from fdn.client.former_node import FormerNode  # imported late, because most clients never move
 
         connection, drains, must_move = self.connection, bool(self._move_reason), self._must_move
+        if connection.phase is not Phase.READY:
+            return False
         self._move_reason, self._must_move = "", False
-        has_other = connection.addresses.has_other_than(connection.endpoint)
-        if connection.phase is not Phase.READY or not (has_other or must_move):
+        if not must_move and not connection.addresses.has_other_than(connection.endpoint):
             return False
         if len(self.formers) >= _FORMERS_MAX:
             self.formers.pop(0).close(now)

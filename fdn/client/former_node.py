@@ -154,7 +154,7 @@ class FormerNode(ConnectionListener):
         for ping in self._pings.values():
             self._core.forget(ping)
         self._receivers.clear()
-        self._core.on_links_lost(self.links, error)
+        self._core.on_links_lost(self.links, error, is_orderly=True)
         for link in self.links:
             if main.links[link.name].send_queue.adopt(link.send_queue) and main.phase is Phase.READY:
                 main.ensure_channel(link.name, now)

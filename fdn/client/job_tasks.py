@@ -74,8 +74,10 @@ class JobTasks:
         self._end_batch()
         return list(self.running.values())
 
-    def unfinished(self) -> list[ClientJob]:
-        """Return the jobs that run, or are about to begin."""
+    def abandon(self) -> list[ClientJob]:
+        """Return the jobs that run, or are about to begin, because their loop has ended. The caller counts them."""
+        for task in filter(None, (self._batch_task, *self.running.values())):
+            task._log_destroy_pending = False  # type: ignore[attr-defined]
         return [*self.running, *self._queued]
 
     async def _serve_batch(self, context: contextvars.Context) -> None:

@@ -342,6 +342,7 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
             payload = self._convert(event.payload)
         except BadRequest as error:
             self._client._core.warn(f"dropped an event of {event.subject}: {error.message}")
+            self._inbox.on_gap()
             self._client._core.report_handled(self._inbox)
             return None
         return event if payload is event.payload else event._copy_with(payload=payload)

@@ -12,13 +12,13 @@ import collections
 import contextvars
 import functools
 import os
-import sys
 import threading
 import time
 import weakref
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from fdn.client.child_exit import run_at_child_exit
 from fdn.client.client_methods import ClientMethods, CoordinationDriver
 from fdn.client.client_operations import END, FOREVER, Steps
 from fdn.client.client_sockets import ClientSockets
@@ -399,7 +399,7 @@ class Client(CoordinationDriver["ClientClaim"], BlockingClientVerbs):
                 return  # the client is closed, and stays so until an operation dials
             self._io_thread = ClientIoThread(self)
             _open.add(self)
-            _close_at_child_exit(self._pid)
+            run_at_child_exit(_close_at_exit, self._pid)
         # True means that work is left for the I/O thread. That thread's `until` is the end of its current poll.
         more = self._sockets.push()
         deadline = self._core.next_deadline()
@@ -489,23 +489,6 @@ add_blocking_forms(Client, ClientMethods, Client._forward, functools.cached_prop
 
 def _ignore(effect: CancelJob) -> None:
     """Ignore a cancellation, because a thread cannot be stopped. The core drops the handler's reply."""
-
-
-@functools.cache
-def _close_at_child_exit(pid: int) -> None:
-    """In a child of `multiprocessing`, register the exit hook with that module. `pid` only keys the cache.
-
-    A forked child skips `atexit`. It runs that module's finalisers, joins its threads, and exits.
-    """
-    if (finalisers := sys.modules.get("multiprocessing.util")) and finalisers.process.parent_process() is not None:
-        # A low priority runs after the finalisers with higher ones.
-        finalisers.Finalize(None, _close_after_threads, exitpriority=-100)
-
-
-def _close_after_threads() -> None:
-    """End the clients when the child's other threads have ended, because those threads may still use them."""
-    threading._shutdown()  # type: ignore[attr-defined]
-    _close_at_exit()
 
 
 @atexit.register

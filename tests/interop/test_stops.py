@@ -220,9 +220,7 @@ def test_a_sender_loses_nothing_when_the_only_node_restarts(run, cluster, role):
     sender.stop()
     node.stop()
     assert sender.errors == ""
-    assert heard() == sorted(set(heard()))
-    # While the only instance of a service drains, its node counts the casts that it refuses.
-    assert len(sender.numbers) - len(heard()) == (dropped(node.log, "journal") if role == "cast" else 0), node.log
+    assert heard() == sender.numbers, node.log
 
 
 def test_senders_lose_nothing_when_their_node_restarts(run, cluster):

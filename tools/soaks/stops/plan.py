@@ -45,7 +45,7 @@ _STORED: Final = ("durable", "watch", "lock", "task")
 _LONG_CALL_MS: Final = 3000
 _BACKLOG_MS: Final = 2000  # for which the handler pauses in a whole backlog
 _LARGE: Final = 25_000_000
-_BRIDGED_LARGE: Final = 12_000_000  # a bridge's body has at most 16 MiB
+_FRAME_LARGE: Final = 12_000_000  # a body has at most 16 MiB for a bridge, TypeScript and C
 _SLOW_LARGE: Final = 3_000_000  # the whole path must carry it within a node's time for a drain
 
 
@@ -260,6 +260,7 @@ def _last_flows(row: _Row, rng: random.Random) -> list[Flow]:
         )
     if row.large:
         count = 3 if row.how == "exit" and not row.is_slow else 1  # some chunks must still wait in the socket
-        size = _SLOW_LARGE if row.is_slow else _BRIDGED_LARGE if PLAIN in (row.sender, row.receiver) else _LARGE
+        is_python = {row.sender, row.receiver}.isdisjoint((PLAIN, "typescript", "c"))
+        size = _SLOW_LARGE if row.is_slow else _LARGE if is_python else _FRAME_LARGE
         flows.append(Flow(verb=row.large, role="large", delivery=_delivery(row.large, row), size=size, count=count))
     return flows

@@ -1,0 +1,25 @@
+"""Runs a client's exit hook in a forked child of `multiprocessing`, which skips `atexit`."""
+
+import functools
+import sys
+import threading
+from collections.abc import Callable
+
+__all__ = ("run_at_child_exit",)
+
+
+@functools.cache
+def run_at_child_exit(hook: Callable[[], None], pid: int) -> None:
+    """In a child of `multiprocessing`, register an exit hook with that module. `pid` only keys the cache.
+
+    A forked child runs that module's finalisers, joins its threads, and exits.
+    """
+    if (finalisers := sys.modules.get("multiprocessing.util")) and finalisers.process.parent_process() is not None:
+        # A low priority runs after the finalisers with higher ones.
+        finalisers.Finalize(None, _run_after_threads, (hook,), exitpriority=-100)
+
+
+def _run_after_threads(hook: Callable[[], None]) -> None:
+    """Run the hook when the child's other threads have ended, because those threads may still use the clients."""
+    threading._shutdown()  # type: ignore[attr-defined]
+    hook()
