@@ -77,7 +77,7 @@ from fdn.runtime.loops.loop_call import run_there
 from fdn.runtime.loops.plane_thread import InlinePlane, PlaneHost, PlaneThread
 from fdn.runtime.membership.identity import NodeIdentity
 from fdn.runtime.membership.machine_load import is_busy, is_overloaded
-from fdn.runtime.membership.view import EMPTY_VIEW, NodeState, View
+from fdn.runtime.membership.view import EMPTY_VIEW, NodeState, View, predates_handover
 from fdn.runtime.parts.part_host import PartHost
 from fdn.scopes.background import settle
 from fdn.scopes.context import get_scope
@@ -684,6 +684,7 @@ class Assembly:
             self._has_successor,
         )
         clients.calls.is_last_to_stop = lambda: self._stopping is not None and not self._hands_over
+        clients.calls.is_starting = lambda: not self._announcer.is_offering
         return clients
 
     def _build_acked_delivery(self) -> "AckedDelivery":
@@ -766,7 +767,10 @@ class Assembly:
         clients = self._clients.built
         if clients is None or not self._hands_over:
             return (), ()
-        return clients.services.moving_names(), clients.events.subscriptions.moving_interests()
+        interests = clients.events.subscriptions.moving_interests()
+        if predates_handover(self._view):  # an older node drops the stamp, so a plain event could arrive twice
+            interests = {it for it in interests if it.queue}
+        return clients.services.moving_names(), interests
 
     def _has_successor(self) -> bool:
         """Return whether this node is draining, and another member could take over its clients."""

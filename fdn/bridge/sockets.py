@@ -43,6 +43,7 @@ from fdn.bridge.relay import ProgramRelay
 from fdn.scopes.background import cancel_all, start_task
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.limits import Limits
+from fdn.transports.offload import offload
 from fdn.transports.zmq.reactor import Reactor
 from fdn.transports.zmq.zap import ZapHandler, require_curve
 
@@ -540,7 +541,7 @@ class BridgeSocket(BridgeEnd):
 
     async def _terminate(self) -> None:
         """Let the closed socket write its queue, wait for the programs' confirmations, and count the last messages."""
-        await asyncio.to_thread(self._context.term)
+        await offload(self._context.term)
         for connection in self._last_connections:
             self._goodbyes.add(connection)
         while self._relay and self.loop.time() < self._ends_at:  # noqa: ASYNC110

@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from fdn.calls.send_barrier import SendBarrier
-from fdn.messages.record_acks import Receivers
 from fdn.scopes.background import TaskSet, cancel_all, done_within
 
 __all__ = ("Arrivals",)
@@ -32,7 +31,7 @@ class Arrivals:
 
     Args:
         node: This node's id.
-        flush_members: Requests `fdn.node.flushed` from the other members.
+        flush_members: Requests `fdn.node.flushed` from the other members, for services and patterns. None means all.
         timeout_s_max: The longest wait.
     """
 
@@ -40,7 +39,7 @@ class Arrivals:
         self,
         node: str,
         barrier: SendBarrier,
-        flush_members: Callable[[Receivers, Receivers, float], Awaitable[None]],
+        flush_members: Callable[[set[str] | None, set[str] | None, float], Awaitable[None]],
         timeout_s_max: float,
     ) -> None:
         self._node = node

@@ -65,6 +65,7 @@ _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 _ATTEMPTS_MAX = 3  # attempts, while stopping nodes refuse the call
 _REFUSAL_BYTES_MAX: Final = 1024
 _SMALL_CALL_BYTES: Final = 4096  # `calls.client_calls_max` bounds the memory of such calls, so they hold no ticket
+_START_POLL_S: Final = 0.01
 _BURST_S: Final = 0.05  # for this long, equal refusals share one span
 _SYSTEM: Final = (*MEMBERS_ONLY, *DATA_REQUESTS)
 # A message with any other meta key needs the general path.
@@ -135,6 +136,7 @@ class Gateway:
     Attributes:
         dropped: The casts without credit that were dropped, because `calls.in_flight_max` messages of their client
             waited.
+        is_starting: Returns whether this node has yet to offer its own services.
         is_last_to_stop: Returns whether this node stops, and no other member can take over its clients.
         overruns: The items of clients' request streams that exceeded the granted credit.
     """
@@ -174,6 +176,7 @@ class Gateway:
         # calls whose task has not had its first step; no later message of the session may overtake them
         self._starting: collections.Counter[Origin] = collections.Counter()
         self._default_timeout_s = settings.calls.timeout_s
+        self._start_wait_s = settings.delivery.member_wait_s
         self._retries = RetryDecider(Retry(settings.calls.retries), loop.time())
         self._window: Window = (settings.calls.stream_window_items, settings.calls.stream_window_bytes)
         # Whether this node may retry a refused call. A refusal then needs a task.
@@ -191,6 +194,7 @@ class Gateway:
         self._n_calls = 0
         self.dropped = 0
         self.overruns = 0
+        self.is_starting: Callable[[], bool] = bool
         self.is_last_to_stop: Callable[[], bool] = bool
 
     @property
@@ -378,7 +382,8 @@ class Gateway:
         try:
             route = self._caller.route(envelope.to, None)
         except Error:
-            return FlowKeys((("to", service, ""),))  # the general path reports the error
+            # The general path reports the error. If the target appears meanwhile, it may be a method of its prefix.
+            return FlowKeys((("to", name, ""), ("to", name.rpartition(".")[0] or f"{name}.", "")))
         key = None if route.only else key_of(envelope.meta)
         node = route.only if key is None else node_of_key(key, route.nodes)
         # The node is part of the receiver only if the target or a key fixes it. "" means any instance.
@@ -460,6 +465,7 @@ class Gateway:
     async def _forward_cast(self, message: WaitingMessage) -> None:
         envelope = message.envelope
         _check_public(envelope.to)
+        await self._wait_for_start(envelope.to, message.arrived_at + self._start_wait_s)
         scope = one_way_scope(envelope.meta, envelope.deadline_ms, message.arrived_at)
         scope_var.set(scope)
         options = options_from_wire(envelope.meta) or self._no_options
@@ -532,6 +538,9 @@ class Gateway:
                 timeout_s = await self._wait_turn(forwarded, forwarded.turn)
             if call is None:
                 _check_public(envelope.to)
+                if self.is_starting():
+                    await self._wait_for_start(envelope.to, forwarded.began + forwarded.timeout_s / 2)
+                    timeout_s = max(forwarded.began + forwarded.timeout_s - self._now(), 0.001)
                 # a stopping node would cut the call off; a refusal is safe to retry
                 self._check_ready(forwarded)
             if envelope.to in DATA_REQUESTS:
@@ -548,6 +557,15 @@ class Gateway:
         # `STREAMED` means that the reply has been sent already, as a stream.
         if reply is not STREAMED:
             await self._send_reply(forwarded.origin, Envelope(kind, "", envelope.id, 0, None, reply))
+
+    async def _wait_for_start(self, target: str, until: float) -> None:
+        """Wait while this node starts, and knows no instance of a target. Its app, or a member, may yet offer one."""
+        while self.is_starting() and not target.startswith("fdn.") and self._now() < until:
+            try:
+                self._caller.route(target, None)
+                return
+            except Error:
+                await self._caller.sleep(_START_POLL_S)
 
     def _check_ready(self, forwarded: _ForwardedCall) -> None:
         try:

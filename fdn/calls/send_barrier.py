@@ -16,7 +16,7 @@ from fdn.messages.subject_matching import PatternTrie, is_pattern
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.unsent import ANY_TARGET, Unsent
 from fdn.runtime.links.link import Link
-from fdn.scopes.background import done_within
+from fdn.scopes.background import done_within, start_task
 from fdn.scopes.context import DEADLINE_S_MAX
 from fdn.transports.channel import Channel
 
@@ -91,7 +91,7 @@ class SendBarrier:
             if link.connection is not connection:
                 return
             stats = connection.stats()
-        pinging = asyncio.ensure_future(self._caller.ping_over(link.peer, connection, DEADLINE_S_MAX))
+        pinging = start_task(self._caller.ping_over(link.peer, connection, DEADLINE_S_MAX))
         try:
             # Only the loss of a `data` link fails a call, so watch the link too.
             while not pinging.done() and link.connection is connection:

@@ -163,6 +163,7 @@ class Core(CoreJobs, ConnectionListener):
         self.members_request: Pending | None = None
         self._move_reason = ""  # why the client moves at the next `tick`, if it knows another node
         self._must_move = False  # whether the node stops, so that the client leaves it even without another node
+        self._moves_with_gap = False  # whether an older member keeps the subscriptions from moving seamlessly
         self._last_move = "", 0.0  # the id of the node that the client has left last, and the time
         self._offer_retry_at = 0.0  # the end of the backoff after a node has refused a service or a worker
         self.casts = 0
@@ -822,7 +823,9 @@ class Core(CoreJobs, ConnectionListener):
     def _on_drain_notice(self, body: Any, now: float) -> None:
         """Prepare the move. Fetch the members first, because a successor may have joined since the last poll."""
         self.node_drains = True
-        self._must_move = isinstance(body, dict) and body.get("stopping") is True
+        notice = body if isinstance(body, dict) else {}
+        self._must_move = notice.get("stopping") is True
+        self._moves_with_gap = notice.get("gap") is True
         left, left_at = self._last_move
         has_returned = left == self.connection.node.get("node") and now < left_at + _STAY_S
         if self._reconnect and self._must_move:
@@ -847,7 +850,8 @@ class Core(CoreJobs, ConnectionListener):
         self._members_at = 0.0
         self.failover.reset()
         why = f"the node at {connection.endpoint} {reason}"
-        self.formers.append(FormerNode(self, why, now, drains=drains, is_warning=must_move))
+        former = FormerNode(self, why, now, drains=drains, has_gap=self._moves_with_gap, is_warning=must_move)
+        self.formers.append(former)
         return True
 
     def _holder_of(self, link: ClientLink, received: ReceivedEnvelope) -> "HeldMessages | None":

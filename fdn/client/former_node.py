@@ -43,14 +43,16 @@ class FormerNode(ConnectionListener):
     Args:
         why: The reason for the log.
         drains: Whether the node drains, so that the members route around it.
+        has_gap: Whether an older member sends no events to a draining node, so that the subscriptions miss some.
 
     Attributes:
         connection: The connection, which never dials again.
         links: Its open links.
     """
 
-    def __init__(self, core: "Core", why: str, now: float, *, drains: bool, is_warning: bool) -> None:
+    def __init__(self, core: "Core", why: str, now: float, *, drains: bool, has_gap: bool, is_warning: bool) -> None:
         self._core = core
+        self._has_gap = has_gap
         self.connection = core.connection.set_aside(self, why, now, is_warning)
         self.links = [link for link in self.connection.links.values() if link.ready]
         self._node_id = str(self.connection.node.get("node"))
@@ -85,7 +87,8 @@ class FormerNode(ConnectionListener):
             return
         for number, receiver in self._receivers.items():
             has_no_successor = receiver.is_draining and not self._core.connection.links[receiver.channel].ready
-            if number not in self._draining and (receiver.confirmed or has_no_successor):
+            misses_anyway = self._has_gap and isinstance(receiver, Inbox) and not receiver.queue
+            if number not in self._draining and (receiver.confirmed or has_no_successor or misses_anyway):
                 self._draining.add(number)
                 self._unsubscribe(receiver, "drain")
         if now >= self._awaits_others_until:
@@ -134,7 +137,7 @@ class FormerNode(ConnectionListener):
         elif received.kind in (Kind.END, Kind.ERROR):
             if self._receivers.pop(received.id, None) is not None:
                 is_seamless = received.kind == Kind.END and (received.id in self._draining or receiver.is_draining)
-                self._core.held[received.id].end(link, has_gap=not is_seamless)
+                self._core.held[received.id].end(link, has_gap=self._has_gap or not is_seamless)
         elif received.id in self._receivers:
             if received.kind != Kind.REPLY:  # only the next node's confirmation counts
                 self._core.on_envelope(link, received, now)

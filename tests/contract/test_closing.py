@@ -1,4 +1,4 @@
-"""What `close` does to the locks, other holds and ephemeral keys that a program has left."""
+"""What `drain` and `close` do to the backlog, locks, other holds and ephemeral keys that a program has left."""
 
 import asyncio
 import contextlib
@@ -33,3 +33,23 @@ async def test_close_ends_holds_and_ephemeral_keys(kind):
         Scene(kind).differs("A `lock` that is held at `close`", fate)
         async with observer.lock("left", timeout=60), observer.semaphore("left", 1, timeout=60):
             assert (lock.state, permit.state) == ("expired", "expired")
+
+
+@pytest.mark.parametrize("kind", CLASSES)
+@virtual
+async def test_a_drain_before_close_finishes_the_backlog_of_a_service(kind):
+    async with Cluster(2) as cluster, opened(kind, cluster, cluster[1]) as api:
+        handled = []
+
+        def work(number: int) -> None:
+            handled.append(number)
+
+        if kind == "Node":
+            api.serve("work", work)
+        else:
+            await call(kind, lambda: api.serve("work", work))
+        await cluster.settle()
+        for number in range(200):
+            await cluster[0].cast("work", number)
+        await call(kind, lambda: api.drain())
+        assert sorted(handled) == list(range(200))

@@ -52,7 +52,7 @@ from fdn.runtime.membership.member_facts import MemberReports
 from fdn.runtime.membership.network_partition import CutOffNotices
 from fdn.runtime.membership.overlay_driver import OVERLAY, OVERLAY_FEATURE, OverlayDriver
 from fdn.runtime.membership.own_record import OwnRecord
-from fdn.runtime.membership.view import EMPTY_VIEW, NodeRecord, Standing, View
+from fdn.runtime.membership.view import EMPTY_VIEW, NodeRecord, Standing, View, predates_handover
 from fdn.runtime.membership.view_pacer import ViewPacer
 from fdn.settings import Settings
 from fdn.topologies import records, relay, swim, switching
@@ -82,6 +82,7 @@ _LINK_REPORT_DELAY_S = 0.5
 _FIRST_NEIGHBOUR_S = 60.0  # the first view of a huge cluster waits this long for a link to a neighbour
 _READ_S_MAX = 0.1  # after a stall of this loop: time to read pending replies, before any peer is suspected
 _encode = msgspec.msgpack.Encoder().encode
+_DRAINING_WITH_GAP = Envelope(Kind.CORE, "fdn.draining", body=msgspec.Raw(msgspec.msgpack.encode({"gap": True})))
 _STOPPING = Envelope(Kind.CORE, "fdn.draining", body=msgspec.Raw(msgspec.msgpack.encode({"stopping": True})))
 
 
@@ -329,7 +330,8 @@ class ControlPlane:
 
     def notify_clients_of_drain(self, only: str = "") -> None:
         """Notify all clients, or the client `only`, that this node will stop. Wire specification: section 5."""
-        self.links.send_clients(Envelope(Kind.CORE, "fdn.draining"), only)
+        notice = _DRAINING_WITH_GAP if predates_handover(self.view()) else Envelope(Kind.CORE, "fdn.draining")
+        self.links.send_clients(notice, only)
 
     def notify_clients_of_stop(self) -> None:
         """Send away the clients with `handover`, and refuse further ones. Wire specification: section 6.4."""

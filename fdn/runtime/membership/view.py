@@ -14,7 +14,17 @@ from typing import Final
 
 import msgspec
 
-__all__ = ("EMPTY_VIEW", "FIRST_VERSION", "Member", "NodeRecord", "NodeState", "Standing", "View", "version_key")
+__all__ = (
+    "EMPTY_VIEW",
+    "FIRST_VERSION",
+    "Member",
+    "NodeRecord",
+    "NodeState",
+    "Standing",
+    "View",
+    "predates_handover",
+    "version_key",
+)
 
 FIRST_VERSION: Final = "0.1.0"  # this version's records have no version field
 _LIVING: Final = ("alive", "suspect")
@@ -249,6 +259,12 @@ EMPTY_VIEW = View(types.MappingProxyType({}), types.MappingProxyType({}))
 def _replaced(new: Mapping[str, object], old: Mapping[str, object]) -> Iterator[str]:
     """Yield the keys of `new` whose value is another object than in `old`, or is missing there."""
     return itertools.compress(new, map(operator.is_not, new.values(), map(old.get, new)))
+
+
+def predates_handover(view: View) -> bool:
+    """Return whether a living member stamps no events, so that a subscribing client cannot move without a gap."""
+    living = (it for it in view.members.values() if it.status in ("alive", "suspect"))
+    return any(it.version and version_key(it.version) < (0, 6) for it in living)
 
 
 @functools.lru_cache(maxsize=64)  # each stored task checks whether the upgrade is confirmed

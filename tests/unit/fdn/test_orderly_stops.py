@@ -167,6 +167,11 @@ async def test_the_restart_of_the_only_node_loses_nothing_that_a_client_has_sent
     async def report() -> None:
         await asyncio.sleep(1)
 
+    @app.lifespan
+    async def start_slowly(node):  # the client reconnects before the node offers its service
+        await asyncio.sleep(0 if kind == "publish" else 2)
+        yield
+
     app.service("reading")(lambda number: got.append(number))
     app.subscribe("reading")(lambda number: got.append(number))
     async with slow_cluster(1, app=app) as cluster, cluster.client() as sensor:
@@ -178,6 +183,36 @@ async def test_the_restart_of_the_only_node_loses_nothing_that_a_client_has_sent
         await reporting
         await sensor.flush()
         assert got == sent
+
+
+@virtual
+async def test_a_subscription_that_moves_beside_an_older_member_reports_a_gap(monkeypatch):
+    async with slow_cluster(2) as cluster, cluster.client("n1") as reader:
+        monkeypatch.setattr("fdn.runtime.control.control_plane.predates_handover", lambda view: True)
+        monkeypatch.setattr("fdn.assembly.builder.predates_handover", lambda view: True)
+        got, gaps = [], []
+        await reader.subscribe("a", lambda event: got.append(event.payload), on_gap=lambda: gaps.append(1))
+        async with traffic(lambda number: cluster["n2"].publish("a", number)):
+            await cluster.stop("n1")
+        assert got == sorted(set(got))
+        assert gaps
+
+
+@virtual
+async def test_two_handlers_may_drain_their_client():
+    async with Cluster(1) as cluster, cluster.client() as client:
+        drained = []
+
+        async def stop(_) -> None:
+            await asyncio.sleep(0.1)
+            drained.append(await client.drain())
+
+        service = await client.serve("stop", stop)
+        await client.subscribe("stop", stop)
+        await cluster[0].cast("stop")
+        await cluster[0].publish("stop")
+        await service.wait()
+        assert len(drained) == 2
 
 
 @virtual

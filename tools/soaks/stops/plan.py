@@ -24,7 +24,6 @@ WHOS: Final = (SENDER, RECEIVER, "node", "leader", *BRIDGES, "every_node")
 HOWS: Final = ("close", "with", "drain", "exit", "ctrl_c", "sigterm")
 _SIGNALS: Final = ("ctrl_c", "sigterm")
 _HOWS_OF_KIND: Final = {
-    "node": ("close", "with", "drain", *_SIGNALS),  # an asyncio node ends with its event loop, so it must be stopped
     "typescript": ("close", "with", "drain", *_SIGNALS),
     "c": ("close", "drain", *_SIGNALS),
     PLAIN: ("close",),
