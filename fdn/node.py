@@ -700,7 +700,7 @@ class Node(
             await self._drain_handlers()
             await self._drain_deliveries()
 
-    async def _say_goodbye(self) -> None:
+    async def _confirm_goodbye(self) -> None:
         """Wait until the clients and the members have confirmed this node's last messages."""
         clients = self._clients.built
         await asyncio.gather(self._flush_sends(), *(() if clients is None else (clients.see_off(),)))
@@ -735,7 +735,7 @@ class Node(
             if self._runner.submissions:
                 await asyncio.wait(self._runner.submissions, timeout=self.settings.stop_timeout_s)
             late: set[str] = set()
-            if not await done_within(max(drain_ends_at - self._loop.time(), least_s), self._say_goodbye()):
+            if not await done_within(max(drain_ends_at - self._loop.time(), least_s), self._confirm_goodbye()):
                 began = self._loop.time()
                 late = await self._give_up_sends(_SOCKETS_SHARE * close_s)
                 close_s -= self._loop.time() - began

@@ -340,12 +340,8 @@ class ClientServices:
     async def _finish_drain(self, name: str, served: ServingClients, provider: ServingClient) -> None:
         """Send a client the jobs that no other client of this node takes, and then END."""
         while provider in served.providers:
-            if served.is_draining:
-                served.service.is_draining = True
-                with contextlib.suppress(Error):  # a record that is too large reaches no member
-                    await self._announce(self._announce_s)
-                await self._arrived(name)
-            was_last = served.is_draining
+            if was_last := served.is_draining:
+                await self._turn_callers_away(name, served)
             while True:
                 await asyncio.sleep(_DRAIN_POLL_S)  # also lets a job's new task take its first step
                 if provider not in served.providers or not self._has_jobs_for(name, served, provider):
@@ -355,6 +351,16 @@ class ClientServices:
                 served.providers.remove(provider)
                 served.finishing.append(provider)
                 served.wake_all()
+        await self._send_end(served, provider)
+
+    async def _turn_callers_away(self, name: str, served: ServingClients) -> None:
+        """Announce that a name takes no new work here, and wait for the messages that are on their way."""
+        served.service.is_draining = True
+        with contextlib.suppress(Error):  # a record that is too large reaches no member
+            await self._announce(self._announce_s)
+        await self._arrived(name)
+
+    async def _send_end(self, served: ServingClients, provider: ServingClient) -> None:
         outlet = provider.session.outlet()
         with contextlib.suppress(Unreachable):
             while provider in served.finishing and not outlet.try_send(Envelope(Kind.END, "", provider.number)):

@@ -560,12 +560,15 @@ class Gateway:
 
     async def _wait_for_start(self, target: str, until: float) -> None:
         """Wait while this node starts, and knows no instance of a target. Its app, or a member, may yet offer one."""
-        while self.is_starting() and not target.startswith("fdn.") and self._now() < until:
-            try:
-                self._caller.route(target, None)
-                return
-            except Error:
-                await self._caller.sleep(_START_POLL_S)
+        while self.is_starting() and self._now() < until and self._lacks_instance(target):
+            await self._caller.sleep(_START_POLL_S)
+
+    def _lacks_instance(self, target: str) -> bool:
+        try:
+            self._caller.route(target, None)
+        except Error:
+            return not target.startswith("fdn.")
+        return False
 
     def _check_ready(self, forwarded: _ForwardedCall) -> None:
         try:

@@ -175,7 +175,7 @@ class Client(ClientMethods):
         try:
             while self._durable_subscriptions:
                 await self._durable_subscriptions.pop()._abort()
-            await self._run_steps(self._stops.say_goodbye())
+            await self._run_steps(self._stops.confirm_goodbye())
         finally:  # also when `close` is cancelled
             try:
                 await self._shut_down()
@@ -715,7 +715,7 @@ def _close_now(client: Client, waits: bool, begun: threading.Event, done: thread
         for job in client._jobs.abandon() if client._jobs else ():
             client._core.abandon(job, _EXITS, client._clock())
         if waits and not client._in_memory:  # a node in memory has ended with the loop
-            _run_blocking(client, client._stops.say_goodbye(runs_handlers=False))
+            _run_blocking(client, client._stops.confirm_goodbye(runs_handlers=False))
     finally:
         try:
             client._sockets.push()

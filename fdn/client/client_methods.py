@@ -331,15 +331,16 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         Call it before `close`. Iterators can still read their queued events, and the client can still send.
         A handler cannot wait for itself, so its call returns at once.
         """
-        if self._own_service() is not None or getattr(own_subscription_var.get(), "_client", None) is self:
-            contextvars.Context().run(self._in_background, self._drain_all)
-        else:
-            await self._drain_all()
 
-    async def _drain_all(self) -> None:
-        for subscription in list(self._durable_subscriptions):
-            await resolved(subscription.drain())
-        await self._await_steps(self._stops.drain_all())
+        async def drain_all() -> None:
+            for subscription in list(self._durable_subscriptions):
+                await resolved(subscription.drain())
+            await self._await_steps(self._stops.drain_all())
+
+        if self._own_service() is not None or getattr(own_subscription_var.get(), "_client", None) is self:
+            contextvars.Context().run(self._in_background, drain_all)
+        else:
+            await drain_all()
 
     async def ping(self, channel: str = "data", timeout: Duration | None = None) -> float:
         """Return the round-trip time to the connected node on one channel, in seconds."""

@@ -113,7 +113,7 @@ class ClientOperations:
         self.timeout_s = timeout_s
         self._clock = clock
         self.closed = False  # true from the user's `close` until an operation dials again
-        # by owner, the operations that `ClientStops.say_goodbye` runs before the client disconnects
+        # by owner, the operations that `ClientStops.confirm_goodbye` runs before the client disconnects
         self.close_hooks: dict[object, Callable[[], Steps[None]]] = {}
         self._rand = rand
         self._connection = core.connection

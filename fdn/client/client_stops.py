@@ -131,7 +131,7 @@ class ClientStops:
 
     # -- the goodbye
 
-    def say_goodbye(self, *, runs_handlers: bool = True) -> Steps[None]:
+    def confirm_goodbye(self, *, runs_handlers: bool = True) -> Steps[None]:
         """Run the close hooks, end the subscriptions and services, and wait for the nodes' confirmations.
 
         Args:

@@ -144,7 +144,7 @@ class HandledSubscription(Subscription[Any]):
             withdraw=withdraw,
             recorder=recorder,
         )
-        self._warns_of_discards = self._drains_patiently = True
+        self._warns_of_discards = self._has_long_drain = True
         self._now = self._meters.now
         check_concurrency(handler, concurrency, ordered_by)
         self._signature = signature_of(f"of {pattern}", handler)

@@ -425,7 +425,7 @@ class Events:
             self._interests.own_changed()
             await self._announced(None)
         if not self._closed:
-            timeout_s = self._drain_timeout_s if subscription._drains_patiently else self._settings.subscribe_timeout_s
+            timeout_s = self._drain_timeout_s if subscription._has_long_drain else self._settings.subscribe_timeout_s
             await self.flush_members(subscription.pattern, self._within_deadline(timeout_s))
 
     def _targets_of_groups(self, local: SubjectSubscriptions, names: object) -> list[Subscription[Any]]:

@@ -166,7 +166,7 @@ class Subscription(Generic[I_co]):
         self._warns_of_discards = False
         self._is_for_client = False
         # An iterator's drain is short, because publishers may wait for its queue, and its reader for the drain.
-        self._drains_patiently = False
+        self._has_long_drain = False
         self._warnings = recorder.warnings
         self._reported: object = None  # the receipt of the last event that a new `async for` found unhandled
         self._meters = recorder.tables["event.in"]

@@ -40,7 +40,6 @@ OFFERS_BYTES_MAX: Final = RecordsSettings().record_bytes_max - 256 - _PARTS_BYTE
 _REQUEST_TIMEOUT_S: Final = 0.5  # the timeout of one request
 _WAITING_MAX: Final = 128  # requesters that wait here at once
 _TIMEOUT_MS_MAX: Final = 10_000
-_OVERLOAD_BACKOFF_S: Final = 0.05
 
 
 class RecordAcks:
@@ -103,8 +102,9 @@ class RecordAcks:
         """
         ends_at = self._loop.time() + timeout_s
         alive = _alive(self._control.view())
+        receivers = [None if names is None else sorted(names) for names in (services, patterns)]
         acks = {
-            node: start_task(self._request_flush(node, services, patterns, ends_at), self._loop)
+            node: start_task(self._request_ack(node, ends_at, *receivers), self._loop)
             for node in sorted(alive & {*self._members_to_query(is_start=False), *senders})
         }
         try:
@@ -175,42 +175,28 @@ class RecordAcks:
             for node in sorted(acks.keys() - awaited(self._control.view())):
                 acks.pop(node).cancel()
 
-    async def _request_ack(self, node: str, ends_at: float) -> bool:
-        """Return whether a member confirms before `ends_at`.
+    async def _request_ack(self, node: str, ends_at: float, *receivers: list[str] | None) -> bool:
+        """Return whether a member confirms before `ends_at`. With `receivers`, the request is `fdn.node.flushed`.
 
         Retry, because a request or reply may be lost with its link.
         """
         me = self._control.node
+        # A flush waits for the messages of the moment of its request, so a short timeout could keep it from ending.
+        name, attempt_s = (FLUSHED, _TIMEOUT_MS_MAX / 1000) if receivers else (KNOWS, _REQUEST_TIMEOUT_S)
+        # A flush gives up on a member without a link, whose messages cannot arrive either.
+        temporary = Overloaded if receivers else Unreachable
         while (left_s := ends_at - self._loop.time()) > 0:
-            timeout_s = min(left_s, _REQUEST_TIMEOUT_S)
-            request = [me, self._control.record_version(me), int(timeout_s * 1000)]
-            try:
-                if await self._control.send_request(node, KNOWS, request, timeout_s) is True:
-                    return True
-            except DeadlineExceeded:
-                pass
-            except Unreachable:
-                await asyncio.wait([self._control.next_view()], timeout=timeout_s)  # there may be a link by then
-            except Error:
-                return False  # the member's version lacks this request, or the member is overloaded
-        return False
-
-    async def _request_flush(self, node: str, services: Receivers, patterns: Receivers, ends_at: float) -> bool:
-        """Return whether a member confirms `fdn.node.flushed` before `ends_at`."""
-        me = self._control.node
-        receivers = [None if names is None else sorted(names) for names in (services, patterns)]
-        while (left_s := ends_at - self._loop.time()) > 0:
-            timeout_s = min(left_s, _TIMEOUT_MS_MAX / 1000)
+            timeout_s = min(left_s, attempt_s)
             request = [me, self._control.record_version(me), int(timeout_s * 1000), *receivers]
             try:
-                if await self._control.send_request(node, FLUSHED, request, timeout_s) is True:
+                if await self._control.send_request(node, name, request, timeout_s) is True:
                     return True
             except DeadlineExceeded:
                 pass
-            except Overloaded:
-                await asyncio.sleep(_OVERLOAD_BACKOFF_S)
+            except temporary:  # there may be a link, or capacity, by the next view
+                await asyncio.wait([self._control.next_view()], timeout=min(timeout_s, _REQUEST_TIMEOUT_S))
             except Error:
-                return False  # the member is unreachable, or its version lacks this request
+                return False  # the member's version lacks this request, or the member is overloaded
         return False
 
 

@@ -148,7 +148,7 @@ class Client(CoordinationDriver["ClientClaim"], BlockingClientVerbs):
         try:
             for subscription in list(self._durable_subscriptions):
                 subscription._abort()
-            self._run_steps(self._stops.say_goodbye())
+            self._run_steps(self._stops.confirm_goodbye())
         finally:  # also when `close` is interrupted
             with self._lock:
                 io_thread = self._shut_down()
@@ -501,7 +501,7 @@ def _close_at_exit() -> None:
         client._lock.release()
         try:
             if waits and not client._in_memory:  # a node in memory may have ended with its loop
-                client._run_steps(client._stops.say_goodbye())
+                client._run_steps(client._stops.confirm_goodbye())
         except KeyboardInterrupt:
             waits = False
         with client._lock:

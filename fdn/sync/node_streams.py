@@ -163,7 +163,7 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
         """On the loop, return whether a drain must wait for the handler. It cannot if the handler has begun it."""
         if self._ended is None or self._ended.is_set() or own_subscription_var.get() is self:
             return False
-        return not self._is_fetching or bool(self.pending or (self._runs is not None and self._runs._running))
+        return not self._is_fetching or bool(self.pending or (self._runs is not None and self._runs.running))
 
     def _on_node_stopped(self) -> None:
         """On the loop, drop and count the events that no thread has finished."""

@@ -192,7 +192,7 @@ def test_a_full_outbox_is_waited_for(world: World):
 
 def test_a_goodbye_waits_for_the_reply_to_a_ping_behind_the_last_cast(world: World):
     world.core.cast("x", b"\x01")
-    goodbye = world.run(world.stops.say_goodbye())
+    goodbye = world.run(world.stops.confirm_goodbye())
     cast, ping = world.sent("data")
     assert (cast.kind, ping.to) == (Kind.CAST, "fdn.node.ping")
     assert world.sent("events") == [], "an unused channel needs no confirmation"
@@ -204,7 +204,7 @@ def test_a_goodbye_waits_for_the_reply_to_a_ping_behind_the_last_cast(world: Wor
 
 
 def test_the_goodbye_of_a_client_that_only_calls_waits_for_nothing(world: World):
-    world.run(world.stops.say_goodbye()).value()
+    world.run(world.stops.confirm_goodbye()).value()
     assert world.sent("data") == world.sent("events") == []
 
 
@@ -213,7 +213,7 @@ def test_a_goodbye_waits_while_the_node_grants_credit_and_then_counts_the_rest()
     limited.connect("data", credit=(1, 10**9))
     for _ in range(5):
         limited.core.cast("x", bytes(70_000))
-    goodbye = limited.run(limited.stops.say_goodbye())
+    goodbye = limited.run(limited.stops.confirm_goodbye())
     for granted in (2, 3):
         limited.sent("data")
         limited.pass_time(4.0)
