@@ -30,7 +30,6 @@ from collections.abc import (
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from fdn.client.child_exit import run_at_child_exit
 from fdn.client.client_methods import ClientMethods
 from fdn.client.client_operations import END, Steps
 from fdn.client.client_sockets import ClientSockets
@@ -45,6 +44,7 @@ from fdn.client.streams import ClientService, ClientStream, ClientSubscription, 
 from fdn.client.wait_timeouts import WaitTimeouts, delay_s
 from fdn.errors import Error, raised_by_handler
 from fdn.parts import TASK_WORKER, resolve
+from fdn.scopes.child_exit import run_at_child_exit
 from fdn.values.durations import Duration
 
 if TYPE_CHECKING:

@@ -64,6 +64,8 @@ class FormerNode(ConnectionListener):
         # By id, the receivers whose END is outstanding, and those of them that have been asked to drain.
         self._receivers: dict[int, Inbox | ServedName] = {}
         self._draining: set[int] = set()
+        # The plain subscriptions that this node had not confirmed. The next node's events may begin earlier.
+        self._ignored: set[int] = set()
         self._is_finished = False  # whether `_pings` are the final confirmations
         for receiver in core.receivers():
             self._begin_move(receiver, drains, now)
@@ -139,7 +141,8 @@ class FormerNode(ConnectionListener):
                 is_seamless = received.kind == Kind.END and (received.id in self._draining or receiver.is_draining)
                 self._core.held[received.id].end(link, has_gap=self._has_gap or not is_seamless)
         elif received.id in self._receivers:
-            if received.kind != Kind.REPLY:  # only the next node's confirmation counts
+            is_ignored = received.id in self._ignored and received.kind in (Kind.EVENT, Kind.RUN)
+            if received.kind != Kind.REPLY and not is_ignored:  # only the next node's confirmation counts
                 self._core.on_envelope(link, received, now)
         elif received.kind in (Kind.EVENT, Kind.RUN) and isinstance(receiver, Inbox):
             self._core.discard_events(receiver, received, "the client has moved to another node")
@@ -171,6 +174,8 @@ class FormerNode(ConnectionListener):
         if receiver.is_draining or (drains and link.has_handover):
             self._receivers[receiver.number] = receiver
             core.held.setdefault(receiver.number, HeldMessages(receiver)).await_end(link)
+            if isinstance(receiver, Inbox) and not (receiver.confirmed or receiver.queue or receiver.is_draining):
+                self._ignored.add(receiver.number)
             receiver.confirmed = False
             if receiver.is_draining:  # the next node never gets its SUBSCRIBE
                 core.end_drain(receiver, now)

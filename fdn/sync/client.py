@@ -18,7 +18,6 @@ import weakref
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from fdn.client.child_exit import run_at_child_exit
 from fdn.client.client_methods import ClientMethods, CoordinationDriver
 from fdn.client.client_operations import END, FOREVER, Steps
 from fdn.client.client_sockets import ClientSockets
@@ -33,6 +32,7 @@ from fdn.client.signals import Wait
 from fdn.parts import TASK_WORKER, resolve
 from fdn.runner.slot_lending import holding_var, wait_in_slices
 from fdn.runner.thread_pool import WorkerThreads
+from fdn.scopes.child_exit import run_at_child_exit
 from fdn.sync.blocking import add_blocking_forms, at_once, blocking_proxy, run_at_once
 from fdn.sync.client_streams import ClientService, ClientStream, ClientSubscription
 from fdn.sync.io_thread import ClientIoThread

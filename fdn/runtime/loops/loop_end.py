@@ -15,15 +15,14 @@ import atexit
 import concurrent.futures
 import contextlib
 import contextvars
-import functools
 import logging
 import os
 import sys
-import threading
 from collections.abc import Collection
 from typing import Any, Final, Protocol
 
 from fdn.scopes.background import start_task
+from fdn.scopes.child_exit import run_at_child_exit
 from fdn.transports.task_start import before_cancel_all, is_guarded
 
 __all__ = ("AT_ONCE_S", "stop_with_loop", "unregister")
@@ -144,7 +143,7 @@ def stop_with_loop(node: ExitingNode, loop: asyncio.AbstractEventLoop) -> None:
     if loop not in _ends:
         _ends[loop] = LoopEnd(loop)
     _ends[loop].nodes.append(node)
-    _stop_at_child_exit(os.getpid())
+    run_at_child_exit(_stop_at_exit, os.getpid(), is_last=True)
 
 
 def unregister(node: ExitingNode, loop: asyncio.AbstractEventLoop) -> None:
@@ -153,18 +152,6 @@ def unregister(node: ExitingNode, loop: asyncio.AbstractEventLoop) -> None:
         end.nodes.remove(node)
         if not end.nodes:
             _ends.pop(loop).unhook()
-
-
-@functools.cache
-def _stop_at_child_exit(pid: int) -> None:
-    """In a child of `multiprocessing`, which skips `atexit`, register with that module. `pid` only keys the cache."""
-
-    def stop_after_threads() -> None:
-        threading._shutdown()  # type: ignore[attr-defined]  # the child's other threads may still use a node
-        _stop_at_exit()
-
-    if (finalisers := sys.modules.get("multiprocessing.util")) and finalisers.process.parent_process() is not None:
-        finalisers.Finalize(None, stop_after_threads, exitpriority=-101)  # after the clients, which may use the node
 
 
 @atexit.register
