@@ -330,7 +330,14 @@ class PartHost:
         request = read(payload)
         if name not in self._started:
             await self._load_for_request(name)
-        return await self.respond(name, request)
+        was_ready = self._notified_ready is not None
+        try:
+            return await self.respond(name, request)
+        except NotFound as error:
+            if was_ready or "unoffered" not in error.facts:
+                raise
+            # the apps of a starting node may still declare it
+            raise Unreachable(f"this node is starting, and {error.message}", hint="try again") from error
 
     async def _load_for_request(self, name: str) -> Any:
         """Load a part for a request. If the failure aborts this node's start, raise `Unreachable` instead.
