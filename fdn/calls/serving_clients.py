@@ -62,9 +62,9 @@ class ServingClient:
     running: int = 0
     calls: set[OpenCall] = dataclasses.field(default_factory=set)
     is_full: bool = False
+    refill_at: int | None = None
     opening: int = 0
     is_draining: bool = False
-    refill_at: int | None = None
 
     def __post_init__(self) -> None:
         if self.concurrency >= 2 * _REFILL_CALLS_MIN:
