@@ -85,6 +85,7 @@ def calls_through_the_death_of_its_node(user: User, script: fdn.sync.Client) -> 
 
 
 def leaves_a_frozen_node(user: User, script: fdn.sync.Client) -> None:
+    user.program.run("publish", "unheard")  # sent before any client can know that the node is frozen
     _publishes_and_serves(user, script)  # no call helps the publisher to notice
     _calls(user)
 

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import logging
+import signal
 import sys
 import threading
 import time
@@ -105,6 +106,7 @@ def send_blocking():
         threading.Event().wait()
 
 
+signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job inherits SIGINT as ignored
 main, main_blocking = (send, send_blocking) if role == "sender" else (receive, receive_blocking)
 how = options.get("how", "run")
 try:

@@ -190,7 +190,7 @@ async def test_events_keep_their_order_and_headers_with_and_without_runs(place, 
 async def test_a_burst_of_casts_waits_for_a_handler_that_suspends(has_runs, count, handler_s, stall_s, monkeypatch):
     if not has_runs:  # as a released client, which never pauses its reading
         monkeypatch.setattr(connection, "_RUNS", {"data": "unknown", "events": "unknown"})
-        monkeypatch.setattr("fdn.client.core._READ_PAUSE_MESSAGES", 10**9)
+        monkeypatch.setattr("fdn.client.core_jobs._READ_PAUSE_MESSAGES", 10**9)
     seen = []
 
     async def job(number: Any = None) -> None:
