@@ -18,6 +18,17 @@ _HINT_FOR_BIND = {
 # A name without `[CASE]` stands for all cases.
 DIFFERENCES = {
     "44a80b53": {
+        "The test looks for a test of each runbook, and one that uses inner names is left out.": [
+            "test_runbooks.py::test_every_runbook_has_a_test",
+        ],
+        "The test lists all that one class lacks. So `drain` and `subscribe(on_gap=)` of the clients fail it.": [
+            "test_verbs.py::test_signatures_and_defaults_differ_exactly_as_listed",
+            "test_verbs.py::test_a_planted_signature_fails[name]",
+        ],
+        "The test searches the source of its folder for a case that uses inner names, and is therefore left out.": [
+            "test_verbs.py::test_each_listed_behaviour_differs_and_has_a_case",
+            "test_verbs.py::test_each_shared_method_has_a_case",
+        ],
         "The test compares the version of the release's C library with that of today's product.": [
             "test_c_library.py::test_the_library_has_fdns_version_and_exports_exactly_its_headers_functions",
         ],
