@@ -1,4 +1,4 @@
-"""What `drain` and `close` do to the backlog, locks, other holds and ephemeral keys that a program has left."""
+"""Checks how `drain` and `close` treat the backlog, locks, other holds and ephemeral keys that a program has left."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""What 44a80b53 added to the interface: make_api.py --without OLDER_API_TXT... (once for each) > api.txt
+"""Lists the names that 44a80b53 added: make_api.py --without OLDER_API_TXT... (once for each) > api.txt
 
 With `--compare api.txt` it prints the lines of that file that are true no more, and ends with 1 if there are any.
 """
@@ -24,7 +24,7 @@ last.SOCKETS |= {
     "tunnel call=broker": "timeout=1s timeout=inf limit=9 bind=5556,5557",
     "tunnel serve=broker": "limit=9",
 }
-# What the reference says that each module offers. The earlier kits list the other public modules, and `fdn.errors` has only classes.
+# The names that the reference lists for each module. The earlier kits list the other public modules, and `fdn.errors` has only classes.
 OFFERED = {
     "fdn.cli": ["main"],
     "fdn.cli.root": ["root"],
