@@ -13,7 +13,6 @@ import contextlib
 import os
 import select
 import socket
-import sys
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
@@ -24,6 +23,7 @@ from fdn.bridge.goodbyes import unsent_bytes
 from fdn.transports.channel import Channel
 from fdn.transports.zmq.monitor import Monitor
 from fdn.transports.zmq.reactor import Reactor
+from fdn.transports.zmq.unread_limit import acknowledged_bytes
 from fdn.values.backoff import Backoff
 
 __all__ = ("BROKEN_PROTOCOL", "IoBarrier", "ProgramConnections", "SendState", "borrowed")
@@ -33,7 +33,6 @@ BROKEN_PROTOCOL: Final = "%s broke the protocol, as with a frame above 64 MiB; t
 _HANDSHAKE_S: Final = 5.0
 _HANDSHAKE_EVENT_WAIT_S: Final = 0.5  # the wait for other connections' handshake events, which name no descriptor
 _REDIAL: Final = Backoff(0.25, 2.0)
-_BYTES_ACKED: Final = slice(120, 128)  # in Linux's `struct tcp_info`
 _CAUSES: Final[dict[int, str]] = {
     zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: "the program's CURVE settings or protocol differ from the bridge's",
     zmq.EVENT_HANDSHAKE_FAILED_AUTH: "a key is refused; list the bridge's public key at the program, and check keys=",
@@ -46,7 +45,8 @@ class SendState(NamedTuple):
     Attributes:
         is_ipc: Whether it is an ipc connection.
         is_clear: For ipc, whether the program has read everything. For TCP, whether the send buffer has free space.
-        position: For ipc, the unread bytes. For TCP, all bytes that were ever written.
+        position: For ipc, the unread bytes. For TCP, all bytes that were ever written, or the unacknowledged bytes
+            if the kernel counts no others.
     """
 
     is_ipc: bool
@@ -139,8 +139,7 @@ class ProgramConnections(dict[int, float]):
                 if connection.family == socket.AF_UNIX:
                     found[descriptor] = SendState(True, not unread, unread)
                 else:
-                    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED.stop)
-                    written = unread + int.from_bytes(info[_BYTES_ACKED], sys.byteorder)
+                    written = unread + (acknowledged_bytes(descriptor) or 0)
                     found[descriptor] = SendState(False, descriptor not in congested, written)
         return found
 

@@ -20,8 +20,14 @@ _CHUNK_BYTES: Final = 1024 * 1024
 
 
 def unsent_bytes(connection: socket.socket) -> int:
-    """Return the bytes in the kernel's send queue: unread ones for ipc, and unacknowledged ones for TCP."""
-    return int.from_bytes(fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+    """Return the bytes in the kernel's send queue: unread ones for ipc, and unacknowledged ones for TCP.
+
+    The result is 0 if the kernel does not report them.
+    """
+    try:
+        return int.from_bytes(fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+    except OSError:
+        return 0
 
 
 def cork(connection: socket.socket) -> None:

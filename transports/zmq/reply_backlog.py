@@ -2,17 +2,15 @@
 
 The socket limits only the number of messages that wait for one dialler (`Limits.answers_hwm`). With replies of many
 MiB, that allows any amount of memory. libzmq does not report how much waits. The kernel counts the bytes that the peer
-has acknowledged, so an occasional check gives the amount.
+has acknowledged, so an occasional check gives the amount. Without that counter, only the socket's limit applies.
 """
 
-import struct
 from typing import Final
 
-from fdn.transports.zmq.unread_limit import tcp_info
+from fdn.transports.zmq.unread_limit import acknowledged_bytes
 
 __all__ = ("ListenerReplyBacklog",)
 
-_ACKED: Final = struct.Struct("=120xQ")  # tcpi_bytes_acked
 _KEPT_MAX: Final = 8192
 
 
@@ -37,7 +35,7 @@ class ListenerReplyBacklog:
         if mark is not None and mark[0] + size <= self._max:
             self._marks[source] = mark[0] + size, mark[1]
             return True
-        acked = tcp_info(descriptor, _ACKED)
+        acked = acknowledged_bytes(descriptor)
         if acked is None:
             return True
         waiting = 0 if mark is None else max(0, mark[0] - (acked - mark[1]))

@@ -30,11 +30,11 @@ __all__ = (
     "ListenerTallies",
     "Traffic",
     "UnreadLimit",
+    "acknowledged_bytes",
     "borrowed_socket",
     "received_bytes",
     "resident",
     "shut_down_connection",
-    "tcp_info",
     "traffic",
 )
 
@@ -44,6 +44,7 @@ Traffic = Mapping[int, Mapping[int, tuple[str, int]]]
 _DESCRIPTORS: Final = "/proc/self/fd"
 _PAGE_OCTETS: Final = os.sysconf("SC_PAGE_SIZE")
 _TCP_INFO: Final = getattr(socket, "TCP_INFO", 0)
+_ACKED: Final = struct.Struct("=120xQ")  # tcpi_bytes_acked
 _RECEIVED: Final = struct.Struct("=128xQ")  # tcpi_bytes_received
 _CURVE_OCTETS: Final = 33  # CURVE's overhead on each frame
 _GREETING_OCTETS: Final = 4096  # the most that a ZMTP handshake takes
@@ -265,11 +266,14 @@ def received_bytes(descriptor: int, remote_port: int) -> tuple[int, int] | None:
         return None
 
 
-def tcp_info(descriptor: int, field: struct.Struct) -> int | None:
-    """Return one field of a connection's `TCP_INFO`; None if it is no TCP connection, or the system lacks the field."""
+def acknowledged_bytes(descriptor: int) -> int | None:
+    """Return the bytes that a TCP connection's peer has acknowledged, or None if the kernel does not count them.
+
+    gVisor reports 0 for every counter. A real counter is above 0 after ZeroMQ's handshake.
+    """
     try:
         with borrowed_socket(descriptor) as connection:
-            return _read_tcp_info(connection, field)
+            return _read_tcp_info(connection, _ACKED) or None
     except OSError:
         return None
 

@@ -14,6 +14,7 @@ import zmq
 from fdn.hosting.processes.ports import free_port
 from fdn.testing import ProcessCluster, eventually
 from fdn.testing.node_process import first_line
+from tests.doubles.kernels import KERNELS, imitate_kernel
 from tests.integration.bridge.linking import PATIENCE_S, busy
 
 _numbers = itertools.count()
@@ -77,6 +78,16 @@ def test_a_stalled_durable_pull_leaves_the_events_to_the_other(link, stored, cur
     while len(arrived) < count:
         arrived.append(zmq.select([stalled, quick], [], [], PATIENCE_S)[0][0].recv())
     assert sorted(arrived) == sorted(events)
+
+
+@pytest.mark.parametrize("kernel", KERNELS[1:])
+def test_a_durable_pull_with_keys_needs_no_counter_of_the_kernel(link, stored, curve, monkeypatch, kernel):
+    imitate_kernel(monkeypatch, kernel)
+    events, group = stored(400, 100)
+    keys, options = curve
+    puller = link(f"pull bind=0 {group} {keys}").program(**options)
+    while events:
+        events.discard(puller.recv())
 
 
 def test_a_socket_closes_while_another_still_finishes_its_work(link, logged):

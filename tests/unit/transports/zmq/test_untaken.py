@@ -10,6 +10,7 @@ from fdn.transports.channel import Channel
 from fdn.transports.limits import Limits
 from fdn.transports.transport import Batch
 from fdn.transports.wire.batch import encode_batch
+from tests.doubles.kernels import KERNELS, imitate_kernel
 from tests.unit.transports.harness import Dialled, Inbox, Rig, cast, reply, scenario
 
 MIB = 1024 * 1024
@@ -57,8 +58,10 @@ async def test_a_peer_that_does_not_read_is_sent_no_more(rig: Rig):
         assert host.listener.send(source, reply(0))  # a word always passes
 
 
+@pytest.mark.parametrize("kernel", KERNELS)
 @scenario
-async def test_a_peer_that_reads_gets_everything(rig: Rig):
+async def test_a_peer_that_reads_gets_everything(rig: Rig, monkeypatch, kernel):
+    imitate_kernel(monkeypatch, kernel)
     host = Host(rig)
     reader = Dialled(rig.transport(), host.listener.endpoint)
     reader.connection.send(cast(1))
