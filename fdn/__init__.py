@@ -4,7 +4,9 @@ The names below are the public API. Each is imported when first used, so that th
 start without the node.
 """
 
+import _thread
 import importlib
+import os
 import sys
 from typing import TYPE_CHECKING, Final
 
@@ -400,6 +402,8 @@ _DEFINING_MODULES: Final = {
 }
 
 _SUBPACKAGES: Final = ("sync", "testing", "types")
+_IMPORT_WAIT_S: Final = 10.0
+_import_locks: Final[dict[int, _thread.RLock]] = {}  # by process id, because a fork may copy a held lock
 
 sys.meta_path.append(AliasFinder())
 
@@ -415,10 +419,18 @@ def __getattr__(name: str) -> object:
 
 
 def _import(module: str) -> object:
-    from fdn.values.collector_pause import collector_paused
+    """Import the module of a lazy name, on one thread at a time.
 
-    with collector_paused():
+    Python locks each module separately. Two threads that enter one package through different modules can deadlock, or
+    see a half-imported module. The wait has a limit, because this thread may hold a module that the other one needs.
+    """
+    lock = _import_locks.setdefault(os.getpid(), _thread.RLock())
+    is_locked = lock.acquire(timeout=_IMPORT_WAIT_S)
+    try:
         return importlib.import_module(module)
+    finally:
+        if is_locked:
+            lock.release()
 
 
 def __dir__() -> list[str]:

@@ -3,8 +3,9 @@
 Each is imported at its first use. `python3 -m tools docs --write` generates `types.pyi` from the table below.
 """
 
-import importlib
 from typing import Final
+
+from fdn import _import
 
 _NAMES: Final = {
     "fdn.consensus.claims.operations": "Claim ClaimKind Item",
@@ -37,7 +38,7 @@ __all__ = tuple(sorted(_DEFINING_MODULES))
 def __getattr__(name: str) -> object:
     if name not in _DEFINING_MODULES:
         raise AttributeError(f"module 'fdn.types' has no attribute {name!r}; its names: {', '.join(__all__)}")
-    return getattr(importlib.import_module(_DEFINING_MODULES[name]), name)
+    return getattr(_import(_DEFINING_MODULES[name]), name)
 
 
 def __dir__() -> list[str]:

@@ -5,7 +5,6 @@ The module is in `fdn.cli` because that client finds its cluster as the commands
 """
 
 import os
-import sys
 from typing import cast
 
 import fdn.sync
@@ -13,6 +12,7 @@ from fdn.cli.options import Invocation, default_target
 from fdn.errors import DeadlineExceeded, Unreachable
 from fdn.runner.current_node import current_node
 from fdn.system_requests.typed import Port
+from fdn.values.imported_modules import imported
 
 __all__ = ("process_port",)
 
@@ -28,7 +28,7 @@ def process_port(node_id: str = "") -> Port:
     """
     if (node := current_node(node_id)) is not None:
         return cast("fdn.sync.Node", node._injected[fdn.sync.Node])._port
-    if (worker := sys.modules.get("fdn.workers.child")) and (parent := worker.parent_node()) is not None:
+    if (worker := imported("fdn.workers.child")) and (parent := worker.parent_node()) is not None:
         return cast("fdn.sync.Node", parent)._port
     if os.getpid() not in _clients:
         client = _connect()

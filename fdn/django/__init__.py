@@ -5,8 +5,9 @@ The backend serves `django.tasks` of Django 6, and the package `django-tasks` fo
 at its first use, because `fdn.django.outbox` needs neither of the two.
 """
 
-import importlib
 from typing import TYPE_CHECKING, Any, Final
+
+from fdn import _import
 
 if TYPE_CHECKING:
     from fdn.django.backend import TaskBackend, client
@@ -28,4 +29,4 @@ _MODULES: Final = {
 def __getattr__(name: str) -> Any:
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
+    return getattr(_import(f"{__name__}.{_MODULES[name]}"), name)

@@ -12,7 +12,6 @@ import enum
 import itertools
 import pathlib
 import re
-import sys
 import uuid
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
@@ -24,6 +23,7 @@ from fdn.messages.payloads import decoder_for
 from fdn.messages.pydantic_models import dump_model
 from fdn.messages.type_descriptions import bare_type, type_at
 from fdn.messages.unset_fields import borrows_name, is_model_instance
+from fdn.values.imported_modules import imported
 from fdn.values.unset_marks import SCALARS
 from fdn.warnings.kinds import Warn, WarningKind
 from fdn.warnings.values import MODEL_CHANGES, OFFSET_LOST, TYPE_LOST, UNSET_FIELDS_LOST
@@ -68,7 +68,7 @@ def stored_changes(value: Any, holder: str) -> list[tuple[WarningKind, str, str]
     """
     found = []
     with contextlib.suppress(Exception):  # the encoder reports a value that cannot be stored
-        for model in itertools.islice(_models_in(value), _ITEMS_MAX) if "pydantic" in sys.modules else ():
+        for model in itertools.islice(_models_in(value), _ITEMS_MAX) if imported("pydantic") else ():
             place = f"{type(model).__name__} in {holder}"
             if detail := _model_change(model):
                 found.append((MODEL_CHANGES, place, detail))

@@ -12,7 +12,6 @@ import copy
 import dataclasses
 import functools
 import logging
-import sys
 import typing
 import weakref
 from collections.abc import Callable
@@ -34,6 +33,7 @@ from fdn.messages.validators import (
     parameter_check,
     plain_form,
 )
+from fdn.values.imported_modules import imported
 from fdn.warnings.kinds import Warn
 from fdn.warnings.values import CONSTRAINT_SKIPPED, VALIDATOR_RESULT_UNUSED
 
@@ -72,7 +72,7 @@ def completing(decoder: _D, *, checks: bool = False) -> _D:
     """Return a decoder that completes its values, or `decoder` itself if they need nothing."""
     description = describe(decoder.type)
     complete = _CompletionBuilder(checks).build(description)
-    models = ModelDecoder(decoder, description) if "pydantic" in sys.modules else None
+    models = ModelDecoder(decoder, description) if imported("pydantic") else None
     models = models if models and models.is_needed else None
     if complete is None and models is None:
         return decoder

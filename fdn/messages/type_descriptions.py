@@ -18,6 +18,7 @@ import msgspec.inspect as kinds
 
 from fdn.messages.pydantic_models import decodable
 from fdn.values import annotations
+from fdn.values.imported_modules import imported
 
 __all__ = (
     "Constrained",
@@ -100,7 +101,7 @@ def describe(annotation: Any) -> kinds.Type:
     """
     annotation = decodable(annotation)
     plain = kinds.type_info(annotation)
-    return _constrained(plain, annotation, {}, {}) if "pydantic" in sys.modules else plain
+    return _constrained(plain, annotation, {}, {}) if imported("pydantic") else plain
 
 
 def types_in(description: kinds.Type, *, only_required: bool = False) -> Iterator[kinds.Type]:

@@ -2,15 +2,16 @@
 
 import contextlib
 import select
-import sys
 from typing import Any
+
+from fdn.values.imported_modules import imported
 
 __all__ = ("close_broken_async_connections", "close_stale_connections")
 
 
 def close_stale_connections() -> None:
     """Close the broken and the expired connections of this thread."""
-    if (database := sys.modules.get("django.db")) is not None:
+    if (database := imported("django.db")) is not None:
         _close_broken(database)
         with contextlib.suppress(Exception):  # Django has no settings yet, or a broken connection raises
             database.close_old_connections()
@@ -22,7 +23,7 @@ def close_broken_async_connections() -> None:
     That one thread runs the queries of every `async def`. An expired connection stays open there, because another run
     may have a cursor on it.
     """
-    if (database := sys.modules.get("django.db")) is not None and (bridge := sys.modules.get("asgiref.sync")):
+    if (database := imported("django.db")) is not None and (bridge := imported("asgiref.sync")):
         executor = bridge.SyncToAsync.single_thread_executor
         if executor._threads:  # otherwise no `async def` has sent a query
             executor.submit(_close_broken, database)

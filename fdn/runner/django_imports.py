@@ -6,11 +6,11 @@ import is a warning.
 """
 
 import functools
-import sys
 from collections.abc import Callable
 from typing import Final
 
 from fdn.parts import resolve
+from fdn.values.imported_modules import imported
 
 __all__ = ("import_web_modules", "web_imports")
 
@@ -19,7 +19,7 @@ web_imports: Final[dict[str, str]] = {}  # the error text of each attempted impo
 
 def import_web_modules() -> None:
     """Try each import once, if the program has set Django up. Each node warns of the failures."""
-    if web_imports or (registry := sys.modules.get("django.apps")) is None or not registry.apps.ready:
+    if web_imports or (registry := imported("django.apps")) is None or not registry.apps.ready:
         return
     settings = resolve("django.conf:settings")
     for path in settings.MIDDLEWARE or ():

@@ -1,9 +1,10 @@
 """Runs an exit hook in a forked child of `multiprocessing`, which skips `atexit`."""
 
 import functools
-import sys
 import threading
 from collections.abc import Callable
+
+from fdn.values.imported_modules import imported
 
 __all__ = ("run_at_child_exit",)
 
@@ -17,7 +18,7 @@ def run_at_child_exit(hook: Callable[[], None], pid: int, *, is_last: bool = Fal
     Args:
         is_last: Whether the hook runs after the others, as the stop of a node that clients may still use.
     """
-    if (finalisers := sys.modules.get("multiprocessing.util")) and finalisers.process.parent_process() is not None:
+    if (finalisers := imported("multiprocessing.util")) and finalisers.process.parent_process() is not None:
         # A low priority runs after the finalisers with higher ones.
         finalisers.Finalize(None, _run_after_threads, (hook,), exitpriority=-101 if is_last else -100)
 

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.values.dtypes import field_mask, is_structure, read_dtype, write_dtype
+from fdn.values.imported_modules import imported
 
 if TYPE_CHECKING:
     import numpy
@@ -23,19 +24,19 @@ def is_array(value: object) -> bool:
 
     A subclass with extra state, such as a masked array, is not.
     """
-    numpy = sys.modules.get("numpy")
+    numpy = imported("numpy")
     return numpy is not None and type(value) in (numpy.ndarray, numpy.memmap, numpy.recarray)
 
 
 def is_array_type(kind: object) -> bool:
     """Return whether `kind` is one of numpy's array classes `ndarray` and `recarray`."""
-    numpy = sys.modules.get("numpy")
+    numpy = imported("numpy")
     return numpy is not None and (kind is numpy.ndarray or kind is numpy.recarray)
 
 
 def plain_scalar(value: object) -> Any:
     """Return the Python value of a numpy number or boolean, or None for any other value."""
-    numpy = sys.modules.get("numpy")
+    numpy = imported("numpy")
     return value.item() if numpy is not None and isinstance(value, numpy.number | numpy.bool_) else None
 
 

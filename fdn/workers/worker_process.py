@@ -11,7 +11,6 @@ import logging
 import os
 import signal
 import socket
-import sys
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final
 
@@ -22,6 +21,7 @@ from fdn.parts import resolve
 from fdn.runner.current_node import current_node
 from fdn.scopes.background import settle, start_task
 from fdn.transports.offload import offload
+from fdn.values.imported_modules import imported
 from fdn.workers.child import PARENT_KEY, CallbackProxy, MetricProxy, NodeProxy
 from fdn.workers.forkserver import ForkServer
 from fdn.workers.pickling import PortableError, dumps, loads
@@ -60,7 +60,7 @@ class ProxiedObjects(dict[int, Any]):
         elif isinstance(value, _METRICS):
             reduced = MetricProxy, (key,)
         # no `Node` can exist before its module is imported, so the check needs no import
-        elif (nodes := sys.modules.get("fdn.node")) is not None and nodes.Node in type(value).__mro__:
+        elif (nodes := imported("fdn.node")) is not None and nodes.Node in type(value).__mro__:
             reduced = NodeProxy, (key, value.name, value.id, value.metrics)
         else:
             return None

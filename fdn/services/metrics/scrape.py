@@ -16,6 +16,7 @@ from fdn.services.metrics.otlp import as_otlp
 from fdn.services.metrics.prometheus_formats import PROTOBUF, TEXT, as_protobuf, as_text, with_coverage
 from fdn.transports.offload import offload
 from fdn.values.addresses import parse_listen
+from fdn.values.imported_modules import imported
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
@@ -85,7 +86,7 @@ def _timeout_s(headers: Mapping[str, str]) -> float:
 
 def _client_families(taken: Collection[str]) -> list[Any]:
     """Collect prometheus-client's default registry, if the program has imported it. Skip the names in `taken`."""
-    registry = getattr(sys.modules.get("prometheus_client"), "REGISTRY", None)
+    registry = getattr(imported("prometheus_client"), "REGISTRY", None)
     try:
         families = [] if registry is None else list(registry.collect())
     except Exception:

@@ -12,7 +12,6 @@ import asyncio
 import contextlib
 import datetime
 import logging
-import sys
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, overload
@@ -34,6 +33,7 @@ from fdn.system_requests.typed import Port
 from fdn.transports.offload import OnDemandExecutor
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.entropy import random_bytes, wall_ms
+from fdn.values.imported_modules import imported
 from fdn.warnings.work import DELAY_UNCONFIRMED
 
 if TYPE_CHECKING:
@@ -221,7 +221,7 @@ def apply_async(
         hint = f"it takes {', '.join(ApplyOptions.__annotations__)}; pass the function's keywords as kwargs={{...}}"
         raise BadRequest(f"{name}.apply_async has no option {unknown[0]}=", hint=CELERY_HINTS.get(unknown[0], hint))
     if (
-        workflows := sys.modules.get("fdn.services.workflows.deterministic_scheduler")
+        workflows := imported("fdn.services.workflows.deterministic_scheduler")
     ) and workflows.owner_var.get() is not None:
         raise BadRequest(f"each replay of a workflow would submit {name} again", hint="use flow.child, or a step")
     definition = _definition(function, name)

@@ -12,7 +12,6 @@ import functools
 import inspect
 import logging
 import math
-import sys
 import time
 import types
 from collections.abc import Callable
@@ -36,6 +35,7 @@ from fdn.services.tasks.value_encoding import pack_value
 from fdn.sync.blocking import call_blocking, run_at_once
 from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration
+from fdn.values.imported_modules import imported
 from fdn.warnings.log import WarningLog
 
 __all__ = ("EagerPort", "EagerTask")
@@ -235,7 +235,7 @@ def _await_call(*call: Any) -> Any:
         result = call_with_hooks(*call)
         return await result if inspect.isawaitable(result) else result
 
-    if (bridge := sys.modules.get("asgiref.sync")) is not None:  # it brings Django's queries back to this thread
+    if (bridge := imported("asgiref.sync")) is not None:  # it brings Django's queries back to this thread
         return bridge.async_to_sync(run)()
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # the thread keeps its own default loop
         return runner.run(run())
