@@ -18,8 +18,16 @@ app = fdn.App("plant")
 app.stream("readings", ["reading.>"])
 
 
-class Shop(fdn.Config):
-    batch: int = 16
+def make_section():
+    """Return a local class. A node would find one of a module by itself, unless another test has its name."""
+
+    class Shop(fdn.Config):
+        batch: int = 16
+
+    return Shop
+
+
+Shop = make_section()
 
 
 @app.lifespan
@@ -195,6 +203,7 @@ async def test_no_request_or_wait_takes_a_restart_for_a_deletion(count, user, sl
         restarted = list(cluster.nodes)
         replicas = [node.name for node in restarted]
         member = await cluster.start("member", fdn.App(), stateless=True)
+        member.config(Shop)  # a section exists only while a running node declares it
         api = member if user == "member" else cluster.client(*restarted if user == "client" else [member])
         await cluster.advance(10)
         tree = await prepare(api, replicas)
@@ -234,3 +243,17 @@ async def test_a_closed_part_does_not_answer_from_its_emptied_state(part, reques
         with pytest.raises(fdn.Unreachable, match="stops") as raised:
             await asking.ask("n2", request_name, {})
         assert raised.value.retryable
+
+
+@virtual
+async def test_the_only_node_does_not_deny_a_section_that_its_app_has_yet_to_declare(slow_steps):
+    wrong = set()
+    async with Cluster(1, app=app, stop_timeout_s=30) as cluster:
+        section = cluster.client().config(Shop)
+        await section.get()
+        await cluster.stop(0)
+        reader = asyncio.create_task(keep_reading("config", section.get, wrong, PAUSE_S / 5))
+        await cluster.start(0)
+        assert (await section.get()).batch == 16
+        reader.cancel()
+    assert not wrong
