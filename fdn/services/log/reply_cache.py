@@ -6,14 +6,20 @@ never by time.
 """
 
 import collections
+import contextlib
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
+
+import msgspec
+
+from fdn.errors import Conflict, NotFound, from_wire, to_wire
 
 __all__ = ("LogReplyCache",)
 
 _DIGEST_BYTES: Final = 16
 _KEY_BYTES: Final = 32  # the size that is counted for a key
+_REFUSED: Final = "refused/"  # before the id of a refused request, so that earlier releases do not find its entry
 
 
 class LogReplyCache:
@@ -54,6 +60,22 @@ class LogReplyCache:
         self._entries.append((key, value))
         self._replies[value[:_DIGEST_BYTES]] = value
         return changes
+
+    @contextlib.contextmanager
+    def keeping_refusal(self, request_id: str, write: Callable[[dict[str, bytes | None]], object]) -> Iterator[None]:
+        """Raise a request's earlier refusal, or store the one that the block raises. An empty id stores nothing.
+
+        Otherwise a late copy of a refused request would act, as soon as the state allows that.
+        """
+        if request_id and (refusal := self.find(_REFUSED + request_id)) is not None:
+            raise from_wire(msgspec.msgpack.decode(refusal))
+        try:
+            yield
+        except (Conflict, NotFound) as error:
+            # After an `objection`, the sender accepts a warning, and retries under the same id.
+            if request_id and "objection" not in error.facts:
+                write(self.store(_REFUSED + request_id, msgspec.msgpack.encode(to_wire(error))))
+            raise
 
 
 def _digest(request_id: str) -> bytes:

@@ -124,9 +124,11 @@ class TreeStore:
     async def handle_request(self, sender: str, request: bytes) -> bytes:
         """Handle a member's report or request. Reply only when a majority has all changes so far."""
         message = _decode(request, type=TreeStoreMessage)
-        reply = _encode(
-            await (self._on_report(sender, message) if isinstance(message, HostReport) else self._on_request(message))
-        )
+        if isinstance(message, HostReport):
+            reply = _encode(await self._on_report(sender, message))
+        else:
+            with self._table.reply_cache.keeping_refusal(message.order, self._table.write):
+                reply = _encode(await self._on_request(message))
         # An empty write waits until all earlier writes are committed.
         await self._table.write({})
         return reply

@@ -252,14 +252,18 @@ class TaskLeader:
         request_id = SEPARATOR.join((_REQUEST_ID_PREFIXES[type(message)], message.name, request_id))
         if (first := self._table.reply_cache.find(request_id)) is not None:
             return first
-        value = self._apply(sender, message, reply)
+        with self._table.reply_cache.keeping_refusal(request_id, self._put_rows):
+            value = self._apply(sender, message, reply)
         encoded = _encode(value)
         # An empty reply of these two is not stored: task ids deduplicate `AddTasks`, and an unfinished `DropQueue` is
         # sent again to continue.
         if value or not isinstance(message, messages.AddTasks | messages.DropQueue):
-            for key, row in self._table.reply_cache.store(request_id, encoded).items():
-                self._rows.put(key, row)
+            self._put_rows(self._table.reply_cache.store(request_id, encoded))
         return encoded
+
+    def _put_rows(self, rows: dict[str, bytes | None]) -> None:
+        for key, row in rows.items():
+            self._rows.put(key, row)
 
     def _apply(self, sender: str, message: messages.ToTaskLeader, reply: _Reply) -> Any:
         """Apply one request, and return the value of its reply, or `_LATER` if the reply is queued elsewhere."""

@@ -282,6 +282,46 @@ async def test_each_request_acts_once_although_it_is_delivered_again_after_a_fai
 
 
 @virtual
+async def test_a_late_copy_of_a_refused_request_is_refused_too(monkeypatch):
+    refused = []
+
+    def keep_refused(kind, method):
+        send = getattr(kind, method)
+
+        async def send_and_keep(*arguments, **options):
+            try:
+                return await send(*arguments, **options)
+            except (fdn.Conflict, fdn.NotFound) as error:
+                refused.append((type(error), error.message, lambda: send(*arguments, **options)))
+                raise
+
+        monkeypatch.setattr(kind, method, send_and_keep)
+
+    keep_refused(PartitionsPart, "request_tenant")
+    keep_refused(StreamsPart, "request_leader")
+    async with Cluster(1, app=app) as cluster:
+        node = cluster[0]
+        run = await node.submit("gone", after="1d")
+        tree = await node.spawn(fdn.Supervisor("crew", fdn.Child(tail)))
+        await node.streams.create("orders", subjects=["orders.>"])
+        for request in (
+            node.tasks.forget("gone"),
+            node.spawn(fdn.Supervisor("crew", fdn.Child(tail, name="other"))),
+            node._port.send_request(groups.DeleteGroup("orders", "spare")),
+        ):
+            with pytest.raises((fdn.Conflict, fdn.NotFound)):
+                await request
+        await run.cancel()
+        await tree.stop()
+        await (await node.subscribe("orders.c", durable="spare")).close()
+        assert len(refused) == 3
+        for kind, message, send_again in refused:
+            with pytest.raises(kind) as raised:
+                await send_again()
+            assert raised.value.message == message
+
+
+@virtual
 async def test_a_client_that_loses_its_node_with_the_reply_gets_the_first_reply(monkeypatch):
     async with Cluster(3, expect=3) as cluster:
         entry = await cluster.start("entry", stateless=True)

@@ -215,7 +215,8 @@ class ConsumersPart(Part):
             # The stored reply may be uncommitted. An empty write waits for its commit.
             await leader.write({})
             return msgspec.msgpack.decode(first)
-        reply = await dispatch(decoded, self.on_leading(leader))
+        with leader.request_replies.keeping_refusal(request_id, leader.write):
+            reply = await dispatch(decoded, self.on_leading(leader))
         self._check(sender, name, payload)  # the rules may have changed during a long wait
         return reply
 
