@@ -39,6 +39,7 @@ from fdn.calls.caller import Caller
 from fdn.calls.client_handover import CLIENT_MOVED
 from fdn.calls.client_liveness import BEGUN
 from fdn.calls.frame_router import FrameRouter, by_channel
+from fdn.calls.overtaken_messages import OVERTAKES
 from fdn.calls.retry import Retry
 from fdn.calls.send_barrier import SendBarrier
 from fdn.calls.stream_calls import StreamCaller
@@ -553,6 +554,7 @@ class Assembly:
         data.handlers[Kind.SUBSCRIBE] = lambda *frame: clients().late_subscribers.on_subscribe(*frame)
         data.handlers[Kind.UNSUBSCRIBE] = lambda *frame: clients().late_subscribers.on_unsubscribe(*frame)
         data.protocols[CLIENT_MOVED] = lambda *frame: clients().handover.on_notice(*frame)
+        data.protocols[OVERTAKES] = lambda *frame: clients().handover.overtaken.on_notice(*frame)
         data.flows.receiver_of = self._receiver_of
 
     def _build_registry(self, node_identity: NodeIdentity) -> None:

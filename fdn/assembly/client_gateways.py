@@ -62,7 +62,7 @@ class ClientGateways:
         self.queues = FlowQueues(self.fence, kernel.recorder, settings.links.sessions_max, loop)
         barrier.sources.append(self.queues.unsent)
         self.handover = ClientHandover(
-            node, kernel.caller, kernel.data.links, self.queues, barrier, kernel.events.publisher.flows.patterns_of
+            node, kernel.caller, kernel.data, self.queues, barrier, kernel.events.publisher.flows
         )
         self.goodbyes = ClientGoodbyes(self.fence.sessions, self._sent_to, kernel.data.give_up, loop)
         self.calls = Gateway(

@@ -3,33 +3,35 @@
 There are two cases. A client that leaves a draining node holds its new messages back until the earlier ones have
 arrived: see `report_waiting` and `when_arrived`. A client that has lost its connection names that connection at its
 next node. That node notifies the former node, and lets the client go on when the former node has dropped the client's
-queued messages. Wire format: spec 0001, sections 6.2 and 6.4.
+queued messages. If the former node is silent, `fdn.calls.overtaken_messages` takes over.
+Wire format: spec 0001, sections 6.2 and 6.4.
 """
 
 import asyncio
 import collections
-import contextlib
 import functools
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from fdn.calls.caller import Caller
+from fdn.calls.overtaken_messages import LostConnection, OvertakenMessages
 from fdn.calls.send_barrier import SendBarrier
 from fdn.errors import Error
 from fdn.messages.offers import decode_offers
 from fdn.messages.payloads import encode
-from fdn.runtime.data.data_links import DataLinks
-from fdn.runtime.data.data_plane import Origin, Ticket
+from fdn.runtime.data.data_plane import DataPlane, Origin, Ticket
 from fdn.runtime.links.link import Link
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import TaskSet, cancel_all
+from fdn.system_requests.retry import with_retries
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind
 
 if TYPE_CHECKING:
     from fdn.calls.flow_queues import FlowQueues
+    from fdn.events.flows import EventFlows
 
 __all__ = ("CLIENT_MOVED", "ClientHandover")
 
@@ -47,25 +49,26 @@ _moved_decoder = msgspec.msgpack.Decoder(tuple[str, int] | int | None)
 class ClientHandover:
     """Both sides of a client's move: the new node's and the former node's. It runs on the data plane's loop.
 
-    Args:
-        patterns_of: Returns the subscribed patterns that match a subject.
+    Attributes:
+        overtaken: Drops the messages that a silent former node has in flight.
     """
 
     def __init__(
         self,
         node: str,
         caller: Caller,
-        links: DataLinks,
+        data: DataPlane,
         queues: "FlowQueues",
         barrier: SendBarrier,
-        patterns_of: Callable[[str], Iterable[str]],
+        event_flows: "EventFlows",
     ) -> None:
         self._node = node
         self._caller = caller
-        self._links = links
+        self._links = data.links
         self._queues = queues
         self._barrier = barrier
-        self._patterns_of = patterns_of
+        self._event_flows = event_flows
+        self.overtaken = OvertakenMessages(node, data, self._nodes_of, self._notify_former_node)
         # the awaited replies of former nodes, by the id of the notice
         self._replies: dict[int, asyncio.Future[int]] = {}
         self._notifying: set[Session] = set()  # the sessions whose notice to a former node is in flight
@@ -120,6 +123,7 @@ class ClientHandover:
     async def close(self) -> None:
         """Cancel the notices and the rounds of pings that are in flight."""
         await cancel_all(*self._tasks)
+        await self.overtaken.close()
 
     def _on_former_named(self, session: Session, node: str, epoch: int, welcome: Callable[[], object]) -> None:
         """Handle the node of a client's lost connection, and the epoch that identifies that connection."""
@@ -128,26 +132,44 @@ class ClientHandover:
             self._let_go_on(session, welcome, 0)
         else:
             self._notifying.add(session)
-            self._tasks.spawn(self._notify_former_node(session, node, epoch, welcome))
+            self._tasks.spawn(self._take_over(session, LostConnection(node, session.peer, epoch), welcome))
 
-    async def _notify_former_node(self, session: Session, node: str, epoch: int, welcome: Callable[[], object]) -> None:
-        """Notify a client's former node of the move, and wait briefly for its reply."""
-        number = self._caller.next_id()
-        reply = self._replies[number] = asyncio.get_running_loop().create_future()
-        dropped: int | None = None
+    async def _take_over(self, session: Session, lost: LostConnection, welcome: Callable[[], object]) -> None:
+        """Let a client go on when its former node has replied, or has stayed silent for a moment."""
+        reply = self._tasks.spawn(self._notify_former_node(session.channel, lost))
         try:
-            with contextlib.suppress(TimeoutError):
-                link = self._links.link(node, session.channel)
-                link.send_exempt(Envelope(Kind.CORE, CLIENT_MOVED, number, 0, None, encode((session.peer, epoch))))
-                async with asyncio.timeout(_FORMER_NODE_TIMEOUT_S):
-                    await link.wait_open()  # raises at once if the node's process has ended
-                    dropped = await reply
+            await asyncio.wait([reply], timeout=_FORMER_NODE_TIMEOUT_S)
+            self._let_go_on(session, welcome, reply.result() if reply.done() else None)
+            await self.overtaken.announce_targets(session, lost, reply)
+        finally:
+            self._notifying.discard(session)
+
+    async def _notify_former_node(self, channel: Channel, lost: LostConnection) -> int:
+        """Notify a client's former node of the move. Return the number of messages that it has dropped."""
+        loop = asyncio.get_running_loop()
+        began_at = loop.time()
+        number = self._caller.next_id()
+        reply = self._replies[number] = loop.create_future()
+
+        async def send() -> None:
+            link = self._links.link(lost.node, channel)
+            link.send_exempt(Envelope(Kind.CORE, CLIENT_MOVED, number, 0, None, encode((lost.client, lost.epoch))))
+            await link.wait_open()
+
+        def is_silent(_: Error) -> bool:
+            # The link fails at once if the node's process has ended. A frozen node lets the handshake time out.
+            return loop.time() - began_at >= _FORMER_NODE_TIMEOUT_S and self._links.is_member(lost.node)
+
+        try:
+            await with_retries(send, _FORMER_NODE_TIMEOUT_S, when=is_silent)
+            return await reply
         except Error:
-            dropped = 0
+            return 0
         finally:
             del self._replies[number]
-            self._notifying.discard(session)
-        self._let_go_on(session, welcome, dropped)
+
+    def _nodes_of(self, channel: Channel, to: str) -> Sequence[str]:
+        return self._caller.route(to, None).nodes if channel is Channel.DATA else self._event_flows.nodes_of(to)
 
     def _let_go_on(self, session: Session, welcome: Callable[[], object], dropped: int | None) -> None:
         welcome()
@@ -179,7 +201,8 @@ class ClientHandover:
     def _send_report(self, session: Session, waiting: collections.Counter[str], late: Sequence[Link]) -> None:
         receivers: collections.Counter[str] = collections.Counter()
         for to, count in waiting.items():
-            names = [to.partition("@")[0]] if session.channel is Channel.DATA else {to, *self._patterns_of(to)}
+            is_cast = session.channel is Channel.DATA
+            names = [to.partition("@")[0]] if is_cast else {to, *self._event_flows.patterns_of(to)}
             receivers.update(dict.fromkeys(sorted(names), count))
         for link in late:
             if link.channel is session.channel:

@@ -66,6 +66,10 @@ class EventFlows:
         except BadRequest:
             return set()
 
+    def nodes_of(self, subject: str) -> list[str]:
+        """Return the nodes that subscribe to a subject."""
+        return list(self._interests.patterns_of(valid_subject(subject)))
+
     def is_blocked(self, subject: str) -> bool:
         """Return whether any receiver of a subject is full."""
         is_full_here = any(subscription.full for subscription in self._local.matching(subject))

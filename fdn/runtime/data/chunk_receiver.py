@@ -106,8 +106,11 @@ class ChunkReceiver:
         credit = BatchCredit(session, (envelope,), 1, assembled.size, self.consumed, is_large=True)
         ticket = FlowTicket(credit, envelope.to)
         handler = self._handlers.get(envelope.kind)
+        kept = [envelope]
         try:
-            if handler is not None and envelope.kind != Kind.CHUNK:
+            if session.filter is not None:
+                session.filter(kept)
+            if kept and handler is not None and envelope.kind != Kind.CHUNK:
                 handler(session, envelope, ticket)
         finally:
             self._on_dispatched(ticket)

@@ -67,7 +67,7 @@ _OVERLOAD_SHARE = 1 / 8  # the margin for `_OVERLOAD_S` after an expired message
 _OVERLOAD_S = 1.0
 # optional in the protocol
 DATA_FEATURES = (ATTACHMENTS, CHUNKS, ZLIB, SENT, RUNS, DRAINS, DETOURS, WIDE_STRIPES, FLOWS, BATCH_TRACE)
-# The reason reported for the messages that `_drop_overtaken` drops.
+# The reason reported for the messages that `drop_overtaken` drops.
 OVERTAKEN = "the client has moved to another node, where its newer messages would overtake"
 _MOVED = "moved"  # the code in the BYE of a client that has switched to another node
 _bye_decoder = msgspec.msgpack.Decoder(Bye)
@@ -325,6 +325,10 @@ class DataPlane:
         """Return the ids of the members that have a connection to this node."""
         return {session.peer for session in self._sessions.open_sessions() if not session.is_client}
 
+    def sessions_of(self, channel: Channel, node: str) -> list[Session]:
+        """Return a member's connections to this node."""
+        return self._sessions.of_member(channel, node)
+
     def recheck_keys(self) -> None:
         """End the sessions and links whose key is not authorised any more. Call it when the keys change."""
         self._sessions.recheck_keys()
@@ -397,6 +401,7 @@ class DataPlane:
         session = self._sessions.of(channel, listener, batch)
         if session is None:
             return
+        session.heard_at = now = self._loop.time()
         envelopes = batch.envelopes
         if not envelopes:
             return  # the batch held only the HELLO
@@ -405,7 +410,8 @@ class DataPlane:
         target = envelopes[0].to
         if envelopes[0].kind not in EXEMPT_KINDS:  # a batch never mixes kinds with and without credit
             if session.has_moved:
-                self._drop_overtaken(session, envelopes)
+                for envelope in envelopes:
+                    self.drop_overtaken(session, envelope)
                 return
             handlers = self.handlers
             # A RUN envelope packs several messages; `in_runs` counts the additional ones.
@@ -421,10 +427,12 @@ class DataPlane:
                 ticket = _Overdraft(session, batch.size)
         if batch.has_handles:
             envelopes[:] = self.map_shared(session, envelopes)  # in place, because the credit refers to the list
+        if session.filter is not None:
+            session.filter(envelopes)
         # A leading SENT envelope carries the sender's clock in its `id`, from which the delay in transit is estimated.
         if envelopes and envelopes[0].kind == _SENT:
             stamp = envelopes.pop(0)
-            session.transit.on_clock(stamp.id / 1000, self._loop.time())
+            session.transit.on_clock(stamp.id / 1000, now)
             if stamp.meta is not None:
                 spread_trace(stamp.meta, envelopes)
         age_s = session.transit.age_s
@@ -453,13 +461,13 @@ class DataPlane:
         else:
             ticket.release()
 
-    def _drop_overtaken(self, session: Session, envelopes: list[Envelope]) -> None:
-        """Drop and count the casts and events of a client that has switched to another node."""
-        kind = "cast" if session.channel is Channel.DATA else "event"
-        for envelope in envelopes:
-            if not envelope.id and envelope.kind in (Kind.CAST, Kind.EVENT, Kind.RUN):
-                count = run_length(envelope) if envelope.kind == Kind.RUN else 1
-                self.links.on_dropped(kind, envelope.to, OVERTAKEN, count)
+    def drop_overtaken(self, session: Session, envelope: Envelope) -> bool:
+        """Count a message of a client that has moved as dropped. Return False for one whose sender awaits a reply."""
+        if envelope.id or envelope.kind not in (Kind.CAST, Kind.EVENT, Kind.RUN):
+            return False
+        count = run_length(envelope) if envelope.kind == Kind.RUN else 1
+        self.links.on_dropped("cast" if session.channel is Channel.DATA else "event", envelope.to, OVERTAKEN, count)
+        return True
 
     def _on_overdraft(self, session: Session, messages: int) -> None:
         """Report a peer that sends without credit, with at most one fact a second for each connection."""

@@ -69,6 +69,8 @@ class Session:
         has_moved: Whether the peer is a client that has switched to another node.
         has_handover: Whether the peer is a client with the feature `handover`.
         is_leaving: Whether such a client has sent its last new message on this connection.
+        heard_at: The loop time of the last batch, on the data plane.
+        filter: Sees the messages of each batch before their dispatch, and may remove some. Usually None.
         transit: The estimated queueing delay of the peer's messages.
         grant: The credit window: how much the peer may send, and how much we have consumed.
         overdraft: The bytes still queued of the messages that the peer has sent without credit.
@@ -80,10 +82,12 @@ class Session:
 
     __slots__ = (
         "channel",
+        "filter",
         "grant",
         "has_handover",
         "has_moved",
         "has_sent_bye",
+        "heard_at",
         "hello",
         "is_client",
         "is_leaving",
@@ -116,6 +120,8 @@ class Session:
         self.is_client = hello.role is Role.CLIENT
         self.has_handover = self.is_client and HANDOVER in hello.features
         self.is_leaving = False
+        self.heard_at = 0.0
+        self.filter: Callable[[list[Envelope]], None] | None = None
         self.key = batch.key
         self.owner: bytes | str = self.key or self.peer
         self.grant = grant
@@ -246,6 +252,10 @@ class Sessions:
             if session.lane == lane and not session.is_client:
                 return session
         return None
+
+    def of_member(self, channel: Channel, peer: str) -> list[Session]:
+        """Return a member's sessions on all lanes of a channel."""
+        return [session for session in self._by_peer.get((channel, peer), ()) if not session.is_client]
 
     def has(self, channel: Channel, peer: str) -> bool:
         """Whether a session of this peer is open on this channel."""
