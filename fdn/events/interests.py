@@ -3,13 +3,16 @@
 An *interest* is a subscribed pattern with its queue group. Each member gossips its interests in its offer, so a lookup
 needs no network request. Routes are cached for up to `_ROUTES_MAX` subjects, and any change of the interests clears the
 cache.
+
+An *absent* member is wedged or silent. It keeps its interests, but routes list it apart.
 """
 
 import itertools
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from fdn.errors import Error
+from fdn.events.silent_members import Silence
 from fdn.messages.offers import Interest, decode_interests, sections
 from fdn.messages.route_directory import BalancingPolicy
 from fdn.messages.subject_matching import PatternTrie, is_pattern
@@ -18,13 +21,13 @@ from fdn.runtime.membership.view import EMPTY_VIEW, Member, NodeState, View
 __all__ = ("Interests", "QueueGroup", "SubjectRoute")
 
 _ROUTES_MAX: Final = 4096
-_TAKING_STATES: Final = (NodeState.SERVING, NodeState.STALLED, NodeState.DRAINING)
 
 
 class _MemberInterests(NamedTuple):
     encoded: bytes
     is_healthy: bool
     drains: bool
+    is_wedged: bool
 
 
 class QueueGroup:
@@ -67,9 +70,10 @@ class SubjectRoute:
         is_stored: Whether the events must pass the stream gate first.
         is_stamped: Whether a draining node has plain subscribers. A client that moves may then get an event twice.
         patterns: The subscribed patterns that match, by node.
+        absent: The ids of the absent nodes, by queue group. The empty name stands for the plain subscribers.
     """
 
-    __slots__ = ("groups", "is_stamped", "is_stored", "nodes", "only", "patterns")
+    __slots__ = ("absent", "groups", "is_stamped", "is_stored", "nodes", "only", "patterns")
 
     def __init__(self, nodes: tuple[str, ...], groups: tuple[QueueGroup, ...]) -> None:
         self.nodes = nodes
@@ -77,6 +81,7 @@ class SubjectRoute:
         self.only = nodes[0] if len(nodes) == 1 and not groups else ""
         self.is_stored = self.is_stamped = False
         self.patterns: dict[str, list[str]] = {}
+        self.absent: dict[str, list[str]] = {}
 
 
 class Interests:
@@ -104,6 +109,7 @@ class Interests:
         # a cache of decoded interests, filled only when this node publishes
         self._decoded: dict[bytes, tuple[Interest, ...]] = {}
         self._remote_interests: dict[str, _MemberInterests] = {}  # by node id
+        self._silent: Mapping[str, Silence] = {}
         # Whether this node is draining, which makes it unhealthy for queue groups.
         self._own_drains = False
         self._patterns: PatternTrie[tuple[str, str, str]] | None = None  # an index of `_all`; None until it is rebuilt
@@ -125,16 +131,21 @@ class Interests:
                 member
                 and encoded
                 and node != self._me
-                and _takes_events(member)
+                and member.status in ("alive", "suspect")
                 # an offer is a member's gossiped record; its second section holds the interests
                 and (encoded_interests := sections(encoded)[1])
             ):
-                drains = member.state is NodeState.DRAINING
-                remote[node] = _MemberInterests(encoded_interests, _is_healthy(member), drains)
+                remote[node] = _interests_of(member, encoded_interests)
         me = view.members.get(self._me)
         drains = me is not None and me.state is NodeState.DRAINING
         if remote != self._remote_interests or drains != self._own_drains:
             self._remote_interests, self._own_drains = dict(sorted(remote.items())), drains
+            self._invalidate()
+
+    def set_silent(self, silent: Mapping[str, Silence]) -> None:
+        """Replace the silent members, whose former interests stay in force."""
+        if silent != self._silent:
+            self._silent = dict(silent)
             self._invalidate()
 
     def own_changed(self) -> None:
@@ -159,7 +170,8 @@ class Interests:
 
     def groups_elsewhere(self, pattern: str) -> list[str]:
         """Return the queue group of each other node's interest in exactly this pattern. Empty text is no group."""
-        return [group for wanted, node, group in self._all() if wanted == pattern and node != self._me]
+        found = ((node, group) for wanted, node, group in self._all() if wanted == pattern and node != self._me)
+        return [group for node, group in found if not self._is_absent(node)]
 
     def forget_routes(self) -> None:
         """Empty the caches in place, because the publisher holds on to them."""
@@ -181,7 +193,11 @@ class Interests:
         plain: dict[str, None] = {}
         groups: dict[str, dict[str, None]] = {}
         patterns: dict[str, list[str]] = {}
+        absent: dict[str, dict[str, None]] = {}
         for pattern, node, name in self._patterns.matching(subject):
+            if self._is_absent(node):
+                absent.setdefault(name, {})[node] = None
+                continue
             if pattern not in patterns.setdefault(node, []):
                 patterns[node].append(pattern)
             if name:
@@ -190,6 +206,7 @@ class Interests:
                 plain[node] = None
         route = SubjectRoute(tuple(plain), tuple(self._group(name, nodes) for name, nodes in sorted(groups.items())))
         route.patterns = patterns
+        route.absent = {name: list(nodes) for name, nodes in absent.items()}
         route.is_stamped = any(map(self._drains, plain))
         return route
 
@@ -206,6 +223,9 @@ class Interests:
     def _is_node_healthy(self, node: str) -> bool:
         return not self._own_drains if node == self._me else self._remote_interests[node].is_healthy
 
+    def _is_absent(self, node: str) -> bool:
+        return node != self._me and (node in self._silent or self._remote_interests[node].is_wedged)
+
     def _drains(self, node: str) -> bool:
         return self._own_drains if node == self._me else self._remote_interests[node].drains
 
@@ -215,7 +235,8 @@ class Interests:
             yield interest.pattern, self._me, interest.queue
         # Rebuilding the cache drops the entries that no member has any more.
         former, self._decoded = self._decoded, {}
-        for node, (encoded, _, drains) in self._remote_interests.items():
+        silent = {node: _interests_of(it.member, sections(it.offers)[1]) for node, it in self._silent.items()}
+        for node, (encoded, _, drains, _) in (self._remote_interests | silent).items():
             interests = self._decoded[encoded] = former.get(encoded) or _valid_interests(decode_interests(encoded))
             check_permission = self.restrict(node)
             for interest in interests:
@@ -230,9 +251,10 @@ def _valid_interests(interests: tuple[Interest, ...]) -> tuple[Interest, ...]:
     return tuple(interest for interest in interests if is_pattern(interest.pattern))
 
 
-def _is_healthy(member: Member) -> bool:
-    return member.status == "alive" and member.state is NodeState.SERVING
-
-
-def _takes_events(member: Member) -> bool:
-    return member.status in ("alive", "suspect") and member.state in _TAKING_STATES
+def _interests_of(member: Member, encoded: bytes) -> _MemberInterests:
+    return _MemberInterests(
+        encoded=encoded,
+        is_healthy=member.status == "alive" and member.state is NodeState.SERVING,
+        drains=member.state is NodeState.DRAINING,
+        is_wedged=member.state is NodeState.WEDGED,
+    )

@@ -30,6 +30,7 @@ from fdn.events.local_subscriptions import LocalSubscriptions, SubjectSubscripti
 from fdn.events.predecessor import Predecessor
 from fdn.events.publisher import PLAIN_GROUP, Publisher
 from fdn.events.queue import Delivery
+from fdn.events.silent_members import SilentMembers
 from fdn.events.stream_gate import StreamGate
 from fdn.events.subscriptions import Subscription, policy_of
 from fdn.handlers.holdup_watch import WatchedReceiver
@@ -104,6 +105,7 @@ class Events:
         publisher: The sending side.
         gate: Passes the events of durable streams to their part.
         predecessor: Recognises the events for this node's former process.
+        silent: The members that may only be cut off or paused.
         for_clients: Publishes the events that clients send.
         flush_members: Waits until the members' earlier events for a pattern have arrived, within a timeout.
     """
@@ -133,6 +135,8 @@ class Events:
         self._local = LocalSubscriptions()
         self._trees = EventTrees(node, generation, plane, settings.events, loop, self._on_tree_event)
         self._interests = Interests(node, self.interests)
+        self.silent = SilentMembers(settings.delivery.member_wait_s, loop)
+        self.silent.on_given_up.append(lambda node, reason: self._interests.set_silent(self.silent.by_node))
         self.predecessor = Predecessor(loop)
         self.gate = StreamGate(loop, settings)
         self.gate.on_change.append(self._interests.forget_routes)
@@ -251,7 +255,9 @@ class Events:
 
     def on_view(self, view: View) -> None:
         """Pass a membership change to the routing table, the broadcast trees and the publisher."""
+        self.silent.on_view(view)
         self._interests.on_view(view)
+        self._interests.set_silent(self.silent.by_node)
         self._trees.set_neighbours(view.broadcast_peers)
         self.publisher.on_view(view)
 
@@ -369,6 +375,7 @@ class Events:
         self._closed = True
         self.gate.close()
         self.predecessor.close()
+        self.silent.close()
         self._trees.close()
         subscriptions = list(self._local)
         for subscription in subscriptions:

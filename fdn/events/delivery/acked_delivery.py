@@ -8,6 +8,8 @@
 4. `Redelivery` keeps the acknowledged copy until the receiver reports it as HANDLED. If the receiver is lost first, the
    copy goes to another member of its group.
 
+`Absences` keeps the copies for a member that is silent or wedged.
+
 A *stream* here is the sequence numbering from one sender to one receiver, not a durable stream. Messages for this node
 itself need no stream: see `LocalDelivery`.
 """
@@ -20,6 +22,7 @@ from typing import Any, Final
 
 from fdn._dataclass import dataclass
 from fdn.errors import BadRequest, DeadlineExceeded, NotFound, Overloaded, Unreachable
+from fdn.events.delivery.absences import Absences, verdict_on
 from fdn.events.delivery.backoff import RetransmitBackoff
 from fdn.events.delivery.causal import CausalPast
 from fdn.events.delivery.dedup_windows import DedupWindow
@@ -31,6 +34,7 @@ from fdn.events.delivery.redelivery import Redelivery, RedeliveryStats
 from fdn.events.delivery.sender import (
     Destination,
     Message,
+    MessageCopy,
     Sender,
     SenderStats,
 )
@@ -45,7 +49,7 @@ from fdn.events.delivery.wire_format import (
     read_handled,
     read_query,
 )
-from fdn.events.interests import QueueGroup
+from fdn.events.interests import QueueGroup, SubjectRoute
 from fdn.events.pubsub import Events
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.worker_tasks import yield_to_loop
@@ -126,6 +130,7 @@ class AckedDelivery:
         self._directory = directory
         self._allowances = allowances
         self._events = events
+        self._silent = events.silent.by_node
         self._senders = links.senders
         self._loop = loop
         self._receivers_max = bounds.receivers_max
@@ -144,7 +149,7 @@ class AckedDelivery:
         self._transmitter = DeliveryTransmitter(self._sender, links, self._backoff, bounds.retransmit_min_s, loop)
         self._receiver = Receiver(
             node,
-            lambda other: other in self._living,
+            lambda other: other in self._living or other in self._silent,
             window_max=bounds.window_max,
             held_max=bounds.held_max,
             hold_max_s=bounds.held_max_s,
@@ -166,6 +171,8 @@ class AckedDelivery:
             bounds,
             loop,
             members=self._members,
+            absent_members=self._absent_members,
+            silent=self._silent,
             # A lambda, because `_local` is created below.
             take_here=lambda copy: self._local.take(copy),
             publish_fact=publish_fact,
@@ -175,6 +182,17 @@ class AckedDelivery:
             self._receiver, self._past, dispatcher, events, loop, self._set_timer, self._redelivery.adopt, bounds
         )
         self.intake.has_other_member = lambda *message: any(it != node for it in self._members(*message))
+        self._absences = Absences(
+            events.silent,
+            self._sender,
+            self._transmitter,
+            self._redelivery,
+            bounds.member_wait_s,
+            loop,
+            living=self._living,
+            on_gone=self._on_gone,
+            on_overdue=self.intake.on_gone,
+        )
         self._receipts = self.intake.receipts
         self._local: LocalDelivery = LocalDelivery(here, self._receiver, self._receipts, dispatcher, events, loop)
         self._space_waiters: list[asyncio.Future[None]] = []
@@ -196,7 +214,8 @@ class AckedDelivery:
                 needs one.
 
         Returns:
-            The number of receivers: the nodes with plain subscribers, plus one for each queue group.
+            The number of receivers: the nodes with plain subscribers, plus one for each queue group. Silent and wedged
+            members do not count.
 
         Raises:
             BadRequest: The subject is invalid, or the payload cannot be sent.
@@ -247,7 +266,7 @@ class AckedDelivery:
             with self._senders.waiting(Channel.EVENTS, (*nodes, self._node), subject):
                 for node in nodes:
                     await allowances.spend(node, subject, ends_at, refuses=guarantees.refuse)
-        self._submit(message, copies, guarantees.label)
+        self._submit(message, copies, guarantees.label, self._kept_copies(route, message) if route.absent else ())
         # for the statistics of saved sends
         self._events.publisher.savings.on_other_event(len(copies))
         self._sends += 1
@@ -320,7 +339,7 @@ class AckedDelivery:
             await self._wait_confirmed(message, ends_at)
 
     async def flush(self, timeout_s: float | None = None) -> int:
-        """Wait until every copy is acknowledged or given up.
+        """Wait until every copy is acknowledged, given up, or kept for an absent member.
 
         Returns:
             The number of copies given up since the last flush.
@@ -334,6 +353,7 @@ class AckedDelivery:
                 await self.drain()
         except TimeoutError:
             raise self._unacked_error(self._sender.unacked_by()) from None
+        self._redelivery.report_expired()
         given_up, self._redelivery.unflushed = self._redelivery.unflushed, 0
         return given_up
 
@@ -366,7 +386,7 @@ class AckedDelivery:
             self._n_malformed += 1
 
     def on_view(self, view: View) -> None:
-        """Apply a membership change: redeliver the copies of members that have died, left or restarted."""
+        """Apply a membership change: redeliver the copies of members that are gone or have restarted."""
         # `ended` collects each node and boot generation that has died, left or been replaced by a restart.
         former, self._view, ended = self._view, view, []
         for node in view.changed_since(former):
@@ -381,10 +401,9 @@ class AckedDelivery:
             self._receipts.on_gone(node, generation)
             if node in self._living:
                 self._redelivery.on_restart(node, self._living[node])
-                continue
-            member = view.members.get(node)
-            reason = "it is forgotten" if member is None else f"{member.name} is {member.status}: {member.reason}"
-            self._on_gone(node, reason)
+            elif node not in self._silent:
+                self._on_gone(node, verdict_on(node, view))
+        self._absences.on_view(view)
         # Parked copies wait for their group to get a member, and this view may bring one.
         self._redelivery.unpark()
 
@@ -431,6 +450,7 @@ class AckedDelivery:
         """Give up all unacknowledged copies, and stop."""
         self._closed = True
         self.intake.close()
+        self._absences.close()
         self._redelivery.close()
         if left := sum(not self._receipts.has_sender(receipt) for receipt in self._receipts.open_receipts()):
             _log.warning(
@@ -495,8 +515,31 @@ class AckedDelivery:
         )
         return message, ends_at
 
-    def _submit(self, message: Message, copies: Sequence[tuple[Destination, str]], label: str) -> None:
-        """Put the copies into the retransmit buffer, attach the causal dependencies, and start sending."""
+    def _kept_copies(self, route: SubjectRoute, message: Message) -> list[tuple[Destination, str]]:
+        """Return the copies for absent members: for plain subscribers, and for each group without another member."""
+        copies = []
+        for group, nodes in route.absent.items():
+            if not group:
+                copies += [((node, _EVENTS), group) for node in nodes]
+            elif all(each.name != group for each in route.groups):
+                pinned = self._redelivery.pinned_destination(group, message.key) if message.key else None
+                copies.append((pinned or (node_of_key(message.key, nodes), _EVENTS), group))
+        return copies
+
+    def _submit(
+        self,
+        message: Message,
+        copies: Sequence[tuple[Destination, str]],
+        label: str,
+        kept: Sequence[tuple[Destination, str]] = (),
+    ) -> None:
+        """Put the copies into their streams, attach the causal dependencies, and start sending.
+
+        Args:
+            kept: Further copies, for absent members.
+        """
+        if kept:
+            copies = (*copies, *kept)
         if not copies:
             return
         if self._closed:  # the node has stopped while the caller waited for buffer space
@@ -512,13 +555,24 @@ class AckedDelivery:
             # other nodes.
             message.meta[int(MetaKey.CAUSAL)] = pack_causal(label, (*predecessors, *own)[-self._past_max :])
             self._past.on_sent(label, own)
+        if kept:
+            self._redelivery.keep(numbered[-len(kept) :], "")
         for destination in dict.fromkeys(destination for destination, _ in copies):
+            if destination[0] not in self._living:
+                self._on_late_copies(destination[0], numbered)
             was_blocked = self._transmitter.is_blocked(destination)
             self._transmitter.send(destination)
             if self._transmitter.is_blocked(destination) and not was_blocked:
                 self._sends = self._sends_per_pass_max  # yield, so that the pump waits ahead of the task's next message
         if message.deadline_at:
             self._set_timer()
+
+    def _on_late_copies(self, node: str, copies: Sequence[MessageCopy]) -> None:
+        """Handle new copies for a node that is no living member. It may have ended while the caller waited."""
+        if node not in self._silent:
+            self._on_gone(node, verdict_on(node, self._view))
+        elif any(copy.destination[0] == node and not copy.kept_until for copy in copies):
+            self._redelivery.on_silent(node, verdict_on(node, self._view))
 
     def _is_open(self, dependency: Dependency) -> bool:
         return self._sender.is_open((dependency.dest, _EVENTS), dependency.stream, dependency.sequence)
@@ -632,6 +686,15 @@ class AckedDelivery:
             return ()
         # This node counts until it stops, and another node while it is alive or suspect.
         return [node for node in nodes if (not self._stopping if node == self._node else node in self._living)]
+
+    def _absent_members(self, copy: MessageCopy) -> Sequence[str]:
+        """Return the silent and wedged nodes of an event's queue group. The directory knows no silent services."""
+        if copy.message.kind == Kind.CAST or not self._sender.absent:
+            return ()
+        try:
+            return self._events.publisher.route(copy.message.to).absent.get(copy.group, ())
+        except BadRequest:
+            return ()
 
     async def _deliver_to_local_group(
         self, message: Message, group: QueueGroup, guarantees: DeliveryGuarantees

@@ -69,7 +69,7 @@ class CausalPast:
         self._merge(label, (each for each in past if each.dest != self._me))
 
     def on_gone(self, node: str) -> None:
-        """Drop the dependencies from and to a node that is dead or has left."""
+        """Drop the dependencies from and to a node that is gone."""
         for label in list(self._labels):
             table = self._labels[label]
             for stream in [stream for stream in table if node in stream[:2]]:

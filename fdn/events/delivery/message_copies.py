@@ -2,6 +2,8 @@
 
 from typing import Any, Final, TypeAlias
 
+from msgspec import Raw
+
 from fdn.events.delivery.wire_format import MessageId
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Kind
@@ -96,16 +98,20 @@ class MessageCopy:
         group: The queue group or the cast target, any member of which may take the copy. Empty if only this node may.
         number: The copy's sequence number in the stream to its node.
         previous: The sequence number of the preceding copy with the same key, or 0.
+        following: The sequence number of the next copy with the same key, or 0.
         sends: How often the copy has been sent, to any node.
         tried: The ids of the nodes to which the copy was addressed before.
         was_queued: Whether an earlier receiver has acknowledged the copy.
         parked_until: Loop time until which the copy waits for a member of its group, or 0.0.
+        kept_until: Loop time until which the copy is kept for an absent member, or 0.0 for a copy in the buffer.
     """
 
     __slots__ = (
         "destination",
         "due",
+        "following",
         "group",
+        "kept_until",
         "message",
         "number",
         "parked_until",
@@ -122,14 +128,23 @@ class MessageCopy:
         self.destination = destination
         self.group = group
         self.number = 0
-        self.previous = 0
+        self.previous = self.following = 0
         self.sends = 0
         self.tried: list[str] = []
         self.due = True  # whether the copy is to be sent as soon as its link has capacity
         self.sent_at = 0.0
         self.resend_at = 0.0
         self.was_queued = False
-        self.parked_until = 0.0
+        self.parked_until = self.kept_until = 0.0
+
+    def detach(self) -> None:
+        """Give the copy a message of its own, so that a caller with `confirm` does not wait for the copy."""
+        shared = self.message
+        shared.open -= 1
+        if type(shared.body) is Raw:
+            shared.body = shared.body.copy()  # a client's body is a view, which keeps its whole frame alive
+        self.message = shared.copy()
+        self.message.copies = self.message.open = 1
 
 
 def destination_of(node: str, kind: int) -> Destination:

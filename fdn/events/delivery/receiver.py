@@ -14,7 +14,7 @@ The driver's duties, in order:
 
 A message beyond `window_max` or `held_max` is dropped, and its sender retransmits it. A message that has waited
 `hold_max_s` for its causal predecessors is delivered without them, and counted: the order is sacrificed, not the
-message.
+message. Later messages do not wait for those predecessors again.
 """
 
 import collections
@@ -133,6 +133,8 @@ class Receiver:
         self._waiting: dict[_Stream, dict[int, list[Arrival]]] = {}
         # a heap of (end of the causal wait, tie-breaker, message)
         self._overdue_at: list[tuple[float, int, Arrival]] = []
+        # By stream, the highest number whose wait has timed out. Its sender may have given that message up.
+        self._timed_out: dict[_Stream, int] = {}
         self._serial = itertools.count()
         # An ordered set of the streams that are owed an ACK.
         self._to_acknowledge: dict[_Stream, None] = {}
@@ -199,7 +201,7 @@ class Receiver:
         return self._ready(self._stop_waiting_all(key, arrival.number))
 
     def on_gone(self, peer: str) -> list[Arrival]:
-        """Forget the streams of a node that is dead or has left. Return the held messages that this unblocks."""
+        """Forget the streams of a node that is gone. Return the held messages that this unblocks."""
         unblocked: list[Arrival] = []
         for key in [key for key in {**self._streams, **self._waiting} if key[0] == peer]:
             unblocked += self._forget(key)
@@ -214,6 +216,10 @@ class Receiver:
             past = [wait for wait in sorted(arrival.waits_for) if wait[:2] != (arrival.peer, arrival.stream)]
             if past:
                 self._overdue += 1
+                for peer, stream, number in past:
+                    self._timed_out[peer, stream] = max(number, self._timed_out.pop((peer, stream), 0))
+                while len(self._timed_out) > self._streams_max:
+                    del self._timed_out[next(iter(self._timed_out))]
                 # Drop every causal wait. The message is added once, and only if it waits for nothing else.
                 unblocked += [arrival for wait in past if self._stop_waiting(arrival, wait)]
         return self._ready(unblocked)
@@ -282,8 +288,8 @@ class Receiver:
             arrival.previous = previous
             arrival.waits_for.add((arrival.peer, arrival.stream, previous))
         past = {wait for wait in map(self._blocking_position, arrival.past) if wait is not None}
-        # a message lists its own copies as dependencies too
-        past.discard((arrival.peer, arrival.stream, arrival.number))
+        if past:  # a message lists its own copies too, and two copies for this node must not wait for each other
+            past = {wait for wait in past if wait[:2] != (arrival.peer, arrival.stream) or wait[2] < arrival.number}
         arrival.waits_for |= past
         if not arrival.waits_for:
             return self._ready([arrival])
@@ -328,6 +334,8 @@ class Receiver:
         """Return the position that a message must wait for, or None if the dependency does not block it here."""
         origin, dest, stream, number = dependency
         if dest != self._me or origin == self._me or not self._is_member(origin):
+            return None
+        if number <= self._timed_out.get((origin, stream), 0):
             return None
         inbound = self._streams.get((origin, stream))
         return None if inbound is not None and inbound.progress.has(number) else (origin, stream, number)

@@ -3,9 +3,10 @@
 A *copy* is one message as addressed to one node. Its receiver sends an ACK when it has queued the copy, and a HANDLED
 when the handler has finished it or given it back.
 
-A copy loses its receiver when that node dies, restarts, leaves, refuses the copy, or gives it back. Only a copy for a
-queue group or a cast target can be rerouted. If no member can take a copy that was once acknowledged, the copy is
-*parked* for up to `delivery.member_wait_s`. Any other copy without a receiver is given up, logged, and reported as a
+A copy loses its receiver when that node is gone, restarts, refuses the copy, or gives it back. Only a copy for a queue
+group or a cast target can be rerouted. A copy that only an absent member can take is *kept* for that member: see
+`fdn.events.delivery.absences`. If no member can take a copy that was once acknowledged or kept, the copy is *parked*
+for up to `delivery.member_wait_s`. Any other copy without a receiver is given up, logged, and reported as a
 `DeliveryGivenUp` fact.
 
 Between two inputs, a copy is in one of three places:
@@ -21,7 +22,7 @@ import collections
 import functools
 import logging
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
 from fdn._dataclass import dataclass
@@ -67,6 +68,8 @@ class Redelivery:
     Args:
         node: This node's id.
         members: Returns the nodes that can take a message, by envelope kind, subject and group.
+        absent_members: Returns the silent and wedged nodes of a copy's group.
+        silent: The ids of the silent members. The owner keeps it current.
         take_here: Hands a copy to a subscription or service of this node.
         on_change: Called after the sender's buffer or deadlines may have changed.
 
@@ -84,6 +87,8 @@ class Redelivery:
         loop: asyncio.AbstractEventLoop,
         *,
         members: Callable[[int, str, str], Sequence[str]],
+        absent_members: Callable[[MessageCopy], Sequence[str]],
+        silent: Collection[str],
         take_here: Callable[[MessageCopy], DispatchOutcome],
         publish_fact: Callable[[Fact], None],
         on_change: Callable[[], None],
@@ -95,6 +100,8 @@ class Redelivery:
         self._settings = settings
         self._loop = loop
         self._members = members
+        self._absent_members = absent_members
+        self._silent = silent
         self._take_here = take_here
         self._publish_fact = publish_fact
         self._on_change = on_change
@@ -103,6 +110,10 @@ class Redelivery:
         self._local_retries: dict[MessageCopy, asyncio.TimerHandle] = {}
         self._query_timer: asyncio.TimerHandle | None = None
         self._park_timer: asyncio.TimerHandle | None = None
+        # The last target and the number of the expired copies that await their report, by node, reason and `was_queued`
+        self._expired: dict[tuple[str, str, bool], tuple[str, int]] = {}
+        self._report_timer: asyncio.TimerHandle | None = None
+        self._overdue = f"it has not answered within delivery.member_wait_s={settings.member_wait_s:g}"
         # `_dropped_logged` is the value of `_dropped` at the last warning. `RedeliveryStats` describes the others.
         self._handled = self._dropped = self._dropped_logged = self._lost = 0
         self._closed = False
@@ -139,7 +150,7 @@ class Redelivery:
             self.carry_out(effects)
 
     def on_gone(self, node: str, reason: str) -> None:
-        """Redeliver all copies for a node that is dead or has left, the acknowledged copies first."""
+        """Redeliver all copies for a node that is gone, the acknowledged copies first."""
         # `math.inf` selects the copies of every boot generation.
         self.carry_out([*self._recall(node, math.inf, reason), *self._sender.on_gone(node, reason)])
 
@@ -183,6 +194,8 @@ class Redelivery:
                     given_up.setdefault((node, reason, copy.was_queued), []).append(copy.message.to)
         for (node, reason, was_queued), targets in given_up.items():
             self._report_given_up(node, targets[-1], len(targets), reason, was_queued)
+        if self._sender.absent:
+            self._trim_kept()
         if self._copies.count and not self._closed:
             self._watch_copies()
         self._on_change()
@@ -193,7 +206,8 @@ class Redelivery:
         effects = self._sender.abandon(_STOPS) + self._sender.readmit(self._copies.unpark(lambda _: True), _STOPS)
         for copy in self._local_retries:
             effects += self._sender.give_up(copy, _STOPS)
-        cancel(*self._local_retries.values(), self._query_timer, self._park_timer)
+        cancel(*self._local_retries.values(), self._query_timer, self._park_timer, self._report_timer)
+        self.report_expired()
         self._local_retries.clear()
         self.carry_out(effects)
         self._log_dropped()
@@ -203,6 +217,76 @@ class Redelivery:
     def stats(self) -> RedeliveryStats:
         copies = self._copies
         return RedeliveryStats(copies.count, copies.size, copies.parked, self._handled, self._dropped, self._lost)
+
+    # -- absent members
+
+    def on_silent(self, node: str, reason: str) -> None:
+        """Move the copies for a silent node to other members of their groups, and keep the rest."""
+        self.move_groups(node, reason)
+        self.keep(self._sender.copies_for(node), reason)
+
+    def keep(self, copies: Iterable[MessageCopy], reason: str) -> None:
+        """Keep open copies for `delivery.member_wait_s`. See `Sender.keep` for `reason`."""
+        self.carry_out([effect for copy in copies for effect in self._keep(copy, reason)])
+
+    def move_groups(self, node: str, reason: str) -> None:
+        """Redeliver the copies for an absent node that another member can take, the acknowledged copies first."""
+        can_move = self._can_move_from(node)
+        queued = [copy for channel in CHANNELS for copy in self._copies.take_if((node, channel), can_move)]
+        self.carry_out([*self._sender.readmit(queued, reason), *self._sender.recall(node, can_move, reason)])
+
+    def expire_kept(self, node: str) -> None:
+        """Give up the kept copies for an absent node whose time has passed, unless another member can take them."""
+        now = self._loop.time()
+        if any(map(self._can_move_from(node), self._sender.overdue(node, now))):
+            self.move_groups(node, self._overdue)
+        overdue = self._sender.overdue(node, now)
+        for copy in overdue:
+            self._sender.drop_kept(copy)
+        self._note_expired(overdue, self._overdue)
+
+    def expire_unhandled(self, node: str) -> None:
+        """Give up the copies that a silent node has acknowledged."""
+        for channel in CHANNELS:
+            if copies := self._copies.take_older((node, channel), math.inf):
+                self._report_given_up(node, copies[-1].message.to, len(copies), self._overdue, was_queued=True)
+
+    def report_expired(self) -> None:
+        """Report the kept copies that were given up since the last report."""
+        expired, self._expired = self._expired, {}
+        for (node, reason, was_queued), (to, count) in expired.items():
+            self._report_given_up(node, to, count, reason, was_queued)
+
+    def _keep(self, copy: MessageCopy, reason: str) -> list[Effect]:
+        return self._sender.keep(copy, self._loop.time() + self._settings.member_wait_s, reason)
+
+    def _can_move_from(self, node: str) -> Callable[[MessageCopy], bool]:
+        @functools.cache
+        def has_other(kind: int, to: str, group: str) -> bool:
+            return any(other != node for other in self._members(kind, to, group))
+
+        return lambda copy: bool(copy.group) and has_other(copy.message.kind, copy.message.to, copy.group)
+
+    def _trim_kept(self) -> None:
+        copies_max, bytes_max = self._settings.unhandled_max, self._settings.unhandled_bytes_max
+        if dropped := self._sender.trim_kept(copies_max, bytes_max):
+            limits = f"delivery.unhandled_max={copies_max} or delivery.unhandled_bytes_max={bytes_max}"
+            self._note_expired(dropped, f"it does not answer, and the kept copies have reached {limits}")
+
+    def _note_expired(self, copies: Iterable[MessageCopy], reason: str) -> None:
+        """Report kept copies as given up. A long absence costs copies all the time, so later ones share a report."""
+        for copy in copies:
+            key = copy.destination[0], reason, copy.was_queued
+            _, count = self._expired.get(key, ("", 0))
+            self._expired[key] = copy.message.to, count + 1
+        if self._report_timer is None:
+            self._on_report_timer()
+
+    def _on_report_timer(self) -> None:
+        self._report_timer = None
+        if self._expired:
+            self._report_timer = self._loop.call_later(self._settings.retransmit_max_s, self._on_report_timer)
+            self.report_expired()
 
     # -- finding another member
 
@@ -222,10 +306,8 @@ class Redelivery:
             return self._sender.give_up(copy, _EXPIRED)
         for node in self._candidates(copy):
             if node != self._node:
-                copy.parked_until = 0.0
-                self._sender.redirect(copy, destination_of(node, message.kind))
-                self._transmitter.send(copy.destination)
-                return []
+                self._redirect(copy, node)
+                return self._keep(copy, reason) if node in self._silent else []  # its key may be pinned there
             outcome = self._take_here(copy)
             if outcome is DispatchOutcome.ACCEPTED:
                 return self._sender.accepted_locally(copy)
@@ -234,13 +316,22 @@ class Redelivery:
                 self._local_retries[copy] = self._loop.call_later(backoff_s, self._retry_locally, copy, reason)
                 return []
             copy.tried.append(node)
-        copy.parked_until = copy.parked_until or now + self._settings.member_wait_s
-        # `was_queued` means that a receiver has acknowledged the copy before. Only such a copy is parked.
-        if not copy.was_queued or now >= copy.parked_until:
+        if absent := [node for node in self._absent_members(copy) if node != copy.tried[-1]]:
+            self._redirect(copy, node_of_key(message.key, absent))
+            return self._keep(copy, reason)
+        if not copy.parked_until:
+            # Only a copy that a receiver has acknowledged before, or a kept copy, is parked.
+            copy.parked_until = now + self._settings.member_wait_s if copy.was_queued else copy.kept_until
+        if now >= copy.parked_until:
             return self._sender.give_up(copy, reason)
         self._copies.park(copy)
         # A parked copy counts against the limits of `_copies`, not against the sender's buffer.
         return self._sender.release(copy)
+
+    def _redirect(self, copy: MessageCopy, node: str) -> None:
+        copy.parked_until = 0.0
+        self._sender.redirect(copy, destination_of(node, copy.message.kind))
+        self._transmitter.send(copy.destination)
 
     def _retry_locally(self, copy: MessageCopy, reason: str) -> None:
         del self._local_retries[copy]
@@ -278,7 +369,8 @@ class Redelivery:
         self._query_timer = None
         self._log_dropped()
         for destination, numbers in self._copies.numbers().items():
-            self._transmitter.send_exempt(destination, pack_query(self._sender.stream_of(destination), numbers))
+            if destination[0] not in self._silent:
+                self._transmitter.send_exempt(destination, pack_query(self._sender.stream_of(destination), numbers))
         if self._copies.count:
             self._watch_copies()
 

@@ -20,7 +20,8 @@ The driver's duties:
 5. Call `on_ack` and `on_gone`, and `on_time` at `next_expiry`. Carry out the returned effects in order.
 
 `copies_max` and `bytes_max` bound the unacknowledged copies over all nodes. At most `window_max` numbers of one stream
-are in flight, and later copies wait in the buffer.
+are in flight, and later copies wait in the buffer. A *kept* copy is open, but outside the buffer: `trim_kept` bounds
+those. See `fdn.events.delivery.absences`.
 """
 
 import collections
@@ -33,6 +34,7 @@ from typing import Final, NamedTuple, TypeAlias
 from fdn._dataclass import dataclass
 from fdn.events.delivery.backoff import RetransmitBackoff
 from fdn.events.delivery.message_copies import CHANNELS, Destination, Message, MessageCopy
+from fdn.events.delivery.outbound_stream import OutboundStream
 from fdn.events.delivery.wire_format import DeliveryAck, Tag
 
 __all__ = (
@@ -95,50 +97,8 @@ class SenderStats:
     given_up: int  # copies whose node is gone, or that have no recipient left
     expired: int  # copies given up because their deadline had passed
     full: int  # times that a publisher met a full buffer
-
-
-class _Outbound:
-    """The sender's state of the stream to one destination."""
-
-    __slots__ = (
-        "due",
-        "floor",
-        "last_by_key",
-        "next_number",
-        "open",
-        "resends",
-        "retransmits",
-        "round_trip",
-        "rto_s",
-        "stream",
-    )
-
-    def __init__(self, stream: int) -> None:
-        self.stream = stream
-        self.next_number = 1
-        self.floor = 1
-        # The open copies by number, in ascending order.
-        self.open: dict[int, MessageCopy] = {}
-        self.last_by_key: dict[tuple[str, str | bytes], int] = {}  # the last open number of each group and key
-        # The copies that wait for their first transmission on the current connection.
-        self.due: collections.deque[MessageCopy] = collections.deque()
-        # retransmissions; they go before `due`, because the window may be waiting for them
-        self.retransmits: collections.deque[MessageCopy] = collections.deque()
-        # a heap of (resend time, number); an entry that differs from its copy's `resend_at` is stale
-        self.resends: list[tuple[float, int]] = []
-        self.round_trip = (0.0, 0.0)  # the smoothed round-trip time and its variation (SRTT and RTTVAR)
-        self.rto_s = 0.0  # twice the retransmission timeout of RFC 6298
-
-    def on_round_trip(self, seconds: float) -> None:
-        """Record a round trip (RFC 6298, section 2). The timeout is doubled, because half of each backoff is random."""
-        smoothed, variation = self.round_trip
-        if smoothed:
-            variation += (abs(seconds - smoothed) - variation) / 4
-            smoothed += (seconds - smoothed) / 8
-        else:
-            smoothed, variation = seconds, seconds / 2
-        self.round_trip = smoothed, variation
-        self.rto_s = 2 * (smoothed + 4 * variation)
+    kept: int = 0  # further unacknowledged copies, which were kept for a silent or wedged member
+    kept_bytes: int = 0
 
 
 class Sender:
@@ -153,6 +113,7 @@ class Sender:
 
     Attributes:
         full: Whether the buffer is full, so that submitters must wait.
+        absent: The ids of the nodes for whose kept copies no caller waits. The driver maintains it.
     """
 
     def __init__(
@@ -163,7 +124,7 @@ class Sender:
         self._window_max = window_max
         self._backoff = backoff
         self._rng = rng
-        self._streams: dict[Destination, _Outbound] = {}
+        self._streams: dict[Destination, OutboundStream] = {}
         # by group and key: the destination of the open copies, and how many they are
         self._pinned: dict[tuple[str, str | bytes], tuple[Destination, int]] = {}
         # A heap of (expiry time, tie-breaker from `_serial`, copy). Copies that are not open are removed lazily.
@@ -172,7 +133,9 @@ class Sender:
         self._unacked = self._bytes = 0
         self._messages = self._transmitted = self._retransmitted = self._acked = 0
         self._redelivered = self._given_up = self._expired = self._full_count = 0
+        self._kept = self._kept_bytes = 0  # the share of the kept copies in `_unacked` and `_bytes`
         self.full = False
+        self.absent: set[str] = set()
 
     # -- messages
 
@@ -213,6 +176,8 @@ class Sender:
         copy.destination = destination
         copy.due = True
         self._add_to_stream(copy)
+        if copy.kept_until:
+            self._streams[destination].keep(copy)
         self._set_deadline(copy)  # `next_expiry` may have forgotten it while it had no node
 
     def accepted_locally(self, copy: MessageCopy) -> list[Effect]:
@@ -233,6 +198,9 @@ class Sender:
         message = copy.message
         self._unacked -= 1
         self._bytes -= message.size
+        if copy.kept_until:
+            self._kept -= 1
+            self._kept_bytes -= message.size
         self._update_full()
         message.open -= 1
         return [] if message.open else [MessageSettled(message)]
@@ -243,8 +211,8 @@ class Sender:
         for old in copies:
             new = MessageCopy(old.message.copy(), old.destination, old.group)  # `confirm` counts only the first ACK
             new.message.copies = new.message.open = 1
-            # `was_queued` (True) records that a receiver has acknowledged the copy.
-            new.number, new.sends, new.parked_until, new.was_queued = old.number, old.sends, old.parked_until, True
+            new.number, new.sends, new.parked_until = old.number, old.sends, old.parked_until
+            new.was_queued = old.was_queued or not old.parked_until  # a kept copy may be parked without any ACK
             # A parked copy (one that waits for a member of its group) has its last receiver in `tried` already.
             new.tried = old.tried if old.parked_until else [*old.tried, old.destination[0]]
             self._unacked += 1
@@ -271,6 +239,64 @@ class Sender:
             None,
         )
 
+    # -- kept copies
+
+    def keep(self, copy: MessageCopy, until: float, reason: str) -> list[Effect]:
+        """Take an open copy out of the buffer, and keep it until the loop time `until`.
+
+        Args:
+            reason: Why the copy is unconfirmed. With empty text, the copy does not count among its message's copies.
+        """
+        message, was_kept = copy.message, bool(copy.kept_until)
+        copy.kept_until = until
+        self._streams[copy.destination].keep(copy)
+        if was_kept:
+            return []
+        self._kept += 1
+        self._kept_bytes += message.size
+        self._update_full()
+        copy.detach()
+        if reason:
+            message.unconfirmed.append((copy.destination[0], reason))
+        else:
+            message.copies -= 1
+        return [] if message.open else [MessageSettled(message)]
+
+    def overdue(self, node: str, now: float) -> list[MessageCopy]:
+        """Return the kept copies for a node whose time has passed."""
+        kept = (outbound.kept.values() for outbound in self._streams_to(node))
+        return [copy for copies in kept for copy in itertools.takewhile(lambda it: it.kept_until <= now, copies)]
+
+    def trim_kept(self, copies_max: int, bytes_max: int) -> list[MessageCopy]:
+        """Drop and return the kept copies beyond the limits: the oldest copies of the stream that has most."""
+        dropped = []
+        while self._kept > copies_max or self._kept_bytes > bytes_max:
+            streams = [it for it in self._streams.values() if it.kept]
+            if not streams:
+                break  # the copies are between two receivers
+            largest = max(streams, key=lambda it: max(len(it.kept) / copies_max, it.kept_bytes / bytes_max))
+            dropped.append(next(iter(largest.kept.values())))
+            self.drop_kept(dropped[-1])
+        return dropped
+
+    def drop_kept(self, copy: MessageCopy) -> None:
+        """Give up a kept copy. The driver reports it."""
+        self._drop(copy)
+        self._given_up += not copy.was_queued
+        self.release(copy)
+
+    def recall(self, node: str, can_move: Callable[[MessageCopy], bool], reason: str) -> list[Effect]:
+        """Reroute the open copies for a node that satisfy `can_move`."""
+        return self._reroute(dict.fromkeys(filter(can_move, self.copies_for(node))), reason)
+
+    def copies_for(self, node: str) -> list[MessageCopy]:
+        """Return the open copies for a node."""
+        return [copy for outbound in self._streams_to(node) for copy in outbound.open.values()]
+
+    def has_stream(self, node: str) -> bool:
+        """Return whether this node has addressed any copy to a node."""
+        return bool(self._streams_to(node))
+
     # -- sending
 
     def open_destinations(self) -> list[Destination]:
@@ -285,7 +311,7 @@ class Sender:
     def has_due(self, destination: Destination, now: float) -> bool:
         """Return whether a copy for this destination is due to be sent now."""
         outbound = self._streams.get(destination)
-        return outbound is not None and bool(self._next_due(outbound, now))
+        return outbound is not None and bool(outbound.next_due(now, self._window_max))
 
     def take(self, destination: Destination, now: float, *, only_new: bool = False) -> Transmission | None:
         """Return the next due copy for a destination, and schedule its retransmission. Return None if none is due.
@@ -296,7 +322,7 @@ class Sender:
         outbound = self._streams.get(destination)
         if outbound is None:
             return None
-        due = self._next_due(outbound, now, only_new)
+        due = outbound.next_due(now, self._window_max, only_new)
         if not due or (only_new and due[0].sends):
             return None
         copy = due.popleft()
@@ -352,8 +378,7 @@ class Sender:
         effects: list[Effect] = []
         while (expires_at := self.next_expiry()) is not None and expires_at <= now:
             _, _, copy = heapq.heappop(self._deadlines)
-            self._relink_successor(copy)
-            self._remove_from_stream(copy)
+            self._drop(copy)
             self._expired += 1
             reason = "its deadline has passed"
             copy.message.unconfirmed.append((copy.destination[0], reason))
@@ -387,11 +412,11 @@ class Sender:
         for number in sorted(refused):
             copy = outbound.open.get(number)
             if copy is not None and copy not in displaced:
-                displaced |= dict.fromkeys((copy, *self._successors(copy)))
+                displaced |= dict.fromkeys((copy, *outbound.successors(copy)))
         effects += self._reroute(displaced, "the node has no recipient for it")
         newest: MessageCopy | None = None
         for first, end in ((outbound.floor, last), *ack.ranges):
-            for number in _within(outbound.open, first, end):
+            for number in outbound.within(first, end):
                 newest = copy = outbound.open[number]
                 self._remove_from_stream(copy)
                 self._acked += 1
@@ -403,7 +428,7 @@ class Sender:
         return effects
 
     def on_gone(self, node: str, reason: str) -> list[Effect]:
-        """Reroute the open copies for a node that is dead or has left, and give up those without a group."""
+        """Reroute the open copies for a node that is gone, and give up those without a group."""
         effects: list[Effect] = []
         for destination in [destination for destination in self._streams if destination[0] == node]:
             outbound = self._streams[destination]
@@ -428,27 +453,29 @@ class Sender:
 
     @property
     def unacked(self) -> int:
-        """The number of copies that wait for their acknowledgement."""
-        return self._unacked
+        """The number of copies whose acknowledgement is awaited: all but the kept copies for absent nodes."""
+        return self._unacked - sum(len(it.kept) for node in self.absent for it in self._streams_to(node))
 
     def open_copies(self) -> list[MessageCopy]:
-        """Return the unacknowledged copies."""
-        return [copy for outbound in self._streams.values() for copy in outbound.open.values()]
+        """Return the copies whose acknowledgement is awaited."""
+        return [
+            copy
+            for (node, _), outbound in self._streams.items()
+            if node not in self.absent or len(outbound.kept) < len(outbound.open)
+            for copy in outbound.open.values()
+            if not (copy.kept_until and node in self.absent)
+        ]
 
     def unacked_by(self, message: Message | None = None) -> dict[str, int]:
-        """Return the number of unacknowledged copies by node id, for one message or for all."""
-        counts: collections.Counter[str] = collections.Counter()
-        for (node, _), outbound in self._streams.items():
-            count = sum(message is None or each.message is message for each in outbound.open.values())
-            if count:
-                counts[node] += count
-        return dict(counts)
+        """Return the number of awaited copies by node id, for one message or for all."""
+        copies = (copy for copy in self.open_copies() if message is None or copy.message is message)
+        return dict(collections.Counter(copy.destination[0] for copy in copies))
 
     def stats(self) -> SenderStats:
         return SenderStats(
             messages=self._messages,
-            unacked=self._unacked,
-            unacked_bytes=self._bytes,
+            unacked=self._unacked - self._kept,
+            unacked_bytes=self._bytes - self._kept_bytes,
             transmitted=self._transmitted,
             retransmitted=self._retransmitted,
             acked=self._acked,
@@ -456,16 +483,21 @@ class Sender:
             given_up=self._given_up,
             expired=self._expired,
             full=self._full_count,
+            kept=self._kept,
+            kept_bytes=self._kept_bytes,
         )
 
     # -- streams
 
-    def _outbound(self, destination: Destination) -> _Outbound:
+    def _outbound(self, destination: Destination) -> OutboundStream:
         outbound = self._streams.get(destination)
         if outbound is None:
             # A stream id must be above 0.
-            outbound = self._streams[destination] = _Outbound(self._rng.getrandbits(_STREAM_BITS) + 1)
+            outbound = self._streams[destination] = OutboundStream(self._rng.getrandbits(_STREAM_BITS) + 1)
         return outbound
+
+    def _streams_to(self, node: str) -> list[OutboundStream]:
+        return [self._streams[node, channel] for channel in CHANNELS if (node, channel) in self._streams]
 
     def _add_to_stream(self, copy: MessageCopy) -> None:
         """Number a copy in the stream to its node."""
@@ -478,6 +510,9 @@ class Sender:
         if copy.message.key:
             selector = (copy.group, copy.message.key)
             copy.previous = outbound.last_by_key.get(selector, 0)
+            copy.following = 0
+            if copy.previous:
+                outbound.open[copy.previous].following = copy.number
             outbound.last_by_key[selector] = copy.number
             if copy.group:
                 _, count = self._pinned.get(selector, (copy.destination, 0))
@@ -487,6 +522,9 @@ class Sender:
         """Remove a copy from its stream."""
         outbound = self._streams[copy.destination]
         del outbound.open[copy.number]
+        if copy.kept_until:
+            del outbound.kept[copy.number]
+            outbound.kept_bytes -= copy.message.size
         while outbound.floor < outbound.next_number and outbound.floor not in outbound.open:
             outbound.floor += 1
         if copy.message.key:
@@ -500,22 +538,16 @@ class Sender:
                 else:
                     del self._pinned[selector]
 
-    def _next_due(
-        self, outbound: _Outbound, now: float, only_new: bool = False
-    ) -> "collections.deque[MessageCopy] | None":
-        """Return the queue whose head is to be sent next, or None if no copy within the window is due."""
-        for due in (outbound.due,) if only_new else (outbound.retransmits, outbound.due):
-            while due:
-                copy = due[0]
-                if not copy.due or outbound.open.get(copy.number) is not copy:
-                    due.popleft()  # acknowledged or rerouted meanwhile
-                elif copy.number >= outbound.floor + self._window_max:
-                    break
-                elif copy.message.deadline_at and copy.message.deadline_at <= now:
-                    due.popleft()  # expired; `on_time` gives it up
-                else:
-                    return due
-        return None
+    def _drop(self, copy: MessageCopy) -> None:
+        """Remove a copy that will never arrive from its stream."""
+        outbound = self._streams[copy.destination]
+        outbound.relink_successor(copy)
+        self._remove_from_stream(copy)
+        outbound.compact()
+        if copy.kept_until:
+            copy.message.body = None  # the queues forget the copy lazily
+        if len(self._deadlines) > 2 * self._unacked:
+            self._deadlines = sorted(entry for entry in self._deadlines if self._is_open(entry[2]))
 
     def _reroute(self, displaced: Mapping[MessageCopy, None], reason: str) -> list[Effect]:
         """Remove copies from their streams. Reroute those that have a group, and give up the others."""
@@ -531,32 +563,6 @@ class Sender:
                 effects += self.give_up(copy, reason)
         return effects
 
-    def _successors(self, copy: MessageCopy) -> list[MessageCopy]:
-        """Return the later copies of the same group and key.
-
-        They must move with this copy, or they would overtake it.
-        """
-        message = copy.message
-        outbound = self._streams[copy.destination]
-        if not (message.key and copy.group) or outbound.last_by_key.get((copy.group, message.key)) is None:
-            return []
-        return [
-            other
-            for other in outbound.open.values()
-            if other.number > copy.number and other.group == copy.group and other.message.key == message.key
-        ]
-
-    def _relink_successor(self, copy: MessageCopy) -> None:
-        """Make the successor of a copy that will never arrive wait for that copy's predecessor."""
-        outbound = self._streams[copy.destination]
-        before = copy.previous if copy.previous in outbound.open else 0
-        for other in outbound.open.values():
-            if other.previous == copy.number:
-                other.previous = before
-        selector = (copy.group, copy.message.key)
-        if before and outbound.last_by_key.get(selector) == copy.number:
-            outbound.last_by_key[selector] = before
-
     def _set_deadline(self, copy: MessageCopy) -> None:
         deadline_at = copy.message.deadline_at
         if deadline_at:
@@ -567,11 +573,4 @@ class Sender:
         return outbound is not None and outbound.open.get(copy.number) is copy
 
     def _update_full(self) -> None:
-        self.full = self._unacked >= self._copies_max or self._bytes >= self._bytes_max
-
-
-def _within(open_: dict[int, MessageCopy], first: int, last: int) -> list[int]:
-    """Return the open numbers from `first` to `last`. A peer may send a huge range, so `open_` bounds the work."""
-    if last - first < len(open_):
-        return [number for number in range(first, last + 1) if number in open_]
-    return [number for number in open_ if first <= number <= last]
+        self.full = self._unacked - self._kept >= self._copies_max or self._bytes - self._kept_bytes >= self._bytes_max

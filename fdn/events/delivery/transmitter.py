@@ -18,7 +18,7 @@ from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.links.link import Link
 from fdn.runtime.loops.loop_sleep import sleep_on
 from fdn.scopes.background import cancel, start_task
-from fdn.transports.transport import Connection
+from fdn.transports.transport import Connection, EventKind
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("DeliveryTransmitter",)
@@ -99,6 +99,19 @@ class DeliveryTransmitter:
             for envelope in envelopes:
                 link.send_exempt(envelope)
 
+    def resume(self, node: str) -> None:
+        """Send all copies for a node that has returned, without the rest of a backoff."""
+        for channel in CHANNELS:
+            cancel(self._waiting_tasks.pop((node, channel), None))
+            link = self._data_links.first.get((node, CHANNELS[channel]))
+            if link is None or link.connection is None:
+                self._sender.on_open((node, channel))
+            self.send((node, channel))
+
+    def is_refused(self, node: str) -> bool:
+        """Return whether a node's port has refused the last dial."""
+        return any(link.last_loss is EventKind.REFUSED for link in self._data_links.to(node))
+
     def forget(self, destination: Destination) -> None:
         """Drop the connection and the timer of a destination whose node is gone."""
         self._connections.pop(destination, None)
@@ -116,6 +129,7 @@ class DeliveryTransmitter:
     async def _send_when_ready(self, destination: Destination) -> None:
         """Wait for the link to open and to have capacity, and send, until no message is due."""
         failures = 0
+        task = asyncio.current_task()
         try:
             while self._sender.has_due(destination, self._loop.time()):
                 try:
@@ -131,7 +145,8 @@ class DeliveryTransmitter:
                 if link.connection is connection and not connection.full:
                     return  # the remaining messages lack credit; the timer retries them
         finally:
-            del self._waiting_tasks[destination]
+            if self._waiting_tasks.get(destination) is task:  # `resume` may have replaced the task
+                del self._waiting_tasks[destination]
             if not self._closed:
                 self._set_timer(destination, self._sender.next_deadline(destination))
 
@@ -168,7 +183,8 @@ def _envelope(transmission: Transmission) -> Envelope:
         # On the wire, ATTEMPT is the number of earlier transmissions.
         meta[int(MetaKey.ATTEMPT)] = copy.sends - 1
     # Without GROUPS, the receiver takes a cast's `to` as its group.
-    if copy.group and (message.kind == Kind.EVENT or copy.group != message.to):
+    # A kept copy names even the empty group, so that a node whose subscriber has ended meanwhile refuses it.
+    if (copy.group or copy.kept_until) and (message.kind == Kind.EVENT or copy.group != message.to):
         meta[int(MetaKey.GROUPS)] = [copy.group]
     # The envelope's `id` is the sequence number. The connection fills in `deadline_ms` (0 here) when it sends.
     return Envelope(message.kind, message.to, copy.number, 0, meta, message.body)

@@ -77,8 +77,13 @@ class UnhandledCopies:
 
     def unpark(self, is_due: Callable[[MessageCopy], bool]) -> list[MessageCopy]:
         """Remove and return the parked copies that satisfy `is_due`, oldest first."""
-        backlog = self._backlogs.get(_PARKED)
-        return self.take(_PARKED, [copy.number for copy in backlog.copies.values() if is_due(copy)]) if backlog else []
+        return self.take_if(_PARKED, is_due)
+
+    def take_if(self, destination: Destination, is_wanted: Callable[[MessageCopy], bool]) -> list[MessageCopy]:
+        """Remove and return the copies for a destination that satisfy `is_wanted`, oldest first."""
+        backlog = self._backlogs.get(destination)
+        copies = backlog.copies.values() if backlog else ()
+        return self.take(destination, sorted(copy.number for copy in copies if is_wanted(copy)))
 
     def trim(self) -> list[MessageCopy]:
         """Remove and return copies beyond the limits: the oldest copies of the largest backlog."""

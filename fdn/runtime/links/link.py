@@ -107,6 +107,7 @@ class Link:
         timeout_factor: Returns the factor by which a handshake may exceed `links.handshake_timeout_s`.
         is_relayed: Returns whether the link leads over relays.
         was_connected: Whether the newest attempt has reached a listener.
+        last_loss: How the last attempt or connection has ended. None while the link is open, and after a REFUSED.
     """
 
     def __init__(
@@ -153,6 +154,7 @@ class Link:
         self.losses = 0
         self.users: weakref.WeakSet[object] = weakref.WeakSet()
         self.last_failure = ""
+        self.last_loss: EventKind | None = None
         self._dialled: Connection | None = None  # the connection, in any state
         self._transport = transport
         self._greeter = greeter
@@ -421,6 +423,7 @@ class Link:
         self.state, self.connection = LinkState.OPEN, connection
         self._attempts, self._retries_until_open, self._is_second_try = 0, False, False
         self.opened_count += 1
+        self.last_loss = None
         connection.enable_features(welcome.features)
         if self._compresses and ZLIB in welcome.features:
             connection.compress()
@@ -449,6 +452,7 @@ class Link:
         failure = f"refused: {refused.reason}"
         if refused.code == RefusedCode.DENIED and self.kept and failure != self.last_failure:
             _log.warning("no %s link to %s: %s", self.channel, self.peer or self.endpoint, refused.reason)
+        self.last_loss = None
         self._end_attempt(failure)
         self._owner.on_link_refused(self, refused)
 
@@ -495,6 +499,7 @@ class Link:
             self._timer = self._loop.call_later(self._settings.redial_min_s, self._dial)
             return
         was_open = self.state is LinkState.OPEN
+        self.last_loss = kind
         # A cut ends an open connection by a heartbeat timeout. The redial shows at once if the cause was another.
         self._ended_silent = was_open or (kind is EventKind.UNREACHABLE and self.is_host_silent)
         is_peer_slow = not was_open and kind is not EventKind.REFUSED

@@ -193,9 +193,8 @@ async def test_no_group_member_is_left_to_take_over_an_event():
         member = await world.start("n2", app)
         await world.settle()
         await first.publish("jobs.a", 0, delivery="at_least_once", confirm=True)
-        world.cut(first, member)
-        await first.publish("jobs.a", 1, delivery="at_least_once")
         world.kill(member)
+        await first.publish("jobs.a", 1, delivery="at_least_once")
         assert await first.flush(60) == 1
         assert taken == {"n2": [(0, False)]}
 
