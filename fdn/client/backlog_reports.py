@@ -25,6 +25,7 @@ class BacklogReports(collections.deque[tuple[int, int]]):
         return_mark: Queues a mark for sending back to the node.
         on_returned: Makes the driver send at once, because the next handler may block the event loop.
         find_holdup: Returns the run that blocks the receiver, given the number of messages that wait at the node.
+        reader: The task or thread that last began to wait for an event.
     """
 
     def __init__(self) -> None:
@@ -33,6 +34,8 @@ class BacklogReports(collections.deque[tuple[int, int]]):
         self.on_returned: Callable[[], object] = lambda: None
         self.find_holdup: Callable[[int], Holdup | None] = lambda waiting_at_node: None
         self._taken = 0  # dequeued messages; counted only while marks wait, because their positions are relative
+        self._taken_at_report = 0
+        self.reader: object = None
         self._clock = HoldupClock()
 
     def add_mark(self, mark: int, queued: int) -> None:
@@ -63,8 +66,10 @@ class BacklogReports(collections.deque[tuple[int, int]]):
         """
         holdup = self.find_holdup(at_node)
         held_s = self._clock.measure(holdup, now)
-        if holdup is None:
-            return 0, 0.0, ""
+        has_taken = self._taken != self._taken_at_report
+        self._taken_at_report = self._taken
+        if holdup is None:  # an iterator has no run, so it shows its progress as a holdup without duration
+            return at_node if has_taken else 0, 0.0, ""
         line = holdup.locate() if held_s >= LASTING_S else ""
         if self._clock.should_log(held_s):
             warn(describe(receiver, holdup.waiting, held_s, line))

@@ -33,6 +33,7 @@ from fdn.client.connection import CHANNELS, ClientLink, Phase
 from fdn.client.core import Core, closed_meanwhile
 from fdn.client.inbox import ClientEvent, Inbox
 from fdn.client.pending import Pending, ReplyStream
+from fdn.client.scopes import has_deadline
 from fdn.client.serving import ClientJob, ServedName
 from fdn.client.signals import Signal, Wait
 from fdn.errors import (
@@ -53,6 +54,7 @@ from fdn.values.backoff import Backoff
 from fdn.values.durations import NO_LIMIT_S, Duration, to_seconds
 
 if TYPE_CHECKING:
+    from fdn.client.flow_waits import FlowWaits
     from fdn.warnings.log import WarningLog
 
 __all__ = ("END", "FOREVER", "ClientOperations", "Steps", "node_timeout_s", "resolved")
@@ -69,6 +71,7 @@ _REJOIN_S: Final = 1.0  # the wait after a partition has healed, because the los
 _RETRY_BACKOFF_S: Final = 0.02  # the backoff before the second retry, as in `fdn.Retry`; the first retry is immediate
 _RETRY_BACKOFF_S_MAX: Final = 1.0
 _MOVE_BACKOFF_S: Final = 0.2  # the wait after a refusal by a stopping node
+_USUAL_ACK_S: Final = 0.25  # an event that stays unacknowledged for longer may wait for a full receiver
 _DELIVERIES: Final = ("at_most_once", "at_least_once", "effectively_once")
 # The payload of `fdn.stream.subjects`. It requests a map that also says whether the list is complete.
 _DETAILED: Final = {"detailed": True}
@@ -89,6 +92,9 @@ class ClientOperations:
         is_strict: Whether to refuse a request that would cause a warning.
         warnings_off: The ids of the warnings to ignore.
         sender: Returns an identity of the current task or thread.
+
+    Attributes:
+        patience_s: The time for which a cast or event waits after its receiver's last progress. 0 fixes its timeout.
     """
 
     def __init__(
@@ -111,6 +117,7 @@ class ClientOperations:
         self._checked_headers: Mapping[str, str] = {}
         self.core = core
         self.timeout_s = timeout_s
+        self.patience_s = 0.0
         self._clock = clock
         self.closed = False  # true from the user's `close` until an operation dials again
         # by owner, the operations that `ClientStops.confirm_goodbye` runs before the client disconnects
@@ -127,6 +134,16 @@ class ClientOperations:
         from fdn.warnings.log import WarningLog  # imported late, because `logging` would slow the start of a script
 
         return WarningLog(is_strict=self._is_strict, off=self._warnings_off)
+
+    @functools.cached_property
+    def _flow_waits(self) -> "FlowWaits":
+        from fdn.client.flow_waits import FlowWaits
+
+        return FlowWaits(self.core, self._clock, self._sender)
+
+    def _patience_s(self) -> float:
+        """Return `patience_s`, or 0 if the running code has a deadline."""
+        return 0.0 if has_deadline() else self.patience_s
 
     def _warn(self, kind: Any, place: str, detail: str) -> None:
         """Log a warning. Passing this method as a callback does not yet import the warning log."""
@@ -464,7 +481,9 @@ class ClientOperations:
             send_options = {**(send_options or {}), Meta.ORIGIN: self.core.node, Meta.SEQUENCE: sequence}
         yield from self._wait_unfenced("events", subject)
         deadline_at = self._deadline_at(None)
-        yield from self._wait_sendable("events", deadline_at, subject)
+        yield from self._wait_sendable("events", deadline_at, subject, is_one_way=True)
+        if self._patience_s():  # the wait for the receiver leaves the acknowledgement its time
+            deadline_at = self._deadline_at(None)
         # The last argument, `redelivers`, requests at-least-once delivery. The result is None if no stream stores the
         # subject.
         published = yield from self._store(subject, body, headers, send_options, id, delivery != _DELIVERIES[0])
@@ -595,6 +614,12 @@ class ClientOperations:
                 if pending.outgoing is None:
                     yield from self._wait_sendable("events", deadline_at)
                     self._send_event(pending, body, headers, send_options, redelivers)
+                if redelivers and not pending.over:
+                    yield Wait(pending.signal, min(deadline_at, self._clock() + _USUAL_ACK_S))
+                if redelivers and not pending.over:
+                    link = self.core.link_of(pending)
+                    yield from self._flow_waits.for_acknowledgement(link, pending, self._patience_s())
+                    deadline_at = pending.deadline_at
                 receipt = yield from self.wait_for_reply(pending)
                 # After a retry, "duplicate" is unknown: the stream may have the id from this call's first attempt.
                 return (receipt[0], None, *receipt[2:]) if sent and receipt and receipt[1] else receipt
@@ -678,6 +703,7 @@ class ClientOperations:
 
     def next_event(self, inbox: Inbox, until: float) -> Steps[ClientEvent | object | None]:
         """Return the next event, None at the time `until`, or `END` after a close or a drain."""
+        inbox.backlog.reader = self._sender()
         while not len(inbox):
             if inbox.closed or inbox.is_drained:
                 return END
@@ -763,7 +789,7 @@ class ClientOperations:
     def _wait_sendable_one_way(self, channel: str, target: str) -> Steps[ClientLink]:
         """Act as `_wait_sendable` for a cast or event, whose timeout does not run while a former node progresses."""
         yield from self._wait_unfenced(channel, target)
-        return (yield from self._wait_sendable(channel, self._deadline_at(None), target))
+        return (yield from self._wait_sendable(channel, self._deadline_at(None), target, is_one_way=True))
 
     def _wait_unfenced(self, channel: str, target: str, deadline_at: float = 0.0) -> Steps[None]:
         """Wait until no earlier message for a target waits at a former node.
@@ -782,7 +808,9 @@ class ClientOperations:
             yield Wait(fence.changed, until)
             self._check_open()
 
-    def _wait_sendable(self, channel: str, deadline_at: float, target: str = "") -> Steps[ClientLink]:
+    def _wait_sendable(
+        self, channel: str, deadline_at: float, target: str = "", *, is_one_way: bool = False
+    ) -> Steps[ClientLink]:
         """Connect if necessary, and return the channel's link when a message to `target` may be queued.
 
         That needs space in the send queue, and an allowance if the node has reported the target's receiver as full.
@@ -798,16 +826,8 @@ class ClientOperations:
             if not (receiver := allowances.blocker(target, self._clock())):
                 allowances.spend(target)
                 return link
-            if self._clock() >= deadline_at:
-                raise DeadlineExceeded(
-                    f"{self._connection.endpoint} takes no more messages for {receiver!r}, whose receiver is behind",
-                    hint="nothing was sent; send fewer, or allow more time. `fdn problems` names a receiver that hangs",
-                )
-            allowances.wait(receiver, wake := (waiter := Signal()).fire)
-            try:
-                yield Wait(waiter, min(deadline_at, allowances.expires_at))
-            finally:
-                allowances.stop_waiting(receiver, wake)
+            patience_s = self._patience_s() if is_one_way else 0.0
+            deadline_at = yield from self._flow_waits.for_allowance(link, receiver, deadline_at, patience_s)
             self._check_open()
 
     def _wait_writable(self, channel: str, deadline_at: float) -> Steps[ClientLink]:

@@ -41,6 +41,7 @@ from fdn.values.dtypes import FEATURE as DTYPES
 if TYPE_CHECKING:
     from fdn.client.fence import Fence
     from fdn.client.serving import ClientJob
+    from fdn.messages.progress import Reports
 
 __all__ = (
     "ATTEMPT_S_MAX",
@@ -84,6 +85,8 @@ _NO_CREDIT: Final = ConnectionCredit((0, 1), 0)
 _FLOWS: Final = "flows"  # the feature of flow control for each receiver; see `Allowances`
 # The `to` of the CORE envelope in which the node reports full receivers.
 _ALLOWANCES: Final = "fdn.flows"
+_PROGRESS: Final = "progress"  # the feature of reports on full receivers; see `fdn.messages.progress`
+_REPORTS: Final = "fdn.progress"
 _BYE_GRACE_S: Final = 0.25  # after a BYE, the time in which outstanding replies may still arrive
 _STALL_HINT: Final = (
     "a slow `def` or a blocking client may be blocking the node's event loop, or its process is stopped; "
@@ -151,6 +154,7 @@ class ClientLink:
     Attributes:
         allowances: The limits that the node has set for full receivers.
         has_flows: Whether the node keeps a separate queue for each flow.
+        has_progress: Whether the node reports on full receivers, and finds cycles.
         epoch: The number that the HELLO has given to this channel's current connection.
         former: The node id and the epoch of a lost connection, whose messages may still wait at that node; or None.
             The link sends no message until its node has answered the name of that connection.
@@ -184,7 +188,8 @@ class ClientLink:
         self.has_receivers = self.has_handover = False
         self.dialled = False
         self.ready = False
-        self.supports_match = self.has_streams = self.ends_subscriptions = self.has_flows = False
+        self.supports_match = self.has_streams = self.ends_subscriptions = self.has_flows = self.has_progress = False
+        self._reports: Reports | None = None
         self.endpoint = ""
         # The handshake's deadline at the current IP address. `_dial_ends_at` is the deadline for all addresses of the
         # endpoint.
@@ -211,6 +216,15 @@ class ClientLink:
             self.is_former_named = True
             self.send_queue.put(QueuedEnvelope(Kind.CORE, MOVED, 0, encode(self.former)))
         return self.send_queue.next_batch(_NO_CREDIT, now)
+
+    @property
+    def reports(self) -> "Reports":
+        """The node's reports on the receivers for which this client's messages wait."""
+        if self._reports is None:
+            from fdn.messages.progress import Reports  # imported late, because most clients never wait
+
+            self._reports = Reports(are_patterns=self.name == "events")
+        return self._reports
 
     def name_former(self, former: tuple[str, int]) -> None:
         """Remember a lost connection, unless an earlier one is still unnamed, or the node cannot be told any more."""
@@ -473,6 +487,8 @@ class ClientConnection:
                 self._on_bulk_credit(link, received, now)
             elif received.kind == Kind.CORE and received.to == _ALLOWANCES:
                 link.allowances.on_notice(received.body, now)
+            elif received.kind == Kind.CORE and received.to == _REPORTS:
+                link.reports.put(received.body, now)
             elif received.kind == Kind.CORE and received.to == MOVED:
                 link.former = None if link.is_former_named else link.former
                 self._listener.on_envelope(link, received, now)
@@ -601,7 +617,7 @@ class ClientConnection:
             "channel": link.name,
             "epoch": self._epoch,
             "role": "client",
-            "features": [FEATURE, CHUNKS, DTYPES, "handled", "begun", "marks", _FLOWS, *runs],
+            "features": [FEATURE, CHUNKS, DTYPES, "handled", "begun", "marks", _FLOWS, _PROGRESS, *runs],
         }
         if self._reconnect:
             hello["features"].append(_HANDOVER)
@@ -683,6 +699,7 @@ class ClientConnection:
             header_runs = _CAST_RUNS if link.name == "data" else _HEADER_RUNS
             link.send_queue.takes_header_runs = isinstance(features, list) and header_runs in features
             link.has_flows = isinstance(features, list) and _FLOWS in features
+            link.has_progress = isinstance(features, list) and _PROGRESS in features
             link.ends_subscriptions = isinstance(features, list) and "subscription_end" in features
             link.on_welcome(pair_of(body.get("credit")) or (0, 0))
             self._fail_unsent(link, link.send_queue.on_welcome(body), now)

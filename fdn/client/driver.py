@@ -39,6 +39,8 @@ __all__ = ("Driver", "converter")
 
 _T = TypeVar("_T")
 
+_DEFAULT_TIMEOUT_S = 5.0
+
 
 class Driver:
     """The state that both clients share. A subclass adds the waiting, on asyncio or with threads.
@@ -68,14 +70,15 @@ class Driver:
         self,
         *seeds: str,
         cluster: str | None = DEFAULT_CLUSTER,
-        timeout: Duration = 5.0,
+        timeout: Duration = _DEFAULT_TIMEOUT_S,
         reconnect: bool = True,
         key_file: str | None = NO_KEY,
         strict: bool | None = None,
         warnings_off: Iterable[str] | None = None,
         direct: bool = False,
     ) -> None:
-        # `is` tells an omitted `cluster` from the same name passed explicitly.
+        # `is` tells an omitted `cluster` or `timeout` from the same value passed explicitly.
+        is_patient = timeout is _DEFAULT_TIMEOUT_S
         may_be_default = bool(seeds) and cluster is DEFAULT_CLUSTER
         has_seeds, seeds = bool(seeds), seeds_of(seeds, os.environ)
         timeout = to_seconds("timeout", timeout, required=True)
@@ -111,6 +114,7 @@ class Driver:
         self._operations = ClientOperations(
             self._core, self._clock, rand, timeout, self._is_strict, self._warnings_off, self._sender_id
         )
+        self._operations.patience_s = timeout if is_patient else 0.0
         self._is_direct = direct
         self._set_up()
 

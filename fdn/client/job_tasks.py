@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 from fdn.client.handler_coroutines import serve_job
 from fdn.client.scopes import needs_scope
-from fdn.client.serving import ClientJob
+from fdn.client.serving import ClientJob, own_service_var
 from fdn.errors import Error
 from fdn.scopes.background import start_task
 from fdn.scopes.context import client_scope, set_scope
@@ -152,4 +152,6 @@ def _differ(one: contextvars.Context, other: contextvars.Context) -> bool:
 
 
 def _enter_scope(job: ClientJob) -> None:
+    if own_service_var.get() is not job.service.title:
+        own_service_var.set(job.service.title)
     set_scope(client_scope(job.meta, job.deadline_at) if needs_scope(job.meta, job.deadline_at) else None)

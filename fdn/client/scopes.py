@@ -19,7 +19,17 @@ if TYPE_CHECKING:
     from fdn.client.driver import Driver
     from fdn.scopes.context import Scope
 
-__all__ = ("enter", "handling", "has_own_expiry", "meta_of", "needs_scope", "remaining_s", "replied", "within_deadline")
+__all__ = (
+    "enter",
+    "handling",
+    "has_deadline",
+    "has_own_expiry",
+    "meta_of",
+    "needs_scope",
+    "remaining_s",
+    "replied",
+    "within_deadline",
+)
 
 
 def meta_of(
@@ -70,6 +80,12 @@ def _report_omitted(client: "Driver", target: str, names: set[str]) -> None:
 
         detail = f"it omits the incoming header(s) {', '.join(omitted)}"
         client._warnings.warn(HEADERS_NOT_FORWARDED, f"a client's message to {target}", detail)
+
+
+def has_deadline() -> bool:
+    """Return whether the running code has a deadline, its own or that of the message that it handles."""
+    scope = _scope()
+    return scope is not None and scope.deadline_at > 0
 
 
 def has_own_expiry() -> bool:

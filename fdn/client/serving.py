@@ -22,10 +22,12 @@ from fdn.messages.conflation import LATEST, Series, series_of
 if TYPE_CHECKING:
     from fdn.client.connection import ClientLink
 
-__all__ = ("WAITING_MAX", "CancelJob", "ClientJob", "ServedName", "StartJob")
+__all__ = ("WAITING_MAX", "CancelJob", "ClientJob", "ServedName", "StartJob", "own_service_var")
 
-WAITING_MAX: Final = 1024  # queued jobs: casts, and the calls of a node that exceeds `concurrency`
+WAITING_MAX: Final = 65_536  # queued jobs; the node's window admits a quarter, which leaves space for reconnections
 _NAME_CHARACTERS_MAX: Final = 256
+# The title of the service whose handler runs the current code, or has started the current task.
+own_service_var: Final = contextvars.ContextVar("fdn_own_service", default="")
 
 
 class ClientJob:

@@ -35,6 +35,8 @@ class Allowances:
         self._patterns: PatternTrie[str] = PatternTrie()
         self._receivers: dict[str, tuple[str, ...]] = {}  # the full receivers, by target
         self._waiting: dict[str, dict[Wake, None]] = {}  # by receiver, oldest first
+        # The woken senders, for each of which one message is set aside. A running sender would otherwise take them all.
+        self._woken: set[Wake] = set()
         self.left: dict[str, int] = {}
         self.expires_at = 0.0
 
@@ -48,10 +50,14 @@ class Allowances:
             for name in filter(is_pattern, left) if self._are_patterns else ():
                 self._patterns.add(name, name)
         self.left = left
+        self._woken.clear()
         self.expires_at = now + _VALID_S
         for receiver, waiting in list(self._waiting.items()):
             for wake in list(itertools.islice(waiting, max(0, left.get(receiver, len(waiting))))):
                 self.stop_waiting(receiver, wake)
+                if receiver in left:
+                    left[receiver] -= 1
+                    self._woken.add(wake)
                 wake()
 
     def clear(self) -> None:
@@ -87,8 +93,15 @@ class Allowances:
         """Call `wake` once, when `receiver` takes a message again."""
         self._waiting.setdefault(receiver, {})[wake] = None
 
+    def is_waiting(self, receiver: str, wake: Wake) -> bool:
+        """Return whether `wake` has yet to be called."""
+        return wake in self._waiting.get(receiver, ())
+
     def stop_waiting(self, receiver: str, wake: Wake) -> None:
-        """Undo `wait`. Idempotent."""
+        """Undo `wait`, and free the message that is set aside for a woken sender. Idempotent."""
+        if wake in self._woken:
+            self._woken.remove(wake)
+            self.left[receiver] += 1
         if (waiting := self._waiting.get(receiver)) is not None:
             waiting.pop(wake, None)
             if not waiting:

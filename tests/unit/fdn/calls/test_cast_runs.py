@@ -10,7 +10,6 @@ import pytest
 import fdn
 from fdn.calls.client_jobs import ClientJobs
 from fdn.client import connection
-from fdn.client.serving import WAITING_MAX
 from fdn.testing import Cluster, virtual
 
 CASTS = [(number, {"part": f"{number // 150}"} if number % 450 < 300 else {}) for number in range(900)]
@@ -102,7 +101,7 @@ async def test_several_clients_share_a_run():
 
 
 @virtual
-async def test_a_hung_handler_bounds_its_queue_counts_the_drops_and_delays_no_other_service():
+async def test_a_hung_handler_loses_no_cast_and_delays_no_other_service():
     async def hang(number: int) -> None:
         await asyncio.Future()
 
@@ -113,7 +112,7 @@ async def test_a_hung_handler_bounds_its_queue_counts_the_drops_and_delays_no_ot
         await asyncio.sleep(0.1)
         await sender.cast_many("hang", range(2000))
         assert await sender.call("other", timeout=1) == "replied"
-        assert (service.running, service.queued, service.dropped) == (2, WAITING_MAX, 2001 - 2 - WAITING_MAX)
+        assert (service.running, service.queued, service.dropped) == (2, 1999, 0)
 
 
 @virtual

@@ -395,7 +395,8 @@ def test_calls_that_do_not_fit(world: World):
     assert jobs(world) == []
 
 
-def test_more_than_can_wait(world: World):
+def test_more_than_can_wait(world: World, monkeypatch):
+    monkeypatch.setattr("fdn.client.serving.WAITING_MAX", 1024)
     service = serve(world, concurrency=1)
     for number in range(1, 1 + 1 + 1024 + 1):
         call_in(world, number)
