@@ -30,10 +30,11 @@ from typing import Any, Final
 import msgspec
 
 from fdn.calls.caller import Caller
+from fdn.calls.cast_flows import CastFlows
 from fdn.calls.client_handover import ClientHandover
 from fdn.calls.client_jobs import ClientJobs
 from fdn.calls.client_probe import ClientProbe
-from fdn.calls.flow_queues import FlowKeys, FlowQueues, WaitingMessage
+from fdn.calls.flow_queues import FlowQueues, WaitingMessage
 from fdn.calls.pending_calls import decode_error
 from fdn.calls.reply_relay import relay
 from fdn.calls.retry import Retry, RetryDecider
@@ -49,7 +50,7 @@ from fdn.messages.route_directory import Route
 from fdn.parts import DATA_REQUESTS, MEMBERS_ONLY
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.outlets import send_to_client
-from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, key_of, node_of_key, options_from_wire
+from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, options_from_wire
 from fdn.runtime.links.link import Link
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import start_task
@@ -159,6 +160,7 @@ class Gateway:
         self._cast_with = observed(caller.observer, "cast.out", caller.cast_with)
         self._streams = streams
         self._queues = queues
+        self._flows = CastFlows(caller, queues)
         self._handover = handover
         self._backlogs = queues.backlogs
         self._fence = queues.fence
@@ -230,7 +232,8 @@ class Gateway:
             ticket.held += 1
             forwarded.ticket = ticket
             if self._must_queue(origin, envelope, forwarded.began):
-                forwarded.turn = self._queues.turn(origin, self._flow_of(envelope))
+                forwarded.node = self._flows.choose(origin, envelope)
+                forwarded.turn = self._queues.turn(origin, self._flows.of(envelope, forwarded.node))
             self._starting[origin] += 1
             self._loop.call_soon(self._on_started, origin)  # runs in the loop iteration of the task's first step
             self._start(forwarded, None)
@@ -373,26 +376,7 @@ class Gateway:
         # The fence is shut from this time on, and holds back all messages after a stall of this node.
         if now >= self._fence.open_until:
             return True
-        return origin in self._backlogs and self._queues.must_wait(origin, self._flow_of(envelope))
-
-    def _flow_of(self, envelope: Envelope) -> FlowKeys:
-        """Return the flow to a message's service, or to the one instance that its target or key chooses."""
-        name, _, instance = envelope.to.partition("@")
-        service = self._caller.service_of(name)
-        try:
-            route = self._caller.route(envelope.to, None)
-        except Error:
-            # The general path reports the error. If the target appears meanwhile, it may be a method of its prefix.
-            return FlowKeys((("to", name, ""), ("to", name.rpartition(".")[0] or f"{name}.", "")))
-        key = None if route.only else key_of(envelope.meta)
-        node = route.only if key is None else node_of_key(key, route.nodes)
-        # The node is part of the receiver only if the target or a key fixes it. "" means any instance.
-        receiver = service, node if instance or key is not None else ""
-        # The first key keeps a service's messages in order while the number of its instances changes.
-        path = (("to", *receiver), node) if node else (("to", *receiver),)
-        nodes, blocker = (node,) if node else route.nodes, self._caller.allowances.blocker
-        # The flow is blocked only while every node that could take the message is full.
-        return FlowKeys(path, (receiver,), lambda: all(blocker(each, route.to) for each in nodes))
+        return origin in self._backlogs and self._queues.must_wait(origin, self._flows.of(envelope))
 
     def _fast_route(self, origin: Session, envelope: Envelope, now: float) -> Route | None:
         """Return the route of a message that needs no task, or None."""
@@ -460,10 +444,22 @@ class Gateway:
             self.dropped += 1
             self._drops.report("cast", envelope.to, f"{waiting} casts of a client without credit wait")
         else:
-            self._queues.put(origin, WaitingMessage(self._flow_of(envelope), envelope, ticket, self._forward_cast))
+            node = self._flows.choose(origin, envelope)
+            send = functools.partial(self._forward_cast_to, node) if node else self._forward_cast
+            self._queues.put(origin, WaitingMessage(self._flows.of(envelope, node), envelope, ticket, send))
 
-    async def _forward_cast(self, message: WaitingMessage) -> None:
+    async def _forward_cast_to(self, node: str, message: WaitingMessage) -> None:
+        """Forward a cast to the node that was chosen at its arrival, or to another one if that node has gone."""
+        if self._flows.is_offered(message.envelope, node):
+            with contextlib.suppress(Unreachable):  # nothing was sent
+                await self._forward_cast(message, node)
+                return
+        await self._forward_cast(message)
+
+    async def _forward_cast(self, message: WaitingMessage, node: str = "") -> None:
         envelope = message.envelope
+        if node:
+            envelope = msgspec.structs.replace(envelope, to=f"{envelope.to}@{node}")
         _check_public(envelope.to)
         await self._wait_for_start(envelope.to, message.arrived_at + self._start_wait_s)
         scope = one_way_scope(envelope.meta, envelope.deadline_ms, message.arrived_at)
