@@ -39,6 +39,7 @@ from fdn.services.actors.actor_placement import ActorNode, home_near_leader, hom
 from fdn.services.actors.api import CallIds
 from fdn.services.actors.commit_batcher import CommitBatcher
 from fdn.services.actors.declaration import ActorClass
+from fdn.services.actors.duplicates import DuplicateRepair
 from fdn.services.actors.eviction import ActorLimits
 from fdn.services.actors.messages import (
     ActorCall,
@@ -140,6 +141,7 @@ class ActorHost:
         # By key: the id of the other node that was last known to hold the actor.
         self._holders: dict[str, str] = {}
         self._ids = CallIds()
+        self.duplicates = DuplicateRepair(self)
         self.commits = CommitBatcher(peers.request_leader, self._request_with_retry, peers.is_upgraded)
 
     # -- routing
@@ -322,6 +324,7 @@ class ActorHost:
         if tasks := [each.task for each in self.active.values()]:
             cancel(*tasks)
             await asyncio.wait(tasks)
+        await self.duplicates.close()
 
     async def _act(self, key: str, request: ControlActor) -> _Reply:
         """Carry out a `ControlActor` request on this node, or return a redirect if another node holds the actor."""
@@ -409,8 +412,12 @@ class ActorHost:
             )
             return granted
         probe = ProbeActors(self.declared.name, [activation.key], "" if declines else self.peers.node)
-        others = [node for node in self.peers.nodes(self.declared) if node != self.peers.node]
-        held = await asyncio.gather(*(self.probe(node, probe) for node in others))
+        while True:
+            arrivals = self.duplicates.before_claim()
+            others = [node for node in self.peers.nodes(self.declared) if node != self.peers.node]
+            held = await asyncio.gather(*(self.probe(node, probe) for node in others))
+            if arrivals == self.duplicates.arrivals:  # otherwise a node that has just returned may hold the actor
+                break
         holder = next((node for node, keys in zip(others, held, strict=True) if keys), activation.rival)
         return ActorRedirect(holder) if holder or declines else ActorGrant(ActorRecord())
 
@@ -426,6 +433,8 @@ class ActorHost:
 
     def on_probe(self, request: ProbeActors) -> list[str]:
         """Return the keys that this node holds. Of two nodes that claim a key at once, the lower id wins."""
+        if request.running:
+            return self.duplicates.on_probe(request)
         held = []
         for key in request.keys:
             if (found := self.active.get(key)) is None:
@@ -433,7 +442,7 @@ class ActorHost:
             # Our own claim is still in flight (no record), and the claimant has the lower id, so it wins.
             if found.record is None and "" < request.claimant < self.peers.node:
                 found.rival = request.claimant
-            elif found.record is not None or not request.running:
+            else:
                 held.append(key)
         return held
 

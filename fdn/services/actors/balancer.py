@@ -12,7 +12,7 @@ from fdn.errors import Error
 from fdn.services.actors.actor_host import ActorHost, ActorPeers
 from fdn.services.actors.actor_placement import BUSY_MIN, is_above_share, plan_moves
 from fdn.services.actors.problems import HotActor
-from fdn.services.actors.requests import HeldActors, HostSummary, ProbeActors
+from fdn.services.actors.requests import HeldActors, HostSummary
 from fdn.services.actors.settings import ActorSettings
 
 __all__ = ("ActorBalancer",)
@@ -24,7 +24,6 @@ _HOT_CALLS_MIN: Final = 3  # unanswered calls that a hot actor must have
 # An actor below this load, without open calls, leaves `ActorHost.warm` and is not measured any more.
 _COLD_LOAD: Final = 1e-6
 _HOT_MAX: Final = 5
-_PROBED_MAX: Final = 2000  # keys in one request
 
 
 class ActorBalancer:
@@ -38,7 +37,6 @@ class ActorBalancer:
 
     def __init__(self, hosts: Mapping[str, ActorHost], settings: ActorSettings, peers: ActorPeers) -> None:
         self._hosts, self._settings, self._peers = hosts, settings, peers
-        self._probed: dict[str, set[str]] = {}  # by class: the ids of the nodes already probed for duplicates
         # By class: the nodes and the number of actors when every actor was last found on its preferred node.
         self._last_in_place: dict[str, object] = {}
         self.busy: dict[str, float] = {}
@@ -73,7 +71,7 @@ class ActorBalancer:
                 return
 
     async def _compare(self) -> None:
-        """Fetch the load of some peers, move surplus saved actors, and end duplicates of unsaved ones."""
+        """Fetch the load of some peers, and move surplus saved actors."""
         hosts, own = [host for host in self._hosts.values() if host.active], self._peers.node
         others = sorted({it.node for host in hosts for it in host.eligible()} - {own})
         summaries = {own: self.summary()}
@@ -92,10 +90,7 @@ class ActorBalancer:
         # The moves that this round may still make, shared by all classes.
         left = self._settings.moves_max
         for host in hosts:
-            if not host.declared.is_saved:
-                with contextlib.suppress(Error):
-                    await self._end_duplicates(host)
-            elif not host.is_draining:
+            if host.declared.is_saved and not host.is_draining:
                 moves = [(host.active[key], to) for key, to in self._plan(host, loads, by_count, left).items()]
                 left -= len(moves)
                 self.moves += len(moves)
@@ -124,18 +119,3 @@ class ActorBalancer:
         misplaced = [(key, home) for key, home in homes if home != own]
         self._last_in_place[host.declared.name] = None if misplaced else (nodes, len(host.active))
         return dict(misplaced[:limit])
-
-    async def _end_duplicates(self, host: ActorHost) -> None:
-        """End the local actors without saved state that a node with a lower id also runs.
-
-        Both sides of a network partition may have started such an actor. Each newly seen node is probed once.
-        """
-        name = host.declared.name
-        lower = {node for node in self._peers.nodes(host.declared) if node < self._peers.node}
-        keys = [*host.active]
-        for node in sorted(lower - self._probed.get(name, set())):
-            for start in range(0, len(keys), _PROBED_MAX):
-                for key in await host.probe(node, ProbeActors(name, keys[start : start + _PROBED_MAX], running=True)):
-                    if key in host.active:
-                        host.active[key].leave(node)
-        self._probed[name] = lower

@@ -184,6 +184,8 @@ class ActorsPart(Part):
             if not wait.expired() and (member is None or member.status != "alive" or via not in (None, member.via)):
                 # expire the timeout at once, so that `_while_alive` raises `Unreachable`
                 wait.reschedule(0)
+        for host in self.hosts.values():
+            host.duplicates.on_view()
 
     def idle_s(self) -> float:
         return min((store.idle_s() for store in self._stores()), default=math.inf)

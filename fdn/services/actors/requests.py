@@ -201,8 +201,9 @@ class ProbeActors(Request[list[str]]):
     """Returns which of these actors without saved state a node holds.
 
     Attributes:
-        claimant: The id of a node that is starting the actors, or empty.
-        running: Whether to leave out the actors that the receiver is still claiming.
+        claimant: The id of a node that is starting or running the actors, or empty.
+        running: Whether to leave out the actors that the receiver is still claiming. If `claimant` has the lower id,
+            the receiver ends its own actors instead of returning them.
     """
 
     name: str
