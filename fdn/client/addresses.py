@@ -109,8 +109,8 @@ def host_name(endpoint: str) -> str:
 
 
 def usable_endpoint(member: Any) -> str:
-    """Return the coordination endpoint of a member that is reachable and not draining, or else an empty string."""
+    """Return the coordination endpoint of a member that is reachable and takes work, or else an empty string."""
     match member:
-        case {"endpoints": {"coordination": str(endpoint)}, "reachable": True, "state": state} if state != "draining":
-            return endpoint
+        case {"endpoints": {"coordination": str(endpoint)}, "reachable": True, "state": state}:
+            return "" if state in ("draining", "wedged") else endpoint
     return ""

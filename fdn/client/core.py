@@ -16,11 +16,12 @@ After each event, the driver does the following, in order:
 Signals fire during these steps, and a woken operation inspects the core afterwards. Only one thread at a time may use
 the core.
 
-The client leaves a live node in two ways:
+The client leaves a live node in three ways:
 
 - If the node drains or refuses a service, the client *moves*: it connects to the next node, and keeps the former
   connection until that has finished its work. See `fdn.client.former_node`.
 - If a network partition has cut the node off, `fdn.client.partition_failover` decides on the move.
+- If the node's event loop is wedged, `fdn.client.wedge_failover` decides.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -61,6 +62,7 @@ from fdn.values.backoff import Backoff
 if TYPE_CHECKING:
     from fdn.client.former_node import FormerNode
     from fdn.client.held_messages import HeldMessages
+    from fdn.client.wedge_failover import WedgeFailover
 
 __all__ = ("CancelJob", "Core", "Effect", "StartJob", "closed_meanwhile")
 
@@ -73,6 +75,8 @@ _ALONE_GROWTH: Final = 1.1  # the factor by which that interval grows
 _MEMBERS_TIMEOUT_S: Final = 5.0
 _DRAINING: Final = "fdn.draining"
 _CUT_OFF: Final = "fdn.cut_off"
+_WEDGED: Final = "fdn.wedged"
+_WEDGED_EVERY_S: Final = 1.0  # between two polls for the members, while the node is wedged
 _FORMERS_MAX: Final = 4  # former nodes whose connections are still open
 _STAY_S: Final = 4.0  # after a move, a drain notice of the same node is ignored for this time
 _RELEASE_POLL_S: Final = 0.01  # between two checks for space, while held messages wait for a backlogged receiver
@@ -161,6 +165,8 @@ class Core(CoreJobs, ConnectionListener):
         self._members_at = 0.0  # the time of the next poll for the members
         self._alone_every_s = _ALONE_EVERY_S
         self.members_request: Pending | None = None
+        self._wedge: WedgeFailover | None = None
+        self._wedged_members: list[Any] = []  # a wedged node's latest member list, until the next `tick`
         self._move_reason = ""  # why the client moves at the next `tick`, if it knows another node
         self._must_move = False  # whether the node stops, so that the client leaves it even without another node
         self._moves_with_gap = False  # whether an older member keeps the subscriptions from moving seamlessly
@@ -268,6 +274,8 @@ class Core(CoreJobs, ConnectionListener):
                 self._retry_offers()
         if self._move_reason and (self._must_move or self.members_request is None or self.members_request.over):
             self._move(now, self._move_reason)
+        if self._wedged_members:
+            self._leave_wedged_node(now)
         if self.failover.due_at:
             self.failover.tick(now)
         if self.held:
@@ -549,6 +557,7 @@ class Core(CoreJobs, ConnectionListener):
         """Restore the state that outlives connections: open the needed channels, offer services, and resubscribe."""
         match channel:
             case "coordination":
+                self._wedge = None
                 if self._reconnect:
                     self._request_members(now)
                 self._move_reason, self._must_move = "", False
@@ -672,6 +681,9 @@ class Core(CoreJobs, ConnectionListener):
                 self._on_drain_notice(received.body, now)
             case Kind.CORE if received.to == _CUT_OFF and channel == "coordination" and self._reconnect:
                 self.failover.on_notice(now)
+            case Kind.CORE if received.to == _WEDGED and channel == "coordination" and self._reconnect:
+                self._wedge = None
+                self._request_members(now)
             case Kind.CORE if received.to == "fdn.streams":
                 self.stream_changes += 1
                 self.connection.links["events"].has_streams = True
@@ -818,7 +830,7 @@ class Core(CoreJobs, ConnectionListener):
             if service.refusals and not service.confirmed and self.connection.links["data"].ready:
                 self._send_offer(service)
 
-    # -- leaving a node that drains or refuses a service
+    # -- leaving a node that drains, is wedged, or refuses a service
 
     def _on_drain_notice(self, body: Any, now: float) -> None:
         """Prepare the move. Fetch the members first, because a successor may have joined since the last poll."""
@@ -833,6 +845,20 @@ class Core(CoreJobs, ConnectionListener):
         elif self._reconnect and not has_returned and not self._move_reason:
             self._move_reason = "drains"
             self._request_members(now)
+
+    def _leave_wedged_node(self, now: float) -> None:
+        from fdn.client.wedge_failover import WedgeFailover  # imported late, because most nodes never wedge
+
+        members, self._wedged_members = self._wedged_members, []
+        if self.connection.phase is not Phase.READY:
+            return
+        self._members_at = now + _WEDGED_EVERY_S
+        self._wedge = self._wedge or WedgeFailover(self, next(filter(_is_wedged_self, members)).get("lag_ms"), now)
+        match self._wedge.decide(members, now):
+            case "move":
+                self._move(now, "is wedged")
+            case "abandon":
+                self.connection.switch_node(f"the node at {self.connection.endpoint} is wedged", now, is_warning=True)
 
     def _move(self, now: float, reason: str) -> bool:
         """Begin to move to another node. Return False if none is known, and the client stays."""
@@ -921,6 +947,10 @@ class Core(CoreJobs, ConnectionListener):
             if len(self.connection.addresses.remembered) == 1:  # the cluster may be starting, so poll again soon
                 self._members_at = min(self._members_at, now + self._alone_every_s)
                 self._alone_every_s = min(self._alone_every_s * _ALONE_GROWTH, _MEMBERS_EVERY_S)
+            if isinstance(members, list) and request.link is None and any(map(_is_wedged_self, members)):
+                self._wedged_members = members
+            else:
+                self._wedge = None
             # A client that connects during a partition has missed the node's notice.
             if not self.failover.due_at and isinstance(members, list) and any(map(_is_lost, members)):
                 self.failover.on_notice(now)
@@ -979,6 +1009,10 @@ class Core(CoreJobs, ConnectionListener):
 
 def _is_lost(member: Any) -> bool:
     return isinstance(member, dict) and member.get("status") in ("suspect", "dead")
+
+
+def _is_wedged_self(member: Any) -> bool:
+    return isinstance(member, dict) and member.get("me") is True and member.get("state") == "wedged"
 
 
 def closed_meanwhile() -> Error:

@@ -179,6 +179,7 @@ class ControlPlane:
         # The pump's handles of the SWIM and anti-entropy cores, by protocol. It is empty until `start`.
         self._driven: dict[str, DrivenCore[Any]] = {}
         self._own = OwnRecord(settings.data, loop, data_side, self._publish_record, adapts=settings.adapts_topology)
+        self._own.on_stall.append(self._notify_clients_of_wedge)
         self.layers: list[ControlLayer] = []
         self.on_tick: list[Callable[[], None]] = []
         # `done(0, "")` means no revision and no failure: the cluster has no consensus.
@@ -337,6 +338,10 @@ class ControlPlane:
         """Send away the clients with `handover`, and refuse further ones. Wire specification: section 6.4."""
         self._refuses_clients = True
         self.links.send_clients(_STOPPING, feature=HANDOVER)
+
+    def _notify_clients_of_wedge(self) -> None:
+        if not self._own.is_responsive:
+            self.links.send_clients(Envelope(Kind.CORE, "fdn.wedged"), feature=HANDOVER)
 
     def leave(self, reason: str) -> None:
         """Announce to the cluster that this node leaves.
