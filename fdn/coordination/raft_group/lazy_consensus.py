@@ -29,6 +29,7 @@ import msgspec
 from fdn import __version__
 from fdn.coordination.founding.bootstrap_driver import BootstrapDriver
 from fdn.errors import Conflict, Error
+from fdn.messages.offers import decode_offers
 from fdn.runtime.control.control_plane import ControlPlane
 from fdn.runtime.control.control_requests import SystemRequestHandler
 from fdn.runtime.membership.identity import NodeIdentity
@@ -100,6 +101,8 @@ class LazyConsensus:
         self._has_app = False
         self._may_be_visitor = False  # whether it is still undecided if this node is a visitor
         self._is_visitor = False
+        self._offers = b""  # a visitor's encoded offers, from which `_serves` was derived
+        self._serves = False
         self._problems: dict[str, str] = {}
         # The last arguments of `set_raft_status`, so that any other change can gossip the status again.
         self._last_status: tuple[str, int, tuple[str, ...], bool] = ("", 0, (), False)
@@ -252,6 +255,7 @@ class LazyConsensus:
             has_app=self._has_app,
             # a seed joins only itself
             visits=self._is_visitor and not (settings.join and self.bootstrap.may_bootstrap),
+            serves=self._is_visitor and self._serves,
         )
         self._holds_echo_back = len(self.members) > HUGE_MEMBERS and self._is_needless_echo(status)
         if not self._holds_echo_back:
@@ -294,6 +298,8 @@ class LazyConsensus:
             self._may_be_visitor = False
             self._is_visitor = visits
             self.set_raft_status(*self._last_status)
+        if self._is_visitor:
+            self._note_offers(view.offers.get(self.identity.node, b""))
         self.bootstrap.on_view(self.members)
         reporting = [
             it
@@ -313,6 +319,17 @@ class LazyConsensus:
             self.set_raft_status(*self._last_status)
         if not self.identity.is_confirmed:
             self.confirm(adopted_version(self.identity.confirmed, filter(self._may_confirm, reporting)))
+
+    def _note_offers(self, encoded: bytes) -> None:
+        """Gossip whether this visitor serves. An unready service counts, so that no vote follows its health."""
+        if encoded == self._offers:
+            return
+        self._offers = encoded
+        offers = decode_offers(encoded)
+        serves = any(not (it.external or it.name.startswith("fdn.")) for it in (*offers.services, *offers.aside))
+        if serves != self._serves:
+            self._serves = serves
+            self.set_raft_status(*self._last_status)
 
     def _may_confirm(self, member: Member) -> bool:
         """Return whether a member's gossip counts for the confirmation of an upgrade."""

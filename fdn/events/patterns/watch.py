@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple, Self
 from fdn.errors import Error
 from fdn.events.patterns.grammar import PatternForm
 from fdn.events.patterns.matcher import PatternMatch, PatternMatcher
+from fdn.runtime.membership.network_partition import harmless_losses, has_crashed
 from fdn.scopes.background import start_task
 from fdn.scopes.context import Context
 
@@ -175,7 +176,12 @@ class PatternWatch:
         """Update `cut_off` from the membership and from the `silent` members, which did not reply to the ping."""
         members, now = self._node.members(), self._now()
         self._members |= {each.name: now for each in members if each.status in ("alive", "suspect")}
-        counted = self._members.keys() & {each.name for each in members if each.status != "left"}
+        harmless = harmless_losses(self._node._view)
+        # A silent member may still publish, so it counts whatever its role.
+        ended = {
+            each.node for each in members if each.status == "left" or (each.node in harmless and has_crashed(each))
+        }
+        counted = self._members.keys() & {each.name for each in members if each.node not in ended}
         reached = {each.name for each in members if each.status == "alive"}.difference(silent)
         cut_off = 2 * len(reached) <= len(counted)
         if cut_off and not self.cut_off:

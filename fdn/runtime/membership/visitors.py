@@ -8,6 +8,9 @@ Each node decides once whether it is a visitor, from the members that it finds. 
 without a server keep their votes when a server joins. The autopilot (outside this module) lets one visitor break the
 tie between two servers.
 
+In a cluster without disks, only copies outlive a crash. There, two or more visitors that offer services count as
+ordinary members.
+
 A member's `standing` is its gossiped Raft status. There, `visits` marks a visitor, `aside` a node that holds no Raft
 log, and `expect` the number of nodes that bootstrapping waits for. `role` is empty for a node without a log.
 """
@@ -19,6 +22,7 @@ from fdn.runtime.membership.view import Member, NodeState
 __all__ = ("is_nonvoting_visitor", "is_visitor", "visitors")
 
 _LIVING = ("alive", "suspect")
+_SERVING_MIN = 2  # with one server, these form the smallest group that survives a crash
 
 
 def is_visitor(members: Mapping[str, Member], expect: int) -> bool | None:
@@ -40,7 +44,12 @@ def is_visitor(members: Mapping[str, Member], expect: int) -> bool | None:
 def visitors(members: Mapping[str, Member]) -> frozenset[str]:
     """Return the ids of the live visitors. Without a server there are none: they take votes and replicas too."""
     found = frozenset(node for node, it in members.items() if it.standing and it.standing.visits)
-    return found if found and any(map(_is_server, members.values())) else frozenset()
+    if not found or not any(map(_is_server, members.values())):
+        return frozenset()
+    living = {node: it.standing for node, it in members.items() if it.standing and it.status in _LIVING}
+    serving = {node for node, it in living.items() if it.serves}
+    has_disk = any(it.storage == "disk" for it in living.values())
+    return found if has_disk or len(serving) < _SERVING_MIN else found - serving
 
 
 def is_nonvoting_visitor(member: Member, members: Mapping[str, Member]) -> bool:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from fdn.messages.offers import decode_offers
 from fdn.registry.instance import Health, Instance, instance_of, unavailable_reason
+from fdn.runtime.membership.network_partition import has_crashed
 from fdn.runtime.membership.view import Member, NodeState, View
 from fdn.runtime.parts.trends import rough_duration
 from fdn.services.alerts.vitals import Vitals, callee_problem_ids
@@ -369,12 +370,8 @@ def _works(instance: Instance, members: Mapping[str, Member]) -> bool:
 
 
 def _is_cut_off(member: Member) -> bool:
-    """Return whether a lost member seems partitioned, and not crashed.
-
-    The host of a crashed process refuses connections, whereas a network partition gives no response.
-    """
-    is_lost = member.status in ("suspect", "dead")
-    return is_lost and "refused" not in member.reason and "closed" not in member.reason
+    """Return whether a lost member seems partitioned, and not crashed."""
+    return member.status in ("suspect", "dead") and not has_crashed(member)
 
 
 def _join_names(names: Sequence[str]) -> str:

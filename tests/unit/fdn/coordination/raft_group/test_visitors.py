@@ -91,3 +91,38 @@ async def test_one_visitor_breaks_the_tie_of_two_servers_and_its_death_costs_the
         await cluster.advance(6)
         await cluster.stop("n1")
         assert (await cluster[1].kv.get("key")).value == b"kept"
+
+
+async def start_serving(cluster: Cluster, count: int) -> None:
+    for number in range(count):
+        (await cluster.start(f"web{number}", data_dir="")).serve("page", lambda: "hello")
+
+
+@pytest.mark.parametrize("victim", ["server", "web0"])
+@virtual
+async def test_a_server_and_two_serving_visitors_without_disks_outlive_one_crash(victim):
+    async with Cluster(consensus=QUICK, data_dir="") as cluster:
+        server = await cluster.start("server", app)
+        script = await cluster.start("script")
+        await script.kv.put("key", "kept")
+        task = await script.submit("double", 2, after=40)
+        await start_serving(cluster, 2)
+        await cluster.advance(30)
+        assert holders(server) == ["server", "web0", "web1"]
+        cluster.kill(victim)
+        await cluster.advance(10)
+        await cluster.start(victim)
+        assert await task.result(60) == 4
+        assert (await script.kv.get("key")).value == b"kept"
+
+
+@pytest.mark.parametrize(("serving", "has_disk"), [(1, False), (2, True)])
+@virtual
+async def test_a_serving_visitor_gets_no_vote_alone_or_beside_a_disk(serving, has_disk):
+    async with Cluster(consensus=QUICK) as cluster:
+        server = await (cluster.start("server", app) if has_disk else cluster.start("server", app, data_dir=""))
+        await (await cluster.start("subscriber", data_dir="")).subscribe("news", lambda event: None)
+        await start_serving(cluster, serving)
+        await server.kv.put("key", "kept")
+        await cluster.advance(10)
+        assert holders(server) == ["server"]

@@ -49,3 +49,16 @@ async def test_a_watch_that_starts_in_a_minority_is_cut_off():
         async with fdn.Pattern("a without b within 1s").watch(cluster[0]) as watch:
             assert watch.cut_off
         cluster.heal()
+
+
+@virtual
+async def test_missing_is_reported_after_the_only_other_member_has_crashed_without_a_vote():
+    async with Cluster(1) as cluster:
+        notebook = await cluster.start("notebook", data_dir="", stateless=True)
+        await notebook.kv.put("ready", "yes")
+        async with fdn.Pattern("a without b within 1s by k").watch(cluster[0]) as watch:
+            cluster.kill(notebook)
+            await cluster.advance(10)
+            await cluster[0].publish("a", {"k": "missing"})
+            await cluster.advance(8)
+        assert await keys_of(watch) == ["missing"]
