@@ -52,6 +52,10 @@ class ClaimTable:
         name_bytes_max: The limit for one name.
         on_queue_changed: Called with each queue that has changed, and the numbers of its claims that were admitted or
             removed.
+
+    Attributes:
+        has_seen_absence: Whether the last snapshot or a later command has an absent waiter. A member before 0.6.0
+            would derive another state from such a log.
     """
 
     def __init__(
@@ -68,6 +72,7 @@ class ClaimTable:
         self._queues: dict[tuple[ClaimKind, str], ClaimQueue] = {}
         self._owned: dict[int, dict[int, ClaimQueue]] = {}  # by session, then by claim number
         self._bytes = 0
+        self.has_seen_absence = False
 
     @property
     def size(self) -> int:
@@ -133,11 +138,19 @@ class ClaimTable:
         for key, numbers in settled.items():
             self._admit(self._queues[key], index, numbers)
 
+    def set_absent(self, kind: ClaimKind, name: str, numbers: Collection[int], index: int) -> None:
+        """Replace the absent waiters of a wait queue, and then admit waiters. Holders are never absent."""
+        if (queue := self._queues.get((kind, name))) is not None:
+            self.has_seen_absence = True
+            queue.absent = sorted({claim.number for claim in queue.waiting}.intersection(numbers))
+            self._admit(queue, index)
+
     # -- snapshots and restores
 
     def load(self, queues: Iterable[ClaimQueue]) -> None:
         """Replace the whole content with these wait queues."""
         self._queues = {(queue.kind, queue.name): queue for queue in queues}
+        self.has_seen_absence = any(queue.absent for queue in self._queues.values())
         self._owned = {}
         self._bytes = 0
         for queue in self._queues.values():
@@ -237,8 +250,8 @@ class ClaimTable:
         self._bytes -= _size_of(before)
         self._disown(before)
         self._owned.setdefault(updated.session, {})[updated.number] = queue
-        queue.changed = updated.number
-        self._on_queue_changed(queue, (before.number,))
+        queue.forget_absence(before)
+        self._admit(queue, updated.number, [before.number])
 
     def _remove_claim(
         self, kind: ClaimKind, name: str, number: int, done: bool, index: int, unseen: bool = False

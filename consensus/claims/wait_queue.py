@@ -9,6 +9,8 @@ Waiters are admitted strictly in queue order, so a first waiter that must wait b
 - A semaphore admits a claim if its permits fit beside those of the holders.
 - A job queue admits a claim if an item waits, and gives it the oldest item.
 - A barrier admits `size` claims at once, after all holders of the previous round have left.
+
+An *absent* waiter, whose owner is disconnected or dead, is skipped. It keeps its place until its session ends.
 """
 
 import bisect
@@ -34,6 +36,7 @@ class ClaimQueue(msgspec.Struct, array_like=True):
         items: The items of a job queue that no claim holds, sorted by number.
         changed: The log index of the last command that changed this queue.
         said: The size that the latest claim stated. It applies once a `ResizeSemaphore` is undone.
+        absent: The numbers of the absent waiters, sorted.
     """
 
     kind: ClaimKind
@@ -46,6 +49,7 @@ class ClaimQueue(msgspec.Struct, array_like=True):
     items: list[Item] = []
     changed: int = 0
     said: int = 0
+    absent: list[int] = []
 
     @property
     def is_unused(self) -> bool:
@@ -75,10 +79,16 @@ class ClaimQueue(msgspec.Struct, array_like=True):
             self.holders.remove(claim)
         else:
             self.waiting.remove(claim)
+            self.forget_absence(claim)
         if claim.item is not None and not done:
             # A delivery that no worker has seen does not count as an attempt: subtract 1 for it.
             attempt = claim.item.attempt - (unseen or claim.value == UNSEEN)
             bisect.insort(self.items, msgspec.structs.replace(claim.item, attempt=attempt), key=_number)
+
+    def forget_absence(self, claim: Claim) -> None:
+        """Drop the mark of a waiter that has left the queue."""
+        if claim.number in self.absent:
+            self.absent.remove(claim.number)
 
     def admit(self, index: int) -> list[Claim]:
         """Admit every claim that may hold now, and return these claims in their new state.
@@ -86,16 +96,25 @@ class ClaimQueue(msgspec.Struct, array_like=True):
         Args:
             index: The log index of the command that is being applied.
         """
-        if self.kind is ClaimKind.BARRIER:
-            count = self.size if not self.holders and len(self.waiting) >= self.size else 0
-            return [self._admit_first(index) for _ in range(count)]
+        if self.kind is ClaimKind.BARRIER and (self.holders or len(self.waiting) - len(self.absent) < self.size):
+            return []
+        absent = set(self.absent)
         admitted = []
-        while self.waiting and self._can_admit(self.waiting[0]):
-            admitted.append(self._admit_first(self._next_token(index)))
+        place = 0
+        while place < len(self.waiting):
+            claim = self.waiting[place]
+            if claim.number in absent:
+                place += 1
+            elif self._can_admit(claim):
+                admitted.append(self._admit_at(place, self._token_for(claim, index)))
+            else:
+                break
         return admitted
 
     def _can_admit(self, claim: Claim) -> bool:
         match self.kind:
+            case ClaimKind.BARRIER:
+                return len(self.holders) < self.size
             case ClaimKind.QUEUE:
                 return bool(self.items)
             case ClaimKind.SEMAPHORE:
@@ -103,21 +122,22 @@ class ClaimQueue(msgspec.Struct, array_like=True):
             case _:
                 return not self.holders or (claim.shared and self.holders[0].shared)
 
-    def _next_token(self, index: int) -> int:
-        """Return the first waiter's fencing token. It exceeds those of earlier commands, unless readers share it."""
-        claim = self.waiting[0]
+    def _token_for(self, claim: Claim, index: int) -> int:
+        """Return a waiter's fencing token. It exceeds those of earlier commands, unless readers share it."""
+        if self.kind is ClaimKind.BARRIER:
+            return index
         if claim.shared and self.holders:
             return abs(self.holders[0].token)  # no conflicting holder came in between
         # The claim's number is too low if a higher token was issued while it waited, as when a `first` claim overtook
         # it. The current log index then serves, for every further claim that this command admits too.
         return claim.number if claim.number > self.token else index
 
-    def _admit_first(self, token: int) -> Claim:
+    def _admit_at(self, place: int, token: int) -> Claim:
         item = None
         if self.kind is ClaimKind.QUEUE:
             item = self.items.pop(0)
             item = msgspec.structs.replace(item, attempt=item.attempt + 1)
-        claim = msgspec.structs.replace(self.waiting.pop(0), token=token, item=item)
+        claim = msgspec.structs.replace(self.waiting.pop(place), token=token, item=item)
         self.token = token
         self.holders.append(claim)
         return claim

@@ -35,6 +35,7 @@ __all__ = (
     "RefillQueue",
     "Result",
     "SessionCommand",
+    "SetAbsentWaiters",
     "SkipRevisions",
     "Subscriptable",
     "TruncatedEntries",
@@ -253,6 +254,20 @@ class ExpireSessions(msgspec.Struct, frozen=True, array_like=True, tag="ExpireSe
     sessions: tuple[LogIndex, ...]
 
 
+class SetAbsentWaiters(msgspec.Struct, frozen=True, array_like=True, tag="Absent/1"):
+    """Name the waiters of one wait queue whose owners are disconnected or dead. All other waiters are present.
+
+    Members before 0.6.0 do not know this command, so the leader proposes it only if none of them holds the log.
+
+    Attributes:
+        claims: The numbers of the absent waiters' claims.
+    """
+
+    kind: ClaimKind
+    name: str
+    claims: tuple[int, ...]
+
+
 class SessionCommand(msgspec.Struct, frozen=True, array_like=True, tag="Do/1"):
     """An operation in a session, which is applied once however often it is retried. Dissertation section 6.3.
 
@@ -268,7 +283,7 @@ class SessionCommand(msgspec.Struct, frozen=True, array_like=True, tag="Do/1"):
     operation: Operation
 
 
-Command = OpenSession | CloseSession | ExpireSessions | SessionCommand
+Command = OpenSession | CloseSession | ExpireSessions | SetAbsentWaiters | SessionCommand
 
 
 class FailureCode(enum.Enum):

@@ -29,6 +29,7 @@ from fdn.consensus.machine.commands import (
     RefillQueue,
     Result,
     SessionCommand,
+    SetAbsentWaiters,
     SkipRevisions,
     Txn,
     decode_command,
@@ -196,6 +197,8 @@ class Machine:
                 changes = self._end_sessions((session.number,), expired=False) if session is not None else []
             case ExpireSessions(sessions=sessions):
                 changes = self._end_sessions(sessions, expired=True)
+            case SetAbsentWaiters():
+                self.wait_queues.set_absent(command.kind, command.name, command.claims, self.index)
         if changes:
             self.history.add(changes)
         return result

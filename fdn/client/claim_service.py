@@ -117,5 +117,6 @@ def _wait_queue_of(shown: dict[str, Any]) -> "LineShown":
         waiting=claims(shown["waiting"]),
         owners={row["claim"]: row["owner"] for row in (*shown["holders"], *shown["waiting"])},
         changed=shown.get("changed", 0),
+        absent=shown.get("absent", 0),
         **{key: shown[key] for key in QUEUE_REPLY_FIELDS},
     )

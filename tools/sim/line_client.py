@@ -5,6 +5,8 @@ lease of its claims, and expires if the client is paused for too long. While it 
 shared counter by read, wait and write, with or without a fencing token.
 
 A wait may time out if its request gets no reply. The client then closes its lease's session, and waits again.
+
+A waiter sometimes disconnects for a moment. It appends the verdicts about its absence itself, in place of the leader.
 """
 
 import dataclasses
@@ -22,6 +24,7 @@ from fdn.consensus.machine import (
     Operation,
     Put,
     SessionCommand,
+    SetAbsentWaiters,
     Txn,
     TxnResult,
     encode_command,
@@ -44,6 +47,7 @@ _LONG_S: Final = 10_000.0
 _RESEND_S: Final = 0.3  # without a reply, the request is resent after this long
 _POLL_S: Final = 0.05  # between two polls of a waiting claim
 _TIMEOUTS_S: Final = (0.5, 2.0, _LONG_S)  # the choices for the request timeout of one wait
+_ABSENT_SHARE: Final = 0.3  # of the claims
 _UNANSWERED: Final = object()
 
 Script = Generator["Request | tuple[Request, float] | float", Any, Any]
@@ -84,6 +88,7 @@ class LineClient:
     Attributes:
         counted: The number of acknowledged writes to the counter.
         failed_waits: The number of waits that timed out, and were retried.
+        absences: The number of claims whose owner has disconnected.
         leftovers: The claims of failed waits that still existed after their session was closed.
         answered_at: The time of the last reply, by the world's clock.
     """
@@ -110,6 +115,7 @@ class LineClient:
         self._abandons: Request | None = None  # at `_wakes_at`
         self.counted = 0
         self.failed_waits = 0
+        self.absences = 0
         self.leftovers: list[str] = []
         self.answered_at = 0.0
 
@@ -260,6 +266,8 @@ class LineClient:
             self._lease = self._lease.ended()
             return None
         number, gives_up_at = claim.number, self._process.now + 3.0 * rng.random()
+        if rng.random() < _ABSENT_SHARE:
+            yield from self._disconnect(kind, name, number)
         while claim is not None and not claim.token and self._is_safe and self._process.now < gives_up_at:
             yield _POLL_S
             claim = yield self._request("claim", input=[kind, name, number]), timeout_s
@@ -270,6 +278,13 @@ class LineClient:
             yield from self._hold(kind, name, me, claim)
         yield from self._let_go(kind, name, me, number, taken)
         return None
+
+    def _disconnect(self, kind: ClaimKind, name: str, number: int) -> Script:
+        """Be absent for a moment. The claim may hold already, and then stays as it is."""
+        self.absences += 1
+        yield self._command(SetAbsentWaiters(kind, name, (number,)))
+        yield 0.5 * self._process.rng.random()
+        yield self._command(SetAbsentWaiters(kind, name, ()))
 
     def _clean_up(self, kind: ClaimKind, name: str, me: str, number: int) -> Script:
         """End a failed wait, whose request may still be in flight. Return `kind`, for the retry."""

@@ -2,7 +2,7 @@
 
 Processes are paused, killed and partitioned while clients compete for claims. Afterwards the history must be
 linearizable under the models, with no lease expiring early. The counter that the lock protects must have lost no
-update.
+update. Each member also checks that absent waiters are skipped, and keep their places.
 """
 
 import functools
@@ -17,6 +17,7 @@ from tools.sim.faults import KINDS, Fault
 from tools.sim.history import History, Operation, Outcome
 from tools.sim.line_client import BARRIER_SIZE, COUNTER, SEMAPHORE_SIZE, LineClient, LineClientSettings
 from tools.sim.line_models import Holders, WorkQueue
+from tools.sim.line_presence import PresenceCheckingStore
 from tools.sim.machine_store import MachineStore
 from tools.sim.process import Process
 from tools.sim.raft_member import RaftMember, RaftMemberSettings
@@ -55,7 +56,7 @@ def _plan(kinds: Sequence[str], simulation: Simulation, count: int) -> tuple[Fau
 
 def _play(guarded: bool, clocks_hold: bool, simulation: Simulation, count: int, schedule: Sequence[Fault]) -> Figures:
     names, watch, history = _members(count), RaftWatch(), History(simulation.world)
-    members = RaftMemberSettings(raft=_SETTINGS, voters=tuple(names), store=MachineStore)
+    members = RaftMemberSettings(raft=_SETTINGS, voters=tuple(names), store=PresenceCheckingStore)
     for name in names:
         simulation.add(name, functools.partial(RaftMember, members, watch))
     settings = LineClientSettings(
@@ -97,6 +98,7 @@ def _play(guarded: bool, clocks_hold: bool, simulation: Simulation, count: int, 
         "fenced": sum(it.op == "write" and it.output is False for it in operations),
         "meetings": meetings,
         "failed_waits": sum(it.failed_waits for it in lives),
+        "absences": sum(it.absences for it in lives),
         "counted": counted,
         "lost": max(0, counted - counter),
         "faults": len(schedule),

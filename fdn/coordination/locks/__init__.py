@@ -7,6 +7,7 @@ acquire a primitive. An acquisition passes through these layers:
 2. `ClaimService` runs the wait, for nodes and clients alike, and returns a `Hold`.
 3. A `ClaimTicket` sends the operations of one claim to consensus, under a `HeldLease` that is kept renewed.
 4. On the leader, `ClaimWaits` serves the long poll with which a waiter learns of its admission.
+5. On the leader, `WaiterPresence` derives from those polls which waiters are disconnected, so that they are skipped.
 """
 
 __all__ = ()

@@ -21,8 +21,8 @@ class Barrier(Claimable):
     ```
 
     Each round has an increasing number, its `token`. A returning participant waits until the previous round is empty. A
-    participant that dies while waiting stops counting. A participant that dies inside counts as having left. Detecting
-    a death takes up to `ttl`.
+    waiting participant does not count while it is disconnected or dead, and keeps its place for `ttl`. A participant
+    that dies inside counts as having left after `ttl`.
     """
 
     _KIND = "barrier"

@@ -31,6 +31,7 @@ from fdn.coordination.job_queue.dead_letter_queue import CONFIRMS_ITEMS
 from fdn.coordination.job_queue.item_retries import ItemRetries
 from fdn.coordination.key_value.kv_requests import Seconds
 from fdn.coordination.locks.claim_ticket import CLAIM_REPLY_FIELDS, QUEUE_REPLY_FIELDS, ClaimSpec
+from fdn.coordination.locks.client_waiters import ClientWaiters
 from fdn.coordination.requests.awaiting import execute_operation, send_request
 from fdn.coordination.requests.messages import (
     ConsensusRequestKind,
@@ -120,6 +121,11 @@ class ClaimRequests:
         self._retries = retries
         self._is_confirmed = is_confirmed
         self._newest_claims: dict[int, asyncio.Future[int]] = {}  # by session, the number of its newest job queue claim
+        self._waiters = ClientWaiters(self._poll, loop)
+
+    async def close(self) -> None:
+        """Stop watching the waiting clients."""
+        await self._waiters.close()
 
     async def handle_request(self, name: str, payload: Any) -> Any:
         """Serve one request, and return the payload of its reply.
@@ -130,7 +136,13 @@ class ClaimRequests:
         """
         match name:
             case "fdn.line.enter":
-                return await self._add_claim(read(payload, _AddClaimPayload))
+                enter = read(payload, _AddClaimPayload)
+                if enter.kind is ClaimKind.BARRIER:
+                    await self._waiters.check_now(bounded(enter.timeout_s) / 4)
+                claim = await self._add_claim(enter)
+                if claim is not None and not claim["token"]:
+                    self._waiters.watch(WaitQueueRequest(enter.kind, enter.name, WaitCondition.HELD, claim["claim"]))
+                return claim
             case "fdn.line.wait":
                 return await self._wait(read(payload, _WaitClaimPayload))
             case "fdn.line.leave":
@@ -209,9 +221,8 @@ class ClaimRequests:
         if request.kind is ClaimKind.QUEUE and until is WaitCondition.HELD:
             await self._retries.check(request.name)
         wait_s = min(request.wait_s, request.timeout_s)
-        found = await self._poll(
-            WaitQueueRequest(request.kind, request.name, until, request.claim, wait_s), request.timeout_s
-        )
+        poll = WaitQueueRequest(request.kind, request.name, until, request.claim, wait_s)
+        found = await (self._waiters.poll if until is WaitCondition.HELD else self._poll)(poll, request.timeout_s)
         if until in (WaitCondition.HELD, WaitCondition.GONE):
             return _claim_map(found.claim)
         return {"met": found.met, "lines": [_queue_map(queue) | {"changed": queue.changed} for queue in found.lines]}
@@ -255,7 +266,8 @@ def _queue_map(queue: LineShown) -> dict[str, Any]:
         return {"claim": claim.number, "token": claim.token, "owner": owner, **_fields(claim, CLAIM_REPLY_FIELDS)}
 
     claims = {"holders": [*map(shown, queue.holders)], "waiting": [*map(shown, queue.waiting)]}
-    return {"kind": queue.kind.value, **_fields(queue, QUEUE_REPLY_FIELDS), **claims}
+    absent = {"absent": queue.absent} if queue.absent else {}
+    return {"kind": queue.kind.value, **_fields(queue, QUEUE_REPLY_FIELDS), **claims, **absent}
 
 
 def _fields(record: object, names: tuple[str, ...]) -> dict[str, Any]:

@@ -93,6 +93,7 @@ class ClaimWaits:
             len(queue.items),
             self._owners((*holders, *waiting)),
             queue.changed,
+            len(queue.absent),
         )
 
     def _owners(self, claims: Iterable[Claim]) -> dict[int, str]:

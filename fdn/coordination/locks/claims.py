@@ -244,7 +244,9 @@ class ClaimService(abc.ABC):
         holders = ", ".join(queue.owners.get(claim.session, "?") for claim in queue.holders)
         match spec.kind:
             case "barrier" if not holders:
-                why = f"{queue.waits} of {queue.size} were there"
+                why = f"{queue.waits - queue.absent} of {queue.size} were there"
+                if queue.absent:
+                    why += f", and {queue.absent} had disconnected"
             case "queue":
                 # `waits` counts the waiters, including this caller.
                 why = f"the queue is empty, {queue.waits - 1} others wait"

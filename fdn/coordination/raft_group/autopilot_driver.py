@@ -15,6 +15,7 @@ from typing import Final
 from fdn.consensus.autopilot import Autopilot, AutopilotSettings, Candidate, MembershipPlan, choose_extra_voters
 from fdn.consensus.identity import NodeId
 from fdn.consensus.raft import Configuration
+from fdn.coordination.locks.waiter_presence import predates_presence
 from fdn.coordination.raft_group.departure import is_volatile
 from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
 from fdn.coordination.raft_group.log_problems import STORAGE, problem_of
@@ -101,6 +102,8 @@ class AutopilotDriver:
             dead = {node for node in self._visitors if node in members and members[node].status == "dead"}
             self._visitors = visitors(members) | dead.intersection(configuration.members)
             self._known = _lasting_candidates(self._consensus, configuration, self._visitors)
+            if self._group.machine.wait_queues.has_seen_absence:  # an older member would misread this log
+                self._known = {node: it for node, it in self._known.items() if not predates_presence(members[node])}
         return self._known
 
     async def _change(self, plan: MembershipPlan) -> None:

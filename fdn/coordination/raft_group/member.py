@@ -288,6 +288,7 @@ class ConsensusMember:
             self.sweeper.close()
         await self._read_replica.close()
         await self.retries.close()
+        await self._claim_requests.close()
         await self.requester.close()
         await self._probes.close()
         self._detours.close()
@@ -435,6 +436,7 @@ class ConsensusMember:
             if raft_status.role == "leader" and raft_status.term >= term and member.node not in self._consensus.foreign:
                 leader, term, self._voters = member.node, raft_status.term, raft_status.voters
         self._read_replica_nodes = tuple(read_replicas)
+        self._review_waiters()
         if (leader, term) != (self._leader, self._term):
             self._leader, self._term = leader, term
             self.requester.on_leader()
@@ -447,6 +449,10 @@ class ConsensusMember:
             self._bootstrap_if_due()
         elif self._is_witness():
             self._update_status_soon()  # a witness's log does not name the voters; the leader's gossip does
+
+    def _review_waiters(self) -> None:
+        if self._responder is not None:
+            self._responder.presence.on_cluster(self._consensus.members, self._identity.confirmed)
 
     def _leave_former_leaders(self) -> None:
         """Move this node's watches to the new leader, because the former one may be frozen or cut off.
@@ -782,6 +788,7 @@ class ConsensusMember:
         if self._closed or self.group is None:
             return
         self._update_status()
+        self._review_waiters()
         self.requester.on_leader()
 
     def _update_status_soon(self) -> None:

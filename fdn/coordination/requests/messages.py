@@ -154,6 +154,7 @@ class WaitQueueRequest(msgspec.Struct, frozen=True, array_like=True):
         until: The condition to wait for.
         number: The operand of `until`: a claim number, a fencing token, or the last known `changed`.
         wait_s: The longest wait. The requester then sends a new request.
+        is_absent: With `HELD`: the client that has waited for the claim through the requester has disconnected.
     """
 
     kind: ClaimKind
@@ -161,6 +162,7 @@ class WaitQueueRequest(msgspec.Struct, frozen=True, array_like=True):
     until: WaitCondition = WaitCondition.NOW
     number: int = 0
     wait_s: float = 0.0
+    is_absent: bool = False
 
 
 class LineShown(msgspec.Struct, frozen=True, array_like=True):
@@ -177,6 +179,7 @@ class LineShown(msgspec.Struct, frozen=True, array_like=True):
         kind: The kind of primitive.
         name: The name of the primitive.
         size: The permits of a semaphore, or the parties of a barrier.
+        absent: The number of waiters that are skipped, because they are disconnected or dead.
     """
 
     kind: ClaimKind
@@ -189,6 +192,7 @@ class LineShown(msgspec.Struct, frozen=True, array_like=True):
     items: int
     owners: dict[int, str]
     changed: int
+    absent: int = 0
 
 
 class WaitQueueReply(msgspec.Struct, frozen=True, array_like=True, tag="LineIs"):

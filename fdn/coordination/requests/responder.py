@@ -10,20 +10,31 @@ queue. A *nonce* identifies the log's history at a revision, so that a watcher n
 import asyncio
 import collections
 import itertools
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, Final
 
 import msgspec
 
+from fdn.consensus.claims import ClaimQueue
 from fdn.consensus.errors import RemoteProtocolError
 from fdn.consensus.identity import LogIndex
-from fdn.consensus.machine import Compacted, ExpireSessions, Get, KeyChange, Result, TxnResult, decode_command
+from fdn.consensus.machine import (
+    Compacted,
+    ExpireSessions,
+    Get,
+    KeyChange,
+    Result,
+    SetAbsentWaiters,
+    TxnResult,
+    decode_command,
+)
 from fdn.consensus.machine.commands import TruncatedEntries
 from fdn.consensus.raft import RaftRole
 from fdn.coordination.key_value.change_feed import catch_up_page
 from fdn.coordination.key_value.watch_cursor import UNREACHED
 from fdn.coordination.key_value.watchers import Watchers
 from fdn.coordination.locks.claim_waits import ClaimWaits
+from fdn.coordination.locks.waiter_presence import WaiterPresence
 from fdn.coordination.raft_group.raft_driver import RaftDriver
 from fdn.coordination.requests.messages import (
     OTHER_HISTORY,
@@ -54,8 +65,9 @@ _CHANGES_MAX: Final = 1000  # in one reply
 _CHANGES_BYTES_MAX: Final = 12 << 20
 # conditions for which a stale state suffices
 _STALE_OK_CONDITIONS: Final = frozenset({WaitCondition.HELD, WaitCondition.GONE, WaitCondition.LEFT})
-# The tag of the command that only the leader's own timer may propose.
+# The tags of the commands that only the leader itself may propose.
 _EXPIRES: Final = b"ExpireSessions"
+_ABSENT: Final = b"Absent"
 _HEAD_BYTES: Final = 32  # the prefix of a command that contains its tag, however it is encoded
 _gets = msgspec.msgpack.Decoder(Get)
 _numbers = msgspec.msgpack.Decoder(int)
@@ -71,6 +83,9 @@ class Responder:
         node: This node, as errors name it.
         group: The local Raft member, with its log and state machine.
         send: Sends the replies of one pass of the loop to one node.
+
+    Attributes:
+        presence: Finds the absent waiters. The owner passes it each change of the members and of the leader.
     """
 
     def __init__(
@@ -88,10 +103,12 @@ class Responder:
         self._tasks = TaskSet()
         self._watchers = Watchers(group.machine, loop)
         self._claim_waits = ClaimWaits(group.machine, loop)
-        group.on_queue_changed = self._claim_waits.on_queue_changed
+        self.presence = WaiterPresence(group, loop)
+        group.on_queue_changed = self._on_queue_changed
 
     def serve(self, requester: str, requests: Iterable[ConsensusRequest]) -> None:
         """Serve a batch of requests, and reply to each as soon as possible."""
+        self.presence.propose_changes()  # first, so that no command of this batch admits a waiter that is absent
         for request in requests:
             if request.about is ConsensusRequestKind.COMMAND:
                 self._propose(requester, request)
@@ -109,13 +126,19 @@ class Responder:
 
     async def close(self) -> None:
         """Cancel the waiting requests, and send the queued replies."""
+        self.presence.close()
         await cancel_all(*self._tasks)
         self._flush()
 
+    def _on_queue_changed(self, queue: ClaimQueue, settled: Collection[int]) -> None:
+        self._claim_waits.on_queue_changed(queue, settled)
+        self.presence.on_queue_changed(queue, settled)
+
     def _propose(self, requester: str, request: ConsensusRequest) -> None:
         # The search for the tag avoids decoding every command.
-        if _EXPIRES in request.body[:_HEAD_BYTES] and _expires_sessions(request.body):
-            self._reply(requester, request, BadRequest("only the leader can expire a session"))
+        head = request.body[:_HEAD_BYTES]
+        if (_EXPIRES in head or _ABSENT in head) and _is_of_leader(request.body):
+            self._reply(requester, request, BadRequest("only the leader can expire a session or skip a waiter"))
             return
         try:
             self._group.submit(request.body, lambda outcome: self._reply(requester, request, outcome))
@@ -139,7 +162,7 @@ class Responder:
                     entries, revision = self._group.get_local(wanted)
                     outcome = TxnResult(True, (entries,), revision)
                 case ConsensusRequestKind.RENEW:
-                    outcome = await self._renew(_numbers.decode(request.body))
+                    outcome = await self._renew(requester, _numbers.decode(request.body))
                 case ConsensusRequestKind.WATCH:
                     outcome = await self._watch(_watches.decode(request.body))
                 case ConsensusRequestKind.COPY:
@@ -157,6 +180,8 @@ class Responder:
                     # claim was held, and a released claim never returns. Every other request needs the newest state.
                     if poll.until not in _STALE_OK_CONDITIONS or poll.number > self._group.machine.index:
                         await self._group.confirm(_CONFIRM_S)
+                    if poll.until is WaitCondition.HELD:
+                        self.presence.on_poll(requester, poll)
                     outcome = await self._claim_waits.wait(msgspec.structs.replace(poll, wait_s=_bounded(poll.wait_s)))
                 case _:
                     outcome = BadRequest(f"unknown kind of consensus request: {request.about}")
@@ -166,13 +191,14 @@ class Responder:
             outcome = error
         self._reply(requester, request, outcome, age_s)
 
-    async def _renew(self, handle: int) -> LogIndex:
+    async def _renew(self, requester: str, handle: int) -> LogIndex:
         """Renew a session on the leader. Return 1, or 0 if the session has ended."""
         # A deposed leader that has not noticed yet must not grant a renewal that its successor does not know.
         await self._group.confirm(_CONFIRM_S)
         status = self._group.status()
         if status.role is not RaftRole.LEADER:
             raise NotLeader("this node does not lead", leader=status.leader or "")
+        self.presence.on_renewal(requester, handle)
         return LogIndex(int(self._group.renew(handle)))
 
     async def _watch(self, wanted: KeyWatchRequest) -> KeyWatchReply:
@@ -264,9 +290,9 @@ class Responder:
             self._send(requester, replies)
 
 
-def _expires_sessions(command: bytes) -> bool:
+def _is_of_leader(command: bytes) -> bool:
     try:
-        return isinstance(decode_command(command), ExpireSessions)
+        return isinstance(decode_command(command), ExpireSessions | SetAbsentWaiters)
     except RemoteProtocolError:
         return False
 

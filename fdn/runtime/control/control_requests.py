@@ -31,11 +31,13 @@ from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.wire.envelope import Envelope, Kind
 
-__all__ = ("ControlRequests", "SystemRequestHandler", "decode_reply", "requester_var")
+__all__ = ("ControlRequests", "SystemRequestHandler", "decode_reply", "requester_var", "session_var")
 
 SystemRequestHandler = Callable[[Any], Any | Awaitable[Any]]
 requester_var: contextvars.ContextVar[bytes | str] = contextvars.ContextVar("asking", default="")
 """The requester that the current asynchronous handler serves: `Session.owner`, or empty for this node itself."""
+session_var: contextvars.ContextVar[Session | None] = contextvars.ContextVar("fdn_session", default=None)
+"""The connection on which the current asynchronous handler's request has arrived, or None for this node itself."""
 
 _log = logging.getLogger("fdn.runtime.control_requests")
 _encode = msgspec.msgpack.Encoder().encode
@@ -269,6 +271,7 @@ class ControlRequests:
     async def _reply_later(self, session: Session, call: Envelope, payload: Any, result: Awaitable[Any]) -> None:
         """Await a handler's result, authorise the requester again, and send the reply or the error."""
         requester_var.set(session.owner)  # in this task's context alone
+        session_var.set(session)
         value = None
         try:
             value = await result
