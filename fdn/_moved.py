@@ -12,10 +12,11 @@ from importlib.machinery import ModuleSpec
 from types import CodeType, ModuleType
 
 
-class AliasFinder:
-    """The import finder and loader that creates the alias of a moved module."""
+class AliasLoader:
+    """The import loader that creates the alias of a moved module."""
 
-    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+    def spec_of(self, name: str) -> ModuleSpec | None:
+        """Return the spec of an alias, or None if no release has had a module of this name."""
         parent = name.rpartition(".")[0]
         below_alias = "__alias_of__" in getattr(sys.modules.get(parent), "__dict__", ())
         if not below_alias and not name.startswith("fdn."):

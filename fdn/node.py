@@ -59,11 +59,9 @@ from fdn.runtime.membership.identity import establish_identity
 from fdn.scopes.background import TaskSet, cancel, done_within, start_task, stop_task
 from fdn.scopes.context import scope_var
 from fdn.scopes.scope_blocks import warning_logs
-from fdn.scopes.tracing import carry_through_executors
 from fdn.settings import Settings
 from fdn.system_requests.api_variants import add_handles
 from fdn.transports.wire.handshake import Identity
-from fdn.values.collector_pause import collector_paused
 from fdn.values.durations import Duration
 from fdn.verbs.calls import NodeCallMethods
 from fdn.verbs.config import NodeConfigMethods, has_sections
@@ -161,17 +159,16 @@ class Node(
         import_declarations(apps)
         settings = _override(settings or Settings(), overrides)
         self._app_streams = streams_of(apps, settings)
-        with collector_paused():
-            super().__init__(
-                with_streams(settings, apps),
-                (*interceptors, *(one for app in apps for one in app.interceptors)),
-                observer=combined((*observers, *(one for app in apps for one in app.observers))),
-                inline=control == "inline",
-                make_transport=transport,
-                rng=rng or random.Random(),
-                wall=wall,
-                injected=NodeInjectables(self),
-            )
+        super().__init__(
+            with_streams(settings, apps),
+            (*interceptors, *(one for app in apps for one in app.interceptors)),
+            observer=combined((*observers, *(one for app in apps for one in app.observers))),
+            inline=control == "inline",
+            make_transport=transport,
+            rng=rng or random.Random(),
+            wall=wall,
+            injected=NodeInjectables(self),
+        )
         self._runner.node = self
         # `web_imports` has the error text of each earlier import of Django's web modules; empty after a success.
         for place, failure in web_imports.items():
@@ -220,16 +217,15 @@ class Node(
         self._state = "starting"
         self._starting = asyncio.current_task()
         self._loop = asyncio.get_running_loop()
-        carry_through_executors(self._loop)
         self._thread = get_ident()
         self._stopped = asyncio.Event()
         if self._stops_with_loop:
             stop_with_loop(self, self._loop)
         token = scope_var.set(None)  # the node must not inherit a trace or deadline from the code that starts it
         try:
+            self._install_hooks(pins_release=self._stops_with_loop)
             self._identity = establish_identity(self._load_credentials(), self.settings.data_dir)
-            with collector_paused():  # the first node of a process imports its components here
-                await self._assemble(self._identity, self._stop_soon)
+            await self._assemble(self._identity, self._stop_soon)
             # Only the command line sets `_loaded`.
             self._consensus.note_purpose(has_app=bool(self._apps), is_command=self._loaded is not None)
             self._closers += [self._close_pools, self._lifespans.leave]
@@ -831,6 +827,7 @@ class Node(
             self._identity.release()
         self._state = "stopped"
         unregister(self, self._loop)
+        self._process_hooks.release()
         assert self._stopped is not None
         self._stopped.set()
 

@@ -22,7 +22,6 @@ import dataclasses
 import functools
 import logging
 import random
-import sys
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from threading import get_ident
@@ -69,6 +68,7 @@ from fdn.runtime.data.shared_memory import SHM, NodeSharedMemory
 from fdn.runtime.diagnostics.call_site import call_site
 from fdn.runtime.diagnostics.facts import FactStream
 from fdn.runtime.diagnostics.journal import Journal
+from fdn.runtime.diagnostics.loaded_code import LOADED
 from fdn.runtime.diagnostics.log_ring import LOG_RING
 from fdn.runtime.links.greeter import Greeter, fingerprint
 from fdn.runtime.links.plane_limits import control_limits, data_limits
@@ -83,6 +83,7 @@ from fdn.runtime.parts.part_host import PartHost
 from fdn.scopes.background import settle
 from fdn.scopes.context import get_scope
 from fdn.scopes.scope_blocks import warning_logs
+from fdn.scopes.tracing import carry_into_executor
 from fdn.settings import Settings
 from fdn.settings.journal import JournalSettings
 from fdn.transports.channel import Channel
@@ -92,6 +93,9 @@ from fdn.transports.transport import Transport
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Identity
 from fdn.transports.wire.runs import CAST_RUNS, EVENT_RUNS, HEADER_RUNS
+from fdn.values.imported_modules import imported
+from fdn.values.pinned_release import RELEASE
+from fdn.values.process_hooks import ProcessHooks
 from fdn.warnings.log import WarningLog
 
 if TYPE_CHECKING:
@@ -111,12 +115,6 @@ __all__ = ("Assembly", "TransportFactory")
 
 _log = logging.getLogger("fdn.assembly")
 _HAS_TRACES: Final = any(part.name == "traces" for part in PARTS)
-# With its imports, this is the code of the components that are built at their first use.
-_LAZY_CODE: Final = (
-    "fdn.assembly.client_gateways:ClientGateways",
-    "fdn.events.delivery.acked_delivery:AckedDelivery",
-    "fdn.registry.resilience.resilient_caller:ResilientCaller",
-)
 TransportFactory = Callable[[asyncio.AbstractEventLoop, Limits, Keys | None], Transport]
 
 
@@ -196,6 +194,7 @@ class Assembly:
             apply_here=lambda *change: self._on_instances(self._directory.put_unpublished(self.id, *change)),
         )
         self._parts = PartHost(PARTS)
+        self._process_hooks = ProcessHooks()
         self._closers: list[Closer] = []  # in the order in which the components were opened
 
     @property
@@ -254,10 +253,7 @@ class Assembly:
             self._span_ring(),
             self._warnings,
         )
-        # These three are shared by all nodes of the process.
-        warning_logs.add(self._warnings)
-        LOG_RING.start(settings.section("debug").log_lines_max)
-        GC.start()
+        warning_logs.add(self._warnings)  # the set is shared by all nodes of the process
         check_key, keys = (None, None) if self._access is None else (self._access.check_key, self._access.keyring)
         created: list[ControlPlane] = []  # lets a start that is cancelled during the construction still close the plane
 
@@ -358,9 +354,19 @@ class Assembly:
             detach = await self._host.call(attach)
             self._closers.append(lambda: self._host.call(detach))
 
+    def _install_hooks(self, *, pins_release: bool) -> None:
+        """Install the hooks that a running node needs in its process."""
+        hooks = self._process_hooks
+        if pins_release:
+            RELEASE.pin(hooks)
+        LOADED.watch(hooks)
+        LOG_RING.start(self.settings.section("debug").log_lines_max, hooks)
+        GC.start(hooks)
+        hooks.wrap_method(self._loop, "run_in_executor", carry_into_executor)
+
     def _attach_opentelemetry(self) -> None:
         """Add the OpenTelemetry observer once, if the program has imported the SDK."""
-        if self._has_seen_otel or "opentelemetry.sdk.trace" not in sys.modules:
+        if self._has_seen_otel or not imported("opentelemetry.sdk.trace"):
             return
         self._has_seen_otel = True
         if _HAS_TRACES and self.settings.section("traces").opentelemetry:
@@ -652,7 +658,6 @@ class Assembly:
         self._clock.start(self._control, self._loop.time if self._inline else _boottime)
         self._consensus.start()
         self._control.layers.append(self._parts)
-        self._parts.preload_later(_LAZY_CODE)
 
     def _is_ready(self) -> bool:
         return self._state == "running" and not self._draining

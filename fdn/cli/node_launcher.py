@@ -1,6 +1,7 @@
 """The shared code of `fdn node run` and `fdn run`: a node's command-line options, and running it in this process."""
 
 import dataclasses
+import gc
 import json
 import logging
 import os
@@ -175,6 +176,8 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
         from fdn.hosting.process_tuning import settle_process
         from fdn.hosting.restarts import ProcessRestarter
         from fdn.node import Node
+
+        gc.freeze()  # so `settle_process` scans only the objects of the apps
 
     leave_pid_1()
     restarter = ProcessRestarter(may_exec=True)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from fdn.coordination.key_value.kv_validation import warn_of_ignored_fields
-from fdn.coordination.raft_group.member import REPLICA_CODE, ConsensusMember
+from fdn.coordination.raft_group.member import ConsensusMember
 from fdn.coordination.raft_group.vote_hand_over import hand_over_vote, safety_of_stop
 from fdn.keys.sealed_secrets import check_transaction, mask_config_entries
 from fdn.parts import PartOf
@@ -48,8 +48,6 @@ class ConsensusPart(Part):
     async def start(self) -> None:
         await self._member.start()
         self.kernel.consensus.started_member = self._member
-        if not self.kernel.settings.stateless:
-            self.kernel.parts.preload_later(REPLICA_CODE)
 
     async def hand_over(self) -> Sequence[PendingMove]:
         return await hand_over_vote(self._member, self.kernel.consensus)

@@ -34,6 +34,8 @@ from fdn.runtime.diagnostics.log_limit import LogLimit
 from fdn.runtime.loops.fork import ForkGuard
 from fdn.scopes.background import TaskSet, start_task
 from fdn.scopes.process_exits import run_loop
+from fdn.values.pinned_release import RELEASE
+from fdn.values.process_hooks import ProcessHooks
 from fdn.values.text import indented
 
 if TYPE_CHECKING:
@@ -42,6 +44,7 @@ if TYPE_CHECKING:
 __all__ = ("INTERRUPTED", "run", "run_node")
 
 _log = logging.getLogger("fdn.running")
+_UNTIL_EXIT: Final = ProcessHooks()
 INTERRUPTED: Final = 130  # the exit status after an interrupt, as shells give it
 
 
@@ -70,6 +73,7 @@ def run_node(
     """
     # `RESTARTERS` is the process-wide table in which `fdn restart` finds a node's restarter.
     restarter = RESTARTERS[node] = restarter or ProcessRestarter(may_exec=False)
+    RELEASE.pin(_UNTIL_EXIT)  # the steps after the node's stop may import too
     status = run_loop(_NodeMain(node, on_ready, on_hangup, notify).run())
     _discard_output_to_closed_terminal()
     if not restarter.is_wanted:

@@ -18,7 +18,21 @@ from typing import Final
 
 from fdn.values.collector_pause import collector_paused
 
-__all__ = ("SWITCH_INTERVAL_S", "settle_process", "trim_heaps")
+__all__ = ("START_MODULES", "SWITCH_INTERVAL_S", "settle_process", "trim_heaps")
+
+# With their imports, these are the modules that every node loads during its start.
+START_MODULES: Final = (
+    "fdn.assembly.kernel",
+    "fdn.events.receiver_counts",
+    "fdn.registry.announcer",
+    "fdn.registry.balancing.load_balancer",
+    "fdn.registry.registry_handlers",
+    "fdn.registry.system.diagnostics",
+    "fdn.registry.system.introspection",
+    "fdn.transports.zmq.transport",
+    "fdn.warnings.problems",
+    "fdn.workers.loop_state",
+)
 
 # How long a thread may hold the GIL while another waits for it. The control plane releases the GIL several times in
 # each round trip. While a user's thread computes, it waits this long each time to get the GIL back. A round trip then
@@ -69,7 +83,8 @@ def settle_process() -> None:
     # are frozen. The objects that exist now live until the exit anyway.
     gc.collect()
     with collector_paused():
-        importlib.import_module("fdn.assembly.kernel")  # most of what a node would import at its start
+        for name in START_MODULES:
+            importlib.import_module(name)
         gc.freeze()
     if gc.get_threshold()[0] == _YOUNG_OBJECTS_DEFAULT:  # keep a threshold that the program has set
         gc.set_threshold(_YOUNG_OBJECTS)

@@ -23,6 +23,7 @@ from typing import Any, Final
 
 from fdn.metrics.histogram import HistogramMetric
 from fdn.metrics.thread_frames import current_frames, frame_attribute
+from fdn.values.process_hooks import ProcessHooks
 
 __all__ = ("GC", "GIL", "GcWatch", "GilWatch", "WatchingSelector", "thread_times")
 
@@ -67,11 +68,11 @@ class GcWatch:
         phases = type("Phases", (), {phase: property(functools.partial(next, step)) for phase, step in steps.items()})
         self._callback: Any = functools.partial(getattr, phases())  # called with (phase, info)
 
-    def start(self) -> None:
-        """Watch for the rest of the process's life. Idempotent."""
+    def start(self, hooks: ProcessHooks) -> None:
+        """Watch until `hooks` is released."""
         if self._callback not in gc.callbacks:
             self._starts.append(time.perf_counter())  # another thread may be inside a collection
-            gc.callbacks.append(self._callback)
+        hooks.add_collector_callback(self._callback)
 
     def drain(self) -> None:
         """Move the newest pauses into `pauses`."""

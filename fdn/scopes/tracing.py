@@ -4,24 +4,23 @@ Each run of a handler or timer is one span, and is the parent of whatever it sen
 Trace Context. `fdn.scopes.context` holds the values and their wire format.
 """
 
-import asyncio
 import concurrent.futures
 import contextlib
 import functools
 import os
 import re
-import sys
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
 
 from fdn.scopes.context import Scope, nested, new_span, new_trace, scope_var, unpack_tracestate
 from fdn.scopes.scope_blocks import ScopeBlock
+from fdn.values.imported_modules import imported
 
 __all__ = (
     "NOT_SAMPLED",
     "Span",
     "carry",
-    "carry_through_executors",
+    "carry_into_executor",
     "current_span",
     "parse_trace",
     "trace",
@@ -122,30 +121,22 @@ def carry(function: Callable[P, T]) -> Callable[P, T]:
     return functools.partial(_run_in, _CarriedScope(scope_var.get()), function)
 
 
-def carry_through_executors(loop: asyncio.AbstractEventLoop) -> None:
-    """Make `loop.run_in_executor` apply `carry` for the standard thread and process pools. Idempotent.
+def carry_into_executor(run_in_executor: Callable[..., T], executor: Any, func: Callable[..., Any], *args: Any) -> T:
+    """Call a loop's `run_in_executor`, and apply `carry` for the standard thread and process pools.
 
     Replacing the default executor would not cover the pools that a program passes explicitly.
     """
-    submit = loop.run_in_executor
-    # The loop's method is already the wrapper below.
-    if getattr(submit, "__module__", "") == __name__:
-        return
-
-    def run_in_executor(executor: Any, func: Callable[..., T], *args: Any) -> "asyncio.Future[T]":
-        if scope_var.get() is not None and _is_local(executor):
-            return submit(executor, _run_for_future, carry(func), *args)
-        return submit(executor, func, *args)
-
-    with contextlib.suppress(AttributeError):  # a loop written in C may not allow new attributes
-        loop.run_in_executor = run_in_executor  # type: ignore[method-assign,assignment]
+    if scope_var.get() is not None and _is_local(executor):
+        return run_in_executor(executor, _run_for_future, carry(func), *args)
+    return run_in_executor(executor, func, *args)
 
 
 def _is_local(executor: object) -> bool:
     """Return whether an executor is known to run on this machine. A deadline's clock is meaningless elsewhere."""
     if executor is None or isinstance(executor, concurrent.futures.ThreadPoolExecutor):
         return True
-    return "concurrent.futures.process" in sys.modules and isinstance(executor, concurrent.futures.ProcessPoolExecutor)
+    pools = imported("concurrent.futures.process")
+    return pools is not None and isinstance(executor, pools.ProcessPoolExecutor)
 
 
 class _CarriedScope:

@@ -9,7 +9,6 @@ import contextlib
 import functools
 import math
 import os
-import sys
 import threading
 import time
 from collections.abc import AsyncIterable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
@@ -37,6 +36,7 @@ from fdn.settings.policy import Policy
 from fdn.sync.blocking import Blocking, Run, add_blocking_forms, at_once, blocking_form, blocking_proxy, call_blocking
 from fdn.sync.node_streams import NodeStream, NodeSubscription, iterate_on_thread
 from fdn.values.durations import Duration
+from fdn.values.imported_modules import imported
 from fdn.verbs.config import SectionHandles
 from fdn.verbs.options import T
 from fdn.verbs.worker_pools import MapProgress
@@ -96,7 +96,7 @@ class Node(BlockingNodeVerbs):
     """
 
     def __init__(self, *apps: App, **settings: "Unpack[NodeOptions]") -> None:
-        if (freezegun := sys.modules.get("freezegun.api")) is not None and freezegun.freeze_factories:
+        if (freezegun := imported("freezegun.api")) is not None and freezegun.freeze_factories:
             # With a frozen clock no timer would fire. The program keeps its frozen date, and the end of the freeze
             # restores this same clock.
             time.monotonic = freezegun.real_monotonic

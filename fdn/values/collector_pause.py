@@ -1,4 +1,4 @@
-"""Pauses the garbage collector while fdn imports its modules.
+"""Pauses the garbage collector while a process that fdn owns imports its modules. The library never does.
 
 An import creates many objects and almost no garbage. The collector would scan each of those objects three times,
 once in each generation, which costs about a tenth of a node's start.

@@ -4,33 +4,38 @@ PyYAML chooses a representer by the exact class, so each subclass needs its own.
 registers the representers when the program imports it.
 """
 
-import sys
 from collections.abc import Mapping
 from typing import Any
 
-__all__ = ("dump_as_plain",)
+from fdn.values.imported_modules import imported
+from fdn.values.process_hooks import ProcessHooks
+
+__all__ = ("PlainYaml",)
 
 
-def dump_as_plain(plain_types: Mapping[type, type]) -> None:
-    """Register each class with its plain type, now or when the program imports `yaml`."""
-    if hasattr(sys.modules.get("yaml.representer"), "Representer"):
-        _register(sys.modules["yaml.representer"].SafeRepresenter, plain_types)
-    else:
-        sys.meta_path.insert(0, _ImportWatch(plain_types))
-
-
-class _ImportWatch:
-    """An import hook that finds no module, and only notices the import of PyYAML.
-
-    It waits for `yaml.cyaml`, which `yaml/__init__.py` imports after its representers.
-    """
+class PlainYaml:
+    """Registers each class with its plain type. As an import finder, it only notices the import of PyYAML."""
 
     def __init__(self, plain_types: Mapping[type, type]) -> None:
         self._plain_types = plain_types
+        self._is_wanted = False
+        self._hooks = ProcessHooks()
+
+    def register(self) -> None:
+        """Register the classes now, or when the program imports `yaml`. Call it for each new instance."""
+        if not self._is_wanted:
+            self._hooks.add_finder(self)
+            self._register_if_imported()
+            self._is_wanted = True
 
     def find_spec(self, name: str, *_: object) -> None:
-        if name == "yaml.cyaml" and (module := sys.modules.get("yaml.representer")) is not None:
+        if name == "yaml.cyaml":  # `yaml/__init__.py` imports it after its representers
+            self._register_if_imported()
+
+    def _register_if_imported(self) -> None:
+        if (module := imported("yaml.representer")) is not None:
             _register(module.SafeRepresenter, self._plain_types)
+            self._hooks.release()
 
 
 def _register(representer: Any, plain_types: Mapping[type, type]) -> None:

@@ -20,6 +20,8 @@ from fdn.errors import Cancelled
 from fdn.runtime.diagnostics.loaded_code import LOADED, ModuleSource
 from fdn.runtime.loops.fork import ForkGuard
 from fdn.scopes.background import settle
+from fdn.values.pinned_release import RELEASE
+from fdn.values.process_hooks import ProcessHooks
 from fdn.workers.loop_state import loop_pool_state
 from fdn.workers.pickling import dumps, loads
 from fdn.workers.pipe import WorkerPipe
@@ -72,7 +74,8 @@ class ForkServer:
         # the changed packages that have had their warning
         self._changed_libraries: set[str] = set()
         # from here on, `LOADED` records the source of each application module that this process imports
-        LOADED.watch()
+        self._hooks = ProcessHooks()
+        LOADED.watch(self._hooks)
         self._guard = ForkGuard("this pool")
         self._guard.on_fork = self._disown
 
@@ -89,6 +92,7 @@ class ForkServer:
         self._users -= 1
         if not self._users:
             _servers.pop(self._loop, None)
+            self._hooks.release()
             self._stop()
 
     def code(self) -> dict[str, ModuleSource]:
@@ -166,14 +170,16 @@ class ForkServer:
             self._loop.call_soon(self._stop)
 
     def _start(self) -> tuple["subprocess.Popen[bytes]", WorkerPipe]:
+        pin_release, inherited = RELEASE.for_child()
+        program = pin_release + _PROGRAM
         ours, theirs = socket.socketpair()
         with theirs, contextlib.ExitStack() as on_failure:
             on_failure.enter_context(ours)
             process = subprocess.Popen(
-                [sys.executable, "-c", _PROGRAM, str(theirs.fileno()), str(os.getpid()), "", *LOADED.search_path()],
+                [sys.executable, "-c", program, str(theirs.fileno()), str(os.getpid()), "", *LOADED.search_path()],
                 # `--reload` provides stdin for a debugger
                 stdin=None if "_FDN_INPUT" in os.environ else subprocess.DEVNULL,
-                pass_fds=[theirs.fileno()],
+                pass_fds=[theirs.fileno(), *inherited],
                 env=_ONE_THREAD | dict(os.environ),
                 start_new_session=True,  # Ctrl-C reaches only the node, which lets running work finish
             )

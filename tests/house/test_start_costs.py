@@ -54,26 +54,6 @@ async def main():
 asyncio.run(main())
 """
 
-LASTING_PROGRAM = """
-import asyncio, sys
-import fdn
-from fdn.runtime.parts import part_host
-
-async def main():
-    part_host._PRELOAD_AFTER_S = 0.0
-    async with fdn.Node(bind="tcp://127.0.0.1:0") as node:
-        await node._host.run(preloaded(node))
-        before = set(sys.modules)
-        node._clients.get(), node._acked.get(), node._resilient.get()
-        print(*sys.modules.keys() - before)
-
-async def preloaded(node):
-    await asyncio.sleep(0.001)  # after the timer of the preload
-    await asyncio.gather(*node._parts._preloads)
-
-asyncio.run(main())
-"""
-
 PROGRAM = """
 import asyncio, dataclasses, gc, importlib, json, sys
 import fdn
@@ -82,6 +62,10 @@ if "forked" in sys.argv:
     from fdn.hosting.processes import prefork
     for name in prefork.MODULES:
         importlib.import_module(name)
+
+if "settled" in sys.argv:
+    import fdn.node, fdn.own_process
+    fdn.own_process.settle_process()
 
 def scanned():
     return sum(generation["collections"] for generation in gc.get_stats())
@@ -137,8 +121,9 @@ def test_a_start_compiles_few_dataclasses(costs):
     assert len(costs["standard"]) <= STANDARD_DATACLASSES_MAX
 
 
-def test_a_start_pauses_the_collector_and_restores_its_threshold(costs):
-    assert costs["collections"] <= 10  # over 100 without the pause
+def test_a_settled_process_starts_with_few_collections_and_keeps_its_threshold():
+    costs = costs_of("settled")
+    assert costs["collections"] <= 10  # over 100 in a process that is not settled
     assert costs["threshold"] == 800
 
 
@@ -161,10 +146,6 @@ def test_the_first_lock_of_a_member_without_a_log_imports_only_the_requester(tmp
     assert "fdn.coordination.requests.requester" in imported
     assert not set(imported) & set(ONLY_ON_LOG_REPLICAS)
     assert len(imported) <= LOCK_MODULES_MAX
-
-
-def test_a_lasting_node_imports_its_lazy_components_before_an_upgrade_can_replace_them():
-    assert subprocess.check_output([sys.executable, "-c", LASTING_PROGRAM], timeout=120).split() == []
 
 
 def test_a_forked_node_inherits_all_modules_of_its_start():

@@ -14,12 +14,14 @@ import socket
 import sys
 from typing import Final
 
+from fdn.hosting.process_tuning import START_MODULES
 from fdn.values.collector_pause import collector_paused
 
 __all__ = ("MODULES",)
 
 # With their imports, these are all modules that a plain member loads at its start, or for its `Lazy` components.
 MODULES: Final = (
+    *START_MODULES,
     "fdn.assembly.builder",
     "fdn.assembly.client_gateways",
     "fdn.cli.log_setup",
@@ -28,20 +30,11 @@ MODULES: Final = (
     "fdn.cli.run",
     "fdn.consensus.storage.files",
     "fdn.events.delivery.acked_delivery",
-    "fdn.events.receiver_counts",
     "fdn.hosting.app_loader",
     "fdn.hosting.node_main",
     "fdn.node",
-    "fdn.registry.announcer",
-    "fdn.registry.balancing.load_balancer",
-    "fdn.registry.registry_handlers",
     "fdn.registry.resilience.resilient_caller",
-    "fdn.registry.system.diagnostics",
-    "fdn.registry.system.introspection",
     "fdn.services.blackbox.part",
-    "fdn.transports.zmq.transport",
-    "fdn.warnings.problems",
-    "fdn.workers.loop_state",
 )
 _DESCRIPTORS_MAX: Final = 8
 

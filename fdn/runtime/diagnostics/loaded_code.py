@@ -3,7 +3,7 @@
 A later deployment may replace the files on disk, so they need not show the code that runs. So each file is read as
 early as possible, and is then kept until its module is reloaded:
 
-- After `watch`, an import hook reads each module of the application at its import.
+- While a node or a pool runs, an import hook reads each module of the application at its import.
 - At a node's start, `remember` reads the application's modules that were imported earlier.
 - Any other module, such as a library's, is read at its first use. It is inexact if its file has changed since the first
   node's start.
@@ -15,12 +15,13 @@ import os
 import sys
 import time
 import zlib
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
 
 import fdn
+from fdn.values.process_hooks import ProcessHooks
 
 __all__ = ("LOADED", "LoadedCode", "ModuleSource", "is_library_name", "is_own_file", "module_name", "read_source")
 
@@ -97,12 +98,19 @@ class LoadedCode:
         # (packages, size of `sys.modules`) to (each module's name and spec, checksum).
         self._checksums: dict[tuple[frozenset[str], int], tuple[list[tuple[str, object]], int]] = {}
 
-    def watch(self) -> None:
-        """From now on, read each module of the application at its import."""
+    def watch(self, hooks: ProcessHooks) -> None:
+        """Read each module of the application at its import, until `hooks` is released."""
+        hooks.add_finder(self, lifespan=self._watching)
+
+    @contextlib.contextmanager
+    def _watching(self) -> Iterator[None]:
         if not self.watched_since:
             self.watched_since = time.time()
             self._real_paths = {it: os.path.realpath(it) for it in map(str, sys.path) if os.path.isabs(it)}
-            sys.meta_path.insert(0, self)
+        yield
+        if self._at_import:
+            self.importable()  # ties each source to its module, which the program may reload unwatched
+            self._at_import.clear()
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> None:
         """As a finder in `sys.meta_path`, read the file that Python is about to import. Python's finders load it."""
@@ -138,7 +146,6 @@ class LoadedCode:
         """Read the application's modules at a node's start, and return their checksum."""
         self._started_at = min(self._started_at, time.time())
         self._packages.update(it for it in packages if not is_library_name(it))
-        self.watch()
         key = frozenset(packages), len(sys.modules)
         specs, checksum = self._checksums.get(key, (None, 0))
         if specs is None or any(getattr(sys.modules.get(name), "__spec__", None) is not it for name, it in specs):

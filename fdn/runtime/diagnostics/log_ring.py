@@ -9,11 +9,13 @@ import contextlib
 import itertools
 import logging
 import os
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
 
 from fdn.scopes.context import callees_var, scope_var
+from fdn.values.process_hooks import ProcessHooks
 
 __all__ = ("LOG_RING", "LogLine", "LogRing", "clipped")
 
@@ -53,23 +55,19 @@ class LogRing:
         self.lines: collections.deque[LogLine] = collections.deque(maxlen=0)
         self._numbers = itertools.count(1)
 
-    def start(self, lines_max: int) -> None:
-        """Start to record the last `lines_max` lines. With several nodes in one process, the largest value applies."""
-        held = self.lines.maxlen or 0
-        if lines_max <= held:
-            return
-        self.lines = collections.deque(self.lines, lines_max)
-        if held:
-            return
-        os.register_at_fork(after_in_child=self._forget)
-        call_handlers = logging.Logger.callHandlers
+    def start(self, lines_max: int, hooks: ProcessHooks | None = None) -> None:
+        """Record the last `lines_max` lines until `hooks` is released, or for good. The largest value applies."""
+        if lines_max > (self.lines.maxlen or 0):
+            self.lines = collections.deque(self.lines, lines_max)
+        if lines_max:
+            (hooks or ProcessHooks()).wrap_method(logging.Logger, "callHandlers", self._call_and_record)
 
-        def call_and_record(logger: logging.Logger, record: logging.LogRecord) -> None:
-            call_handlers(logger, record)
-            with contextlib.suppress(Exception):  # the handlers report a record that cannot be formatted
-                self._record(record)
-
-        logging.Logger.callHandlers = call_and_record  # type: ignore[method-assign, assignment]
+    def _call_and_record(
+        self, call_handlers: Callable[..., None], logger: logging.Logger, record: logging.LogRecord
+    ) -> None:
+        call_handlers(logger, record)
+        with contextlib.suppress(Exception):  # the handlers report a record that cannot be formatted
+            self._record(record)
 
     def _forget(self) -> None:
         """Drop the parent's lines, which a forked child would report as its own."""
@@ -86,3 +84,4 @@ class LogRing:
 
 
 LOG_RING: Final = LogRing()
+os.register_at_fork(after_in_child=LOG_RING._forget)

@@ -18,12 +18,13 @@ import contextvars
 import logging
 import os
 import sys
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any, Final, Protocol
 
 from fdn.scopes.background import start_task
 from fdn.scopes.child_exit import run_at_child_exit
 from fdn.transports.task_start import before_cancel_all, is_guarded
+from fdn.values.process_hooks import ProcessHooks
 
 __all__ = ("AT_ONCE_S", "stop_with_loop", "unregister")
 
@@ -53,18 +54,14 @@ class LoopEnd:
         self.nodes: list[ExitingNode] = []
         self._loop = loop
         self._pid = os.getpid()
-        self._close = loop.close
         before_cancel_all[loop] = self._before_cancel_all
-        with contextlib.suppress(AttributeError):  # a loop that is written in C
-            loop.close = self._stop_and_close  # type: ignore[method-assign]
+        self._hooks = ProcessHooks()
+        self._hooks.wrap_method(loop, "close", self._stop_and_close)
 
     def unhook(self) -> None:
         """Restore the loop."""
         del before_cancel_all[self._loop]
-        if self._loop.close == self._stop_and_close:
-            del self._loop.close
-            if self._loop.close != self._close:  # another library has wrapped it earlier
-                self._loop.close = self._close  # type: ignore[method-assign]
+        self._hooks.release()
 
     def at_exit(self, *, is_interrupted: bool) -> None:
         """Stop the nodes from the main thread, at the interpreter's exit."""
@@ -92,11 +89,11 @@ class LoopEnd:
         if cancelled := self._stop_before_end():
             self._loop.run_until_complete(asyncio.wait(cancelled))
 
-    def _stop_and_close(self) -> None:
+    def _stop_and_close(self, close: Callable[[], None]) -> None:
         try:
             self._stop_before_end()
         finally:
-            self._close()
+            close()
 
     def _stop_before_end(self) -> Collection[asyncio.Task[Any]]:
         if not self._can_run():

@@ -20,7 +20,6 @@ import contextvars
 import errno
 import functools
 import logging
-import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -34,10 +33,11 @@ from fdn.runtime.loops.loop_call import run_there
 from fdn.runtime.membership.view import NodeState, View
 from fdn.runtime.parts.hand_over import PendingMove
 from fdn.runtime.parts.part import Part
-from fdn.scopes.background import TaskSet, start_task, stop_task
+from fdn.scopes.background import start_task, stop_task
 from fdn.settings.path_checks import PathCheck, path_checks
 from fdn.topologies.errors import RemoteProtocolError
 from fdn.transports.offload import offload
+from fdn.values.imported_modules import imported
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
@@ -52,7 +52,6 @@ _log = logging.getLogger("fdn.runtime.part_host")
 _EARLY_MAX: Final = 256
 # Between two attempts to import a part while the process lacks file descriptors.
 _DESCRIPTORS_S: Final = 0.5
-_PRELOAD_AFTER_S: Final = 600.0  # a script has ended by then, and a large cluster has formed
 _T = TypeVar("_T")
 
 
@@ -79,7 +78,6 @@ class PartHost:
         self._early: dict[str, list[tuple[str, str, bytes]]] = {}
         self._closed: set[str] = set()
         self._importing = asyncio.Lock()
-        self._preloads = TaskSet("fdn-preload")
         self._paths: PathWatch | None = None
         # the parts whose `on_ready` was called; None until the node is ready. Belongs to the user's loop.
         self._notified_ready: set[str] | None = None
@@ -374,18 +372,9 @@ class PartHost:
         An inline control plane imports nothing here, so that a simulation does not depend on earlier imports.
         """
         for reference in references:
-            if self._has_own_thread() and reference.partition(":")[0] not in sys.modules:
+            if self._has_own_thread() and not imported(reference.partition(":")[0]):
                 async with self._importing:
                     await _imported(reference)
-
-    def preload_later(self, references: Iterable[str]) -> None:
-        """Run `preload` long after the start, for code that the node may need at any time.
-
-        An upgrade replaces fdn's files under the running nodes, and then moves clients and votes to those nodes. A
-        first use at that moment would mix the modules of two versions.
-        """
-        if self._has_own_thread():  # the end of that thread drops the timer, and cancels the task
-            self._kernel.host.loop.call_later(_PRELOAD_AFTER_S, lambda: self._preloads.spawn(self.preload(references)))
 
     def _has_own_thread(self) -> bool:
         return self._kernel.host.loop is not self._kernel.loop

@@ -11,6 +11,7 @@ from typing import Any, Final
 from fdn.parts import PARTS, resolve
 from fdn.services.dashboard.details import coordination_feeds, debug_feeds, member_feeds
 from fdn.services.dashboard.details.queries import Parameters, SystemRequester
+from fdn.values.pinned_release import RELEASE
 
 __all__ = ("ACTIONS", "FEEDS", "browser_files")
 
@@ -41,11 +42,13 @@ ACTIONS: Final[dict[str, Callable[[SystemRequester, Mapping[str, Any]], Awaitabl
 
 def browser_files() -> dict[str, bytes]:
     """Return the files of the dashboard and of the parts' pages, by name. `parts.js` exports the parts' modules."""
-    added = [
-        path for page in _PAGES for path in sorted(Path(resolve(f"{page}:__file__")).with_name("static").iterdir())
-    ]
-    files = {path.name: path.read_bytes() for path in (*Path(__file__).parent.glob("static/*"), *added)}
-    modules = [path.name for path in added if path.suffix == ".js"]
+    added = {name: content for page in _PAGES for name, content in _static_files(resolve(f"{page}:__file__"))}
+    files = dict(_static_files(__file__)) | added
+    modules = [name for name in added if name.endswith(".js")]
     imports = "".join(f'import * as m{index} from "./{name}";\n' for index, name in enumerate(modules))
     names = ", ".join(f"m{index}" for index in range(len(modules)))
     return files | {"parts.js": f"{imports}export const partModules = () => [{names}];\n".encode()}
+
+
+def _static_files(module_file: str) -> list[tuple[str, bytes]]:
+    return sorted(RELEASE.files_in(str(Path(module_file).with_name("static"))).items())

@@ -5,6 +5,7 @@ import sys
 import pytest
 
 from fdn.metrics.interpreter_pauses import GC
+from fdn.values.process_hooks import ProcessHooks
 
 # Each job grows until it is long enough on this machine.
 PROGRAM = """import asyncio, gc, random, re
@@ -41,8 +42,9 @@ def test_the_line_that_holds_the_interpreter_lock_is_named(tmp_path):
 
 
 def test_each_collection_is_timed_once():
-    GC.start()
-    GC.start()
+    hooks = ProcessHooks()
+    GC.start(hooks)
+    GC.start(hooks)
     gc.disable()
     try:
         GC.drain()
@@ -52,4 +54,5 @@ def test_each_collection_is_timed_once():
         added = GC.pauses.read().since(before)
     finally:
         gc.enable()
+        hooks.release()
     assert (added.count, len(added.positive)) == (1, 1)

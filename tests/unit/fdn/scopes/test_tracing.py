@@ -134,19 +134,18 @@ def test_an_invalid_header_starts_a_new_trace(header, joins):
 async def test_trace_and_deadline_reach_a_pool_and_do_not_stay_there(kind):
     loop = asyncio.get_running_loop()
     async with Cluster(1):
-        pass
-    with (
-        concurrent.futures.ThreadPoolExecutor(1)
-        if kind == "thread"
-        else concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context(kind))
-    ) as pool:
-        with fdn.trace(PARENT, STATE), fdn.deadline(30), fdn.headers({"tenant": "a"}):
-            assert await loop.run_in_executor(pool, current_scope) == current_scope()
-            assert await loop.run_in_executor(None, current_scope) == current_scope()
-            assert pool.submit(fdn.carry(current_scope)).result(30) == current_scope()
-            with pytest.raises(RuntimeError, match="StopIteration"):
-                await loop.run_in_executor(pool, next, iter(()))
-        assert await loop.run_in_executor(pool, current_scope) is None
+        with (
+            concurrent.futures.ThreadPoolExecutor(1)
+            if kind == "thread"
+            else concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context(kind))
+        ) as pool:
+            with fdn.trace(PARENT, STATE), fdn.deadline(30), fdn.headers({"tenant": "a"}):
+                assert await loop.run_in_executor(pool, current_scope) == current_scope()
+                assert await loop.run_in_executor(None, current_scope) == current_scope()
+                assert pool.submit(fdn.carry(current_scope)).result(30) == current_scope()
+                with pytest.raises(RuntimeError, match="StopIteration"):
+                    await loop.run_in_executor(pool, next, iter(()))
+            assert await loop.run_in_executor(pool, current_scope) is None
 
 
 @pytest.mark.parametrize("state", ["a", "A=1", "a=b=c", "a=", ",".join(f"k{number}=1" for number in range(33))])

@@ -54,15 +54,16 @@ def test_a_threshold_that_is_set_during_the_block_stays():
 def test_an_import_neither_freezes_garbage_nor_releases_frozen_objects():
     program = """
 import gc, weakref, fdn
+from fdn.values.collector_pause import collector_paused
 class Cycle: pass
 cycle = Cycle()
 cycle.me, gone = cycle, weakref.ref(cycle)
 del cycle
-fdn.Error
+with collector_paused(): fdn.Error
 gc.collect()
 assert gone() is None
 gc.freeze()
-fdn.Blob
+with collector_paused(): fdn.Blob
 assert not any(it is Cycle for it in gc.get_objects())
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
