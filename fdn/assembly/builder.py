@@ -536,12 +536,14 @@ class Assembly:
         self._watch_holdups(node_identity)
 
     def _watch_holdups(self, node_identity: NodeIdentity) -> None:
-        """Start reporting the slow handlers that hold up waiting messages."""
+        """Start reporting the slow handlers that hold up waiting messages, and the progress of the others."""
+        from fdn.assembly.receiver_reports import ReceiverReports
         from fdn.handlers.holdup_watch import HoldupWatch
 
         self._holdups = HoldupWatch(node_identity.name, self._loop)
         self._holdups.sources += (self._dispatcher.holdups, self._events.holdups)
-        self._closers.append(self._holdups.close)
+        reports = ReceiverReports(self._data, self._caller, self._dispatcher, self._events, self._holdups, self._loop)
+        self._closers += (self._holdups.close, reports.close)
 
     def _route_clients(self) -> None:
         """Route the sessions and frames of clients to `ClientGateways`. The first of them builds it."""

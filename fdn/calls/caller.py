@@ -48,6 +48,7 @@ from fdn.messages.observers import begin, end, report_fault
 from fdn.messages.payload_samples import PayloadSamples
 from fdn.messages.payloads import DECODE_ERRORS, encode, open_parcel, validation_error
 from fdn.messages.route_directory import Directory, Route
+from fdn.messages.send_deadline import send_deadline
 from fdn.messages.timing_wheel import TICKS_PER_S
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.outlets import LinkOutlet, does_not_fit_frame
@@ -299,14 +300,14 @@ class Caller(PendingCalls):
         meta = None if scope is None else inherited_meta(scope)
         envelope = Envelope(_CAST, route.to, 0, 0, options.add_to(meta), body)
         self._n_casts += 1
-        ends_at = (scope and scope.deadline_at) or self._loop.time() + self._timeout_s
+        ends_at = send_deadline(self._loop.time(), self._timeout_s)
         # one node per key keeps the order
         first = route.next() if options.key is None else node_of_key(options.key, route.nodes)
         node, connection = await self._connector.reach(route, first, (), ends_at, options)
         if connection is None:
             self.loopback.send(envelope, expires_at)
         else:
-            _, sender = await self._connector.lane(node, options, body, ends_at)
+            _, sender = await self._connector.lane(node, options, body, ends_at, cast=route.to)
             sender.send(envelope, expires_at)
         if self._n_casts >= self._yield_at:
             await self._yield_now()
@@ -674,7 +675,7 @@ class Caller(PendingCalls):
         link = self._links.get(node)
         connection = None if link is None else link.connection
         meter, began = self._cast_meters.known.get(route.to) or self._cast_meters[route.to], self._now()
-        wait_until = (scope and scope.deadline_at) or began + self._timeout_s
+        wait_until = send_deadline(began, self._timeout_s)
         self._n_casts += 1
         try:
             if connection is None or (self.limited and self.allowances.limits(node, route.to)):
@@ -683,7 +684,7 @@ class Caller(PendingCalls):
                 self.loopback.send(envelope, expires_at)
             else:
                 if connection.full or connection.bulk_full:
-                    await self._connector.wait_capacity(connection, node, wait_until, body)
+                    await self._connector.wait_capacity(connection, node, wait_until, body, route.to)
                 try:
                     connection.send(envelope, expires_at)
                 except OversizedEnvelope as error:

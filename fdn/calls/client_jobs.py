@@ -15,11 +15,10 @@ replies to the other half. With a single batch, each of the two processes would 
 A *run* is consecutive casts in one envelope. While nothing waits here, a run goes on to a name's only client as a run,
 and its casts get no jobs. Otherwise each cast becomes a job, so the order and the limits have one implementation.
 
-Casts have no reply, so nothing slows them to a client's pace, and a client's queue holds 1,024. A client with the
-feature `event_runs` stops reading while it is behind. For any other client, the node buffers a burst, and sends it in
-paced *rounds*. Pings follow each round, because rounds that pile up in the connection would reach the client's queue
-together. Buffered jobs hold no credit, so a slow client blocks no sender. Casts that the node cannot buffer are sent at
-once.
+Casts have no reply, so the client's window counts them: see `fdn.calls.client_window`. Behind a closed window they fill
+the mailbox and hold their credit, which makes their senders wait. A client with the feature `event_runs` stops reading
+while it is behind. For any other client, the node buffers a burst, and sends it in paced *rounds*. Pings follow each
+round, because rounds that pile up in the connection would reach the client's queue together.
 
 A large job stays in the mailbox until it is the next to be sent. It holds its credit there, so its sender waits for a
 client whose window is closed. A cast with `latest=` also stays in the mailbox, where a newer cast can replace it.
@@ -128,14 +127,12 @@ class ClientJobs(WorkerTasks):
         dispatcher: Dispatcher,
         streams: StreamCaller,
         loop: asyncio.AbstractEventLoop,
-        large_casts_max: int,
     ) -> None:
         service = clients.service
         super().__init__(
             dispatcher.begin_job, dispatcher.end_job, service.concurrency, service.mailbox_max, loop, service.name
         )
         self._clients = clients
-        self._large_casts_max = large_casts_max
         self._dispatcher = dispatcher
         self._streams = streams
         self._switch = streams.switch
@@ -209,7 +206,7 @@ class ClientJobs(WorkerTasks):
                 run = Envelope(_RUN, self._name, 0, 0, meta, encode(part))
                 if not send_to_client(session.listener, session.source, session.hello.features, run):
                     break
-                provider.window.on_sent(sum(map(len, part)), len(part))
+                provider.window.on_sent(sum(map(len, part)), len(part), is_counted=True)
                 sent += len(part)
         clients.service.counts.casts += sent
         self._dispatcher.recorder.tables["cast.in"][self._name].untimed += sent
@@ -320,11 +317,6 @@ class ClientJobs(WorkerTasks):
             else:
                 return
 
-    def _may_exceed_limit(self, job: Any) -> bool:
-        """Let a large cast exceed the mailbox limit, because its sender's credit bounds such casts."""
-        is_large_cast = not job.is_call and len(job.envelope.body) > SMALL_JOB_BYTES_MAX
-        return is_large_cast and not self._closing and len(self._jobs) < self._large_casts_max
-
     def _refill(self) -> None:
         self._is_refill_scheduled = False
         self._wake_one()
@@ -366,7 +358,7 @@ class ClientJobs(WorkerTasks):
                 return False
         except BadRequest:
             return False  # the task reports that the body is too large
-        provider.window.on_sent(len(envelope.body))
+        provider.window.on_sent(len(envelope.body), is_counted=not is_call)
         if is_call:
             forwarded.callee = session
             self._switch.calls[forwarded.call_id] = forwarded

@@ -104,7 +104,6 @@ class ClientServices:
         self._session_max = settings.events.client_subscriptions_max
         self._owner_max = max(1, self._max // 2)  # so that one client with many connections leaves capacity for others
         self._in_flight_max = settings.calls.client_service_calls_max
-        self._mailbox_max = settings.calls.mailbox_max
         self._window_bytes = settings.data.client_window_bytes
         self._windows: dict[tuple[Session, int], ClientWindow] = {}
         # By name.
@@ -304,7 +303,8 @@ class ClientServices:
             mailbox_max=self._in_flight_max,
             relay=served.relay,
         )
-        jobs = ClientJobs(served, self._dispatcher, self._streams, self._loop, self._mailbox_max)
+        service.clients_make_progress = served.make_progress
+        jobs = ClientJobs(served, self._dispatcher, self._streams, self._loop)
         self._dispatcher.add(service, jobs)
         self._served[name] = served
         return served

@@ -5,6 +5,9 @@ its handler has taken the messages before it, so a returned mark is a cumulative
 sizes, and a small message costs next to nothing. A client always reads its connection, so a closed window delays no
 other subscription or service.
 
+A client's queue drops messages beyond a number. So the window also counts casts, and events from an at-least-once event
+until the return of its mark, and stays below that number.
+
 The window closes only when a mark is due. So a closed window always has a mark on its way, whose return can reopen it.
 
 The node also queries the client for a *holdup*: a running handler that blocks queued messages. `holdup` never waits, so
@@ -15,6 +18,8 @@ each call judges the reply to the previous query:
 """
 
 import asyncio
+import collections
+import math
 from collections.abc import Callable
 from typing import Final
 
@@ -22,15 +27,24 @@ import msgspec
 
 from fdn.messages.holdups import HOLDUP, LASTING_S, MARK, MARKS, Holdup
 from fdn.messages.payloads import encode
+from fdn.runtime.data.flow_credit import PROGRESS
+from fdn.runtime.data.outlets import ClientOutlet, Outlet
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import cancel
 from fdn.scopes.context import DEADLINE_S_MAX
+from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("ClientWindow",)
 
 _STEP_BYTES_MAX: Final = 1024 * 1024
 _ENVELOPE_BYTES: Final = 64  # counted in addition to each body, so that the window bounds tiny messages too
+# The counted messages of a window. One step and one run more still fit into the client's queue.
+_EVENTS_MAX: Final = 2048
+_CASTS_MAX: Final = 768
+_CASTS_WITH_PROGRESS_MAX: Final = 16_384  # for a client with the feature `progress`
+_MARKS_PER_WINDOW: Final = 16
+_PROGRESS_S: Final = LASTING_S + 10  # without a sign of progress for this long, `handler_stuck` names a silent client
 _RETRY_S: Final = 0.05  # for a mark that has found the connection full
 _LINE_CHARACTERS_MAX: Final = 1000
 # Queries after a client's last message. One can miss a message that a thread is moving between two queues.
@@ -67,6 +81,14 @@ class ClientWindow:
         self._step = min(_STEP_BYTES_MAX, bytes_max // 4)
         # Totals of bytes: sent to the client, named in the last mark, and acknowledged by a returned mark.
         self._sent = self._marked = self._taken = 0
+        casts_max = _CASTS_WITH_PROGRESS_MAX if PROGRESS in session.hello.features else _CASTS_MAX
+        self._counted_max = _EVENTS_MAX if session.channel is Channel.EVENTS else casts_max
+        # Totals of counted messages: sent to the client, acknowledged, and at which the next mark is due.
+        self._counted = self._counted_taken = 0
+        self._mark_at_count = self._counted_max // _MARKS_PER_WINDOW
+        self._counts_until = 0  # `_sent` after the last message that the client must not drop
+        self._marks: collections.deque[tuple[int, int]] = collections.deque()  # `_sent` and `_counted` of open marks
+        self._progress_at = loop.time()
         self._retry: asyncio.TimerHandle | None = None
         self._messages = 0  # messages sent since the last holdup query that has got a reply
         self._messages_at_query: int | None = None  # `_messages` at the first unanswered query
@@ -79,12 +101,27 @@ class ClientWindow:
         """The bytes sent so far, or None while further messages wait for the window."""
         return None if self.is_closed else self._sent
 
-    def on_sent(self, size: int, messages: int = 1) -> None:
-        """Count messages that have left for the client."""
+    @property
+    def makes_progress(self) -> bool:
+        """Whether the client has recently taken messages, or has reported a run that is not stuck."""
+        return self.has_marks and self._loop.time() < self._progress_at + _PROGRESS_S
+
+    async def wait_capacity(self, outlet: Outlet) -> None:
+        """Wait for space on the connection, which may stay full for as long as a client with a window is connected."""
+        if self.has_marks and isinstance(outlet, ClientOutlet):
+            outlet.restart_read_timeout()
+        await outlet.wait_capacity()
+
+    def on_sent(self, size: int, messages: int = 1, is_counted: bool = False) -> None:
+        """Count messages that have left for the client. `is_counted` says that the client must not drop them."""
         self._messages += messages
         self._sent += size + messages * _ENVELOPE_BYTES
-        if self._sent - self._marked >= self._step and self.has_marks:
-            self.is_closed = self._sent - self._taken >= self._bytes_max
+        if is_counted:
+            self._counts_until = self._sent
+        if self._counts_until > self._taken:
+            self._counted += messages
+        if (self._sent - self._marked >= self._step or self._counted >= self._mark_at_count) and self.has_marks:
+            self.is_closed = self._is_full()
             if self._retry is None:
                 self._mark()
 
@@ -106,6 +143,8 @@ class ClientWindow:
         """
         waiting, held_s, line = self._last_report
         self._queries_left = _LATE_QUERIES + 1 if self._messages else max(0, self._queries_left - 1)
+        if not waiting_here and not self.is_stuck:  # nothing waits for the client, so its time has not begun
+            self._progress_at = self._loop.time()
         if not self.has_marks or not (self._queries_left or waiting or waiting_here):
             return None
         is_silent = self._messages_at_query is not None
@@ -122,10 +161,15 @@ class ClientWindow:
         cancel(self._retry)
         self.has_marks = False
 
+    def _is_full(self) -> bool:
+        return self._sent - self._taken >= self._bytes_max or self._counted - self._counted_taken >= self._counted_max
+
     def _mark(self) -> None:
         self._retry = None
         if self._send(MARK, self._sent):
             self._marked = self._sent
+            self._mark_at_count = self._counted + self._counted_max // _MARKS_PER_WINDOW
+            self._marks.append((self._sent, self._counted))
         else:
             self._retry = self._loop.call_later(_RETRY_S, self._mark)
 
@@ -135,13 +179,18 @@ class ClientWindow:
     def _on_mark(self, total: int) -> None:
         if self._taken < total <= self._marked:
             self._taken = total
-            self.is_closed = self._sent - total >= self._bytes_max
+            while self._marks and self._marks[0][0] <= total:
+                self._counted_taken = self._marks.popleft()[1]
+            self.is_closed = self._is_full()
+            self._progress_at = self._loop.time()
             self.on_taken()
 
     def _on_report(self, waiting: int, held_s: float, line: str) -> None:
         self._messages -= self._messages_at_query or 0
         self._messages_at_query = None
         self._last_report = waiting, held_s if 0 <= held_s < DEADLINE_S_MAX else 0.0, line[:_LINE_CHARACTERS_MAX]
+        if waiting:
+            self._progress_at = self._loop.time() if self._last_report[1] < LASTING_S else -math.inf
         if self.is_stuck != (self._last_report[1] >= LASTING_S):
             self.is_stuck = not self.is_stuck
             self.on_stuck()

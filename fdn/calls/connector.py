@@ -12,6 +12,7 @@ from typing import Any, Final
 from fdn.errors import DeadlineExceeded, Overloaded, Unreachable
 from fdn.messages.node_allowances import NodeAllowances
 from fdn.messages.route_directory import Route
+from fdn.messages.send_deadline import timeout_at
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.lanes import Lanes
 from fdn.runtime.data.outlets import Outlet
@@ -120,11 +121,14 @@ class Connector:
         for _ in route.nodes:
             # This is empty unless some service is full.
             if self.allowances.by_node:
+                others: Sequence[str] = ()
                 if options is None or options.key is None:
                     node = self.allowances.choose(route, node, avoided)
+                    others = [it for it in route.nodes if it != node and it not in avoided]
                 refuses = self._refuses if options is None else options.refuse
                 if node != self._node or not self.may_overfill(route.to):
-                    await self.allowances.spend(node, route.to, deadline_at, refuses=refuses)
+                    node = await self.allowances.spend(node, route.to, deadline_at, refuses=refuses, others=others)
+                    deadline_at = self.allowances.extend(deadline_at, node, route.to)
             if node == self._node:
                 return node, None
             try:
@@ -145,12 +149,13 @@ class Connector:
         raise failure
 
     async def lane(
-        self, node: str, options: SendOptions, body: Any, deadline_at: float, called: str = ""
+        self, node: str, options: SendOptions, body: Any, deadline_at: float, called: str = "", cast: str = ""
     ) -> tuple[Link, LaneSender]:
         """Return an open lane with capacity for one message. Send the message before the next `await`.
 
         Args:
             called: The target, if the message is a call.
+            cast: The target, if the message is a cast. Its receiver's progress extends a default timeout.
 
         Raises:
             DeadlineExceeded: The lane had no capacity in time.
@@ -158,15 +163,17 @@ class Connector:
         """
         lanes = self._data_links.lanes(node, Channel.DATA)
         try:
-            async with asyncio.timeout_at(deadline_at):
+            async with timeout_at(lambda: self.allowances.extend(deadline_at, node, cast)):
                 with self._senders.waiting(Channel.DATA, (node,), ANY_TARGET):
                     link, connection = await lanes.reach(options, 0 if body is None else len(body), called)
         except TimeoutError:
             raise self._no_credit(node) from None
         return link, LaneSender(lanes, connection, options)
 
-    async def wait_capacity(self, connection: Connection, node: str, deadline_at: float, body: Any = None) -> None:
-        """Wait until the connection has capacity for a message with this body.
+    async def wait_capacity(
+        self, connection: Connection, node: str, deadline_at: float, body: Any = None, cast: str = ""
+    ) -> None:
+        """Wait until the connection has capacity for a message with this body. `lane` describes `cast`.
 
         Raises:
             DeadlineExceeded: The connection had no capacity in time.
@@ -179,7 +186,7 @@ class Connector:
         if self._refuses:
             raise Overloaded(f"the queue to node {node} is full (data.when_full)", hint=_BACKPRESSURE_HINT, node=node)
         try:
-            async with asyncio.timeout_at(deadline_at):
+            async with timeout_at(lambda: self.allowances.extend(deadline_at, node, cast)):
                 with self._senders.waiting(Channel.DATA, (node,), ANY_TARGET):
                     await connection.wait_capacity(size)
         except TimeoutError:

@@ -24,6 +24,7 @@ from fdn.errors import Error
 from fdn.handlers.worker_tasks import yield_to_loop
 from fdn.messages.conflation import series_of
 from fdn.messages.message_metrics import Recorder
+from fdn.messages.wait_graph import client_var
 from fdn.runtime.data.data_plane import OVERTAKEN, NoTicket, Ticket
 from fdn.runtime.data.unsent import Unsent
 from fdn.runtime.links.sessions import Session
@@ -325,7 +326,9 @@ class FlowQueues:
 
     def _start(self, session: Session, backlog: _SessionBacklog, message: WaitingMessage) -> None:
         work = self._send_from(session, backlog, message)
-        task = start_task(work, self._loop, name="fdn-flow", context=self._context.copy())
+        context = self._context.copy()
+        context.run(client_var.set, session.peer)
+        task = start_task(work, self._loop, name="fdn-flow", context=context)
         backlog.tasks.add(task)
         task.add_done_callback(backlog.tasks.discard)
 

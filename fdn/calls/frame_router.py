@@ -12,6 +12,8 @@ from fdn.calls.stream_calls import StreamCaller
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.stream_flow_control import REQUEST_STREAM
 from fdn.runtime.data.data_plane import DataPlane, Handler, Origin, Ticket
+from fdn.runtime.data.flow_accounts import FlowSender
+from fdn.runtime.data.flow_credit import CAPACITY
 from fdn.runtime.links.sessions import Session
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind
@@ -42,8 +44,14 @@ class FrameRouter:
         data.handlers[Kind.ITEM] = self._on_item
         data.handlers[Kind.END] = self._on_item
         loopback = self._caller.loopback
-        set_allowances = functools.partial(self._caller.allowances.put, loopback.peer)
-        loopback.on_waiting = functools.partial(data.flows.add_local, notify=set_allowances)
+        itself = FlowSender(
+            channel=Channel.DATA,
+            is_client=False,
+            capacity=CAPACITY,
+            notify=functools.partial(self._caller.allowances.put, loopback.peer),
+            report=functools.partial(self._caller.allowances.put_reports, loopback.peer),
+        )
+        loopback.on_waiting = functools.partial(data.flows.add_local, sender=itself)
         self._dispatcher.hold_local = loopback.hold
         # A handler that waited for space in its own mailbox would deadlock.
         self._caller.set_may_overfill(lambda target: self._dispatcher.is_handling(target) and data.flows.has_capacity)

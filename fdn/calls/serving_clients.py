@@ -121,6 +121,10 @@ class ServingClients:
         """Whether all clients drain, so that callers must choose other nodes."""
         return all(it.is_draining for it in self.providers)
 
+    def make_progress(self) -> bool:
+        """Return whether any client makes progress."""
+        return any(it.window.makes_progress for it in self.providers)
+
     def acquire(self) -> ServingClient | None:
         """Choose the least loaded client, and count a job for it until `release`. Return None if none has capacity."""
         providers = self.providers
@@ -268,8 +272,8 @@ class ServingClients:
         try:
             while not outlet.try_send(cast):
                 provider.is_full = True
-                await outlet.wait_capacity()
-            provider.window.on_sent(len(job.envelope.body))
+                await provider.window.wait_capacity(outlet)
+            provider.window.on_sent(len(job.envelope.body), is_counted=True)
         except Unreachable as untaken:
             raise _Untaken from untaken
         finally:

@@ -1,11 +1,10 @@
 """Client subscriptions: the node subscribes on behalf of each client, and forwards the events to it.
 
 Flow control has two stages. Each subscription has a window of bytes at the client (`ClientWindow`), and further events
-wait in a queue on the node. That queue drops its oldest events, because a slow client must not block publishers. The
-next forwarded event carries the number of dropped events.
+wait in a queue on the node (`ClientEventQueue`). The next forwarded event carries the number of dropped events.
 
-A burst of large events fills both stages before any client could handle it. Publishers therefore wait for a limited
-grace period, as long as the client makes progress.
+A burst of large events fills both stages before any client could handle it. At-most-once publishers therefore wait for
+a limited grace period.
 
 `_forward` sends in three ways:
 
@@ -19,6 +18,7 @@ Each way must report its bytes and events to `window.on_sent`.
 """
 
 import asyncio
+import functools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
@@ -27,10 +27,11 @@ import msgspec
 from fdn.calls.client_probe import ClientProbe
 from fdn.calls.client_window import ClientWindow
 from fdn.errors import BadRequest, Error, Overloaded, Unreachable, to_wire
+from fdn.events.client_queue import ClientEventQueue
 from fdn.events.client_receipts import ClientReceipts
 from fdn.events.delivery.wire_format import HANDLED
 from fdn.events.pubsub import Events
-from fdn.events.queue import Delivery, EventQueue, Gap, OverflowPolicy
+from fdn.events.queue import Delivery, Gap, OverflowPolicy
 from fdn.events.subscriptions import Subscription, meta_to_forward
 from fdn.handlers.holdup_watch import WatchedReceiver
 from fdn.messages.conflation import LATEST
@@ -75,13 +76,13 @@ _subscribe_decoder = msgspec.msgpack.Decoder(SubscribeBody | None)
 
 
 class _SlowClientGrace:
-    """The grace period of a slow client: publishers wait for its full queue, until the queue starts to drop.
+    """The grace period of a slow client: at-most-once publishers wait for its full queue.
 
     The period ends after `_STALL_GRACE_S` without progress, or after `_BURST_GRACE_S` of lagging. It is available again
     once the client has emptied the queue.
     """
 
-    def __init__(self, queue: EventQueue, window: ClientWindow, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, queue: ClientEventQueue, window: ClientWindow, loop: asyncio.AbstractEventLoop) -> None:
         self._queue = queue
         self._window = window
         self._loop = loop
@@ -92,8 +93,6 @@ class _SlowClientGrace:
         self._behind_since = self._blocked_since = 0.0
         self.is_lagging = False  # true from the first blocked send until the client has caught up
         window.on_taken = self._taken.set
-        # Only a client that returns flow-control marks shows its progress, and so gets a grace period.
-        queue.is_in_grace = window.has_marks
 
     def on_blocked(self) -> None:
         """Note that the next event cannot be sent to the client, and end the grace period if it has run out."""
@@ -129,7 +128,7 @@ class ClientSubscriptions:
     ) -> None:
         self._events = events
         self._probe = probe
-        self._delivery = settings.delivery
+        self._settings = settings
         self._node = node
         self._loop = loop
         self._per_session_max = settings.events.client_subscriptions_max
@@ -140,6 +139,7 @@ class ClientSubscriptions:
         self._forwarding: dict[tuple[Session, int], asyncio.Task[None]] = {}
         self._subscriptions: dict[tuple[Session, int], Subscription[Any]] = {}  # same keys as `_forwarding`
         self._windows: dict[tuple[Session, int], ClientWindow] = {}  # same keys as `_forwarding`
+        self._queues: dict[tuple[Session, int], ClientEventQueue] = {}  # same keys as `_forwarding`
         self._window_bytes = settings.data.client_window_bytes
         self._drain_timeout_s = settings.drain_timeout_s
         self._draining: set[tuple[Session, int]] = set()
@@ -213,6 +213,9 @@ class ClientSubscriptions:
         subscription._has_long_drain = origin.has_handover  # an older client gives up after a few seconds
         timeout_s = None if request.timeout_ms is None else max(0.0, request.timeout_ms / 1000)
         self._windows[key] = ClientWindow(origin, envelope.id, self._window_bytes, self._loop)
+        on_dropped = functools.partial(self._drops.report, "event", subscription.pattern, "a client reads too slowly")
+        self._queues[key] = ClientEventQueue(self._windows[key], self._settings, on_dropped)
+        subscription._use_queue(self._queues[key])
         task = self._start(self._serve(origin, envelope.id, subscription, timeout_s, request.moved))
         self._forwarding[key], self._subscriptions[key] = task, subscription
         task.add_done_callback(lambda _: self._forget(key, subscription))
@@ -241,6 +244,7 @@ class ClientSubscriptions:
         """Query the busy clients for holdups (handlers that block their queue), and yield the reported ones."""
         for key, window in list(self._windows.items()):
             subscription = self._subscriptions[key]
+            self._queues[key].check_progress()
             if (holdup := window.holdup(subscription.pending)) is not None:
                 yield WatchedReceiver(window, subscription.pattern, is_service=False, client=key[0].peer), holdup
 
@@ -262,7 +266,7 @@ class ClientSubscriptions:
             self._start(self._subscriptions[key].drain())
 
     def _forget(self, key: tuple[Session, int], subscription: Subscription[Any]) -> None:
-        del self._forwarding[key], self._subscriptions[key]
+        del self._forwarding[key], self._subscriptions[key], self._queues[key]
         self._windows.pop(key).close()
         self._draining.discard(key)
         if not subscription.closed:  # its task was cancelled before the first step
@@ -308,7 +312,7 @@ class ClientSubscriptions:
         # `missed` counts the dropped events that the client has yet to be told about. The outlet sends to the client.
         missed, outlet = 0, session.outlet()
         reports_handled = subscription.queue and HANDLED in session.hello.features
-        queue, meters = subscription._queue, self._events.recorder.tables["event.in"]
+        queue, meters = self._queues[session, number], self._events.recorder.tables["event.in"]
         takes_runs = EVENT_RUNS in session.hello.features
         # An event that the client cannot read travels alone, so that its refusal costs no other event.
         is_unreadable = None if DTYPES in session.hello.features else needs_dtypes
@@ -338,7 +342,6 @@ class ClientSubscriptions:
         async for event in subscription:
             if isinstance(event, Gap):
                 missed += event.count
-                self._drops.report("event", subscription.pattern, "a client reads too slowly", event.count)
                 continue
             meta: dict[int, Any] = {int(MetaKey.ORIGIN): event.origin, **meta_to_forward(event)}
             if event.redelivered:
@@ -370,7 +373,7 @@ class ClientSubscriptions:
                 while not outlet.try_send(envelope):
                     grace.on_blocked()
                     # new events wait in the subscription's queue meanwhile, or are dropped
-                    await outlet.wait_capacity()
+                    await (window.wait_capacity(outlet) if queue.has_acknowledged else outlet.wait_capacity())
             except BadRequest as too_large:
                 self._drops.report("event", event.subject, too_large)
                 missed += 1
@@ -380,14 +383,16 @@ class ClientSubscriptions:
                 raise
             else:
                 missed = 0
-                window.on_sent(len(envelope.body), count)
+                window.on_sent(len(envelope.body), count, queue.has_acknowledged)
+                if not queue.count:
+                    queue.has_acknowledged = False
             if window.is_closed or grace.is_lagging:
                 await grace.wait_open()
             is_waiting = False
 
     def _receipts_of(self, session: Session, number: int) -> ClientReceipts:
         if (session, number) not in self._receipts:
-            self._receipts[session, number] = ClientReceipts(session.peer, self._delivery, self._loop)
+            self._receipts[session, number] = ClientReceipts(session.peer, self._settings.delivery, self._loop)
             self._probe.watch(session)
         return self._receipts[session, number]
 

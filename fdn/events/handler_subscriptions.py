@@ -224,6 +224,10 @@ class HandledSubscription(Subscription[Any]):
         if self._closing is not None:
             await self._closing
 
+    @property
+    def _is_read(self) -> bool:
+        return True
+
     def _holdup(self) -> Holdup | None:
         """Return the handler run for which other events wait, or None."""
         for job in self._workers.running() if self._order is not None and self._order.held else ():

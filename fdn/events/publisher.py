@@ -36,6 +36,7 @@ from fdn.events.broadcast_trees import EventTrees
 from fdn.events.flows import ClientSender, EventFlows
 from fdn.events.interests import Interests, QueueGroup, SubjectRoute
 from fdn.events.local_subscriptions import LocalSubscriptions
+from fdn.events.local_waits import LocalWaits
 from fdn.events.queue import Delivery
 from fdn.events.savings import TrafficSavings
 from fdn.events.stream_gate import StreamGate
@@ -48,6 +49,7 @@ from fdn.messages.message_metrics import Recorder
 from fdn.messages.node_allowances import NodeAllowances
 from fdn.messages.payloads import encode, prepare_local_delivery
 from fdn.messages.published import ID_REUSED, Published
+from fdn.messages.send_deadline import send_deadline, timeout_at
 from fdn.messages.subject_matching import valid_subject
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.data_plane import NoTicket
@@ -93,6 +95,8 @@ class Publisher:
         unreachable: How often a subscribing node could not be reached.
         allowances: The send limits that full subscriptions on other nodes have set.
         flows: Maps the events of clients to the queues in which they wait.
+        local_waits: Makes publishers wait for the full subscriptions of this node.
+        on_refused: Called for each at-least-once event of this node that a client of this node had no space for.
         savings: Compares the envelopes with those of a broadcast.
     """
 
@@ -144,6 +148,8 @@ class Publisher:
         # The allowances' own dict, not a copy. It is empty while no node limits this publisher.
         self._limited = self.allowances.by_node
         self.flows = EventFlows(node, here, interests, self.allowances)
+        self.local_waits = LocalWaits(loop)
+        self.on_refused: Callable[[], None] = lambda: None
         self.savings = TrafficSavings()
 
     def publish(self, subject: str, payload: Any = None) -> Awaitable[int]:
@@ -326,7 +332,7 @@ class Publisher:
         deadline_at: float,
         issue: _Issue | None = None,
     ) -> bool:
-        """Deliver an event to subscriptions on this node, and wait while they are full.
+        """Deliver an at-least-once event to subscriptions on this node, and wait while they are full.
 
         Args:
             plain: Whether the subscriptions without a queue group get the event.
@@ -341,6 +347,7 @@ class Publisher:
         """
         target = _SendTarget(self._node, plain, groups)
         target.issue = issue
+        target.is_acknowledged = True
         for waiting in self._try_send_local(target, event, deadline_at, None):
             with self._data_links.senders.waiting(Channel.EVENTS, (self._node,), event.to):
                 await self._wait_and_send(waiting, event, deadline_at)
@@ -490,7 +497,7 @@ class Publisher:
         target.here = self._local_subscriptions(event.to, target)
         ready, waiting = [], []
         for subscription in target.here:
-            if subscription._blocks(event, self._node) or (
+            if subscription._blocks(event, self._node, target.is_acknowledged) or (
                 client and client.queues.must_wait(client.session, self.flows.to_subscription(subscription))
             ):
                 waiting.append(target.only_for(subscription))
@@ -506,7 +513,7 @@ class Publisher:
     async def _send_queued(self, target: "_SendTarget", deadline_at: float, message: WaitingMessage) -> None:
         """Send a client's event from its flow. The client's call has returned, so only an expiry limits the wait."""
         event = message.envelope
-        if target.here and not target.here[0]._blocks(event, self._node):
+        if target.here and not target.here[0]._blocks(event, self._node, target.is_acknowledged):
             self._deliver_local(target.here, target, event, deadline_at)
         elif target.here or not self._try_send_remote(target, event, deadline_at, None):
             set_scope(Scope(deadline_at=deadline_at or self._loop.time() + DEADLINE_S_MAX))
@@ -581,21 +588,21 @@ class Publisher:
 
     async def _wait_and_send(self, target: "_SendTarget", event: Envelope, deadline_at: float) -> None:
         """Wait until one target can take the event, and send it."""
-        scope = get_scope()
-        ends_at = (scope and scope.deadline_at) or self._loop.time() + self._timeout_s
+        ends_at = send_deadline(self._loop.time(), self._timeout_s)
         if target.node == self._node:
             # `here` is empty after a failover from another member of the group
-            subscriptions = target.here or self._local_subscriptions(event.to, target)
-            async with self._until(ends_at, "a subscription on this node took nothing in", target, event):
-                while (
-                    blocked := next((each for each in subscriptions if each._blocks(event, self._node)), None)
-                ) is not None:
-                    await blocked.wait_room()  # loop, because another subscription may fill up meanwhile
-            self._deliver_local(subscriptions, target, event, deadline_at)
+            for subscription in target.here or self._local_subscriptions(event.to, target):
+                blocks = functools.partial(subscription._blocks, event, self._node, target.is_acknowledged)
+                try:
+                    await self.local_waits.wait(subscription, event.to, blocks, ends_at)
+                except TimeoutError:
+                    raise _too_slow("a subscription on this node took nothing in", target, event) from None
+                self._deliver_local((subscription,), target, event, deadline_at)
             return
         if self._limited:
             refuses = target.options is not None and target.options.refuse
             await self.allowances.spend(target.node, event.to, ends_at, refuses=refuses)
+            ends_at = self.allowances.extend(ends_at, target.node, event.to)
         link = self._data_links.link(target.node, Channel.EVENTS)
         if self._failing.get(target.node) is link and self._still_fails(target.node, link):
             raise Unreachable(f"the events link to node {target.node} cannot be opened: {link.last_failure}")
@@ -641,15 +648,10 @@ class Publisher:
     async def _until(self, ends_at: float, what: str, target: "_SendTarget", event: Envelope) -> AsyncIterator[None]:
         """Apply the deadline `ends_at`, and raise `DeadlineExceeded` with the reason `what` when it passes."""
         try:
-            async with asyncio.timeout_at(ends_at):
+            async with timeout_at(lambda: self.allowances.extend(ends_at, target.node, event.to)):
                 yield
         except TimeoutError:
-            raise DeadlineExceeded(
-                f"{what} before the deadline, for an event of {event.to!r}",
-                hint="a subscriber cannot keep up: publish less, add members to its consumer group, or give it a "
-                "policy that drops. The other nodes received the event",
-                node=target.node,
-            ) from None
+            raise _too_slow(what, target, event) from None
 
     def _local_subscriptions(self, subject: str, target: "_SendTarget") -> Sequence[Subscription[Any]]:
         local = self._here.of(subject)
@@ -662,18 +664,31 @@ class Publisher:
         """Deliver an event to local subscriptions, in the form that it would have after crossing the network."""
         envelope = Envelope(_EVENT, event.to, 0, 0, target.meta(event.meta), event.body)
         prepare_local_delivery(envelope)
-        delivery = Delivery(envelope, self._node, deadline_at)
+        delivery = Delivery(envelope, self._node, deadline_at, None, target.is_acknowledged)
         # A target with `issue` is for one queue group, so it has only one subscription.
         if target.issue is not None and subscriptions and not subscriptions[0].closed:
             delivery.receipt = target.issue(envelope, subscriptions[0].queue, deadline_at)
         for subscription in subscriptions:
             subscription.deliver(delivery, _NO_TICKET)
+        if delivery.is_refused:
+            delivery.handled()
+            self._drops.report("event", event.to, "a client makes no progress, and its queue is at its limit")
+            self.on_refused()
 
     def _too_large(self, subject: str, size: int) -> BadRequest:
         return BadRequest(
             f"payload of {size} bytes for {subject!r} exceeds data.body_bytes_max={self._body_bytes_max}",
             hint="publish less at once, or raise data.body_bytes_max on every node",
         )
+
+
+def _too_slow(what: str, target: "_SendTarget", event: Envelope) -> DeadlineExceeded:
+    return DeadlineExceeded(
+        f"{what} before the deadline, for an event of {event.to!r}",
+        hint="a subscriber cannot keep up: publish less, add members to its consumer group, or give it a "
+        "policy that drops. The other nodes received the event",
+        node=target.node,
+    )
 
 
 class _SendTarget:
@@ -688,7 +703,7 @@ class _SendTarget:
         options: The event's send options, or None.
     """
 
-    __slots__ = ("groups", "here", "issue", "node", "options", "plain")
+    __slots__ = ("groups", "here", "is_acknowledged", "issue", "node", "options", "plain")
 
     def __init__(
         self, node: str, plain: bool = True, groups: Sequence[QueueGroup] = (), options: SendOptions | None = None
@@ -699,12 +714,14 @@ class _SendTarget:
         self.options = options
         self.here: Sequence[Subscription[Any]] = ()
         self.issue: _Issue | None = None
+        self.is_acknowledged = False
 
     def only_for(self, subscription: Subscription[Any]) -> "_SendTarget":
         """Return a copy of a local target that is restricted to one subscription."""
         part = _SendTarget(self.node, self.plain, self.groups, self.options)
         part.here = (subscription,)
         part.issue = self.issue
+        part.is_acknowledged = self.is_acknowledged
         return part
 
     def meta(self, common: dict[int, Any] | None) -> dict[int, Any] | None:

@@ -334,11 +334,11 @@ class Events:
         if receipt is not None:
             # the number of subscriptions that must finish the event before it counts as handled
             receipt.open = len(targets)
-        delivery = Delivery(envelope, peer, deadline_at, receipt)
+        delivery = Delivery(envelope, peer, deadline_at, receipt, is_acknowledged=True)
         for subscription in targets:
             deliver = subscription.deliver  # CPython calls a local faster than a function that is an attribute
             deliver(delivery, ticket)
-        return DispatchOutcome.ACCEPTED
+        return DispatchOutcome.REFUSED if delivery.is_refused else DispatchOutcome.ACCEPTED
 
     # -- shutdown
 
@@ -389,6 +389,11 @@ class Events:
     def subscriptions(self) -> list[Subscription[Any]]:
         """Return this node's open subscriptions."""
         return list(self._local)
+
+    def named(self, receiver: str) -> list[Subscription[Any]]:
+        """Return the subscriptions that the receiver of a flow stands for. It is their pattern, or a subject."""
+        matching = self._local.matching(receiver)
+        return [it for it in matching if it.pattern == receiver and it.full] or matching
 
     def holdups(self) -> Iterator[tuple[WatchedReceiver, Holdup]]:
         """Yield each subscription whose queued events are blocked by a handler run or a reader, with that holdup."""

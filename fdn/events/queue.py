@@ -2,8 +2,8 @@
 
 - `wait`: an event that finds the queue full is queued anyway, and keeps the credit of its batch until there is space.
   Its publisher gets no further credit, and waits. The excess is therefore at most one credit window for each peer.
-- `drop_oldest`, `drop_newest`: events hold no credit, except while `is_in_grace` is set. Dropped events are counted,
-  and the reader gets a `Gap` in their place.
+- `drop_oldest`, `drop_newest`: events hold no credit. Dropped events are counted, and the reader gets a `Gap` in
+  their place.
 
 A `Ticket` is a reference count on that flow-control credit, and `NoTicket` marks an event without credit. A *run* is a
 sequence of events that a reader forwards in one envelope.
@@ -22,6 +22,7 @@ import msgspec
 
 from fdn.messages.conflation import LATEST, Series, series_of
 from fdn.messages.delivery_receipt import Receipt
+from fdn.messages.progress import EXHAUSTED, NORMAL, OVERFULL
 from fdn.runtime.data.data_plane import NoTicket, Ticket
 from fdn.transports.wire.envelope import Envelope
 
@@ -30,6 +31,10 @@ __all__ = ("Delivery", "Dropped", "EventQueue", "Gap", "OverflowPolicy")
 
 # A body is a view into its received batch. Small bodies are copied, or each could keep 64 KiB alive.
 _COPIED_BYTES_MAX: Final = 16 * 1024
+# The reserve for the handlers of a cycle, beyond the queue's limits. It equals that of a flow.
+_RESERVE_EVENTS: Final = 16 * 12_288
+_RESERVE_BYTES: Final = 192 * 1024 * 1024
+_OVERFULL_SHARE: Final = 3 / 16
 _RUN_EVENTS_MAX: Final = 511  # the most events in a run, after its first event
 
 
@@ -59,12 +64,16 @@ class Delivery(msgspec.Struct, gc=False):
         origin: Node id of the publisher's node.
         deadline_at: Loop time after which the event expires, or 0.0.
         receipt: The receipt of an at-least-once event; None for other events.
+        is_acknowledged: Whether the event is at-least-once. Some such events have no receipt.
+        is_refused: Whether a client's queue had no space for the at-least-once event, whose receipt then stays open.
     """
 
     envelope: Envelope
     origin: str
     deadline_at: float = 0.0
     receipt: Receipt | None = None
+    is_acknowledged: bool = False
+    is_refused: bool = False
 
     @property
     def series(self) -> Series | None:
@@ -107,8 +116,8 @@ class EventQueue:
         dropped: Events dropped so far.
         taken_while_full: The number of events that the reader has taken from the full queue.
         by_series: The waiting event of each series.
-        is_in_grace: Whether `drop_oldest` applies back-pressure as `wait` does, while only the limit on bytes is
-            reached.
+        has_acknowledged: Whether an at-least-once event has arrived. A forwarding reader resets it at an empty queue.
+        admits_one: Whether the full queue takes one event of a publisher on this node.
         on_superseded: Called for each event that a newer one has replaced. Must not raise.
         on_more: Called after an event is queued, if it is set. Must not raise.
         on_overrun: Called for an event that is dropped although the policy is `wait`. Must not raise.
@@ -119,12 +128,14 @@ class EventQueue:
         "_bytes_max",
         "_events_max",
         "_held",
+        "_is_held",
         "_policy",
+        "admits_one",
         "by_series",
         "count",
         "dropped",
         "full",
-        "is_in_grace",
+        "has_acknowledged",
         "items",
         "on_more",
         "on_overrun",
@@ -145,7 +156,7 @@ class EventQueue:
         self.dropped = self.taken_while_full = 0
         self.full = False
         self.by_series: dict[Series, Delivery] = {}
-        self.is_in_grace = False
+        self.has_acknowledged = self.admits_one = self._is_held = False
         self.on_superseded: Callable[[], None] = lambda: None
         self.on_more: Callable[[], None] | None = None
         self.on_overrun: Callable[[], None] = lambda: None
@@ -157,9 +168,27 @@ class EventQueue:
         return max(self.count / self._events_max, self.size / self._bytes_max)
 
     @property
+    def level(self) -> int:
+        """The level of the backlog: see `fdn.messages.progress`."""
+        used = max((self.count - self._events_max) / _RESERVE_EVENTS, (self.size - self._bytes_max) / _RESERVE_BYTES)
+        if used >= 1:
+            return EXHAUSTED
+        return OVERFULL if used >= _OVERFULL_SHARE else NORMAL
+
+    @property
     def waits(self) -> bool:
         """Whether publishers wait while the queue is full."""
-        return self._policy is OverflowPolicy.WAIT or (self.is_in_grace and self.count < self._events_max)
+        return self.makes_wait(is_acknowledged=self.has_acknowledged)
+
+    def makes_wait(self, *, is_acknowledged: bool) -> bool:
+        """Return whether the publisher of an event of the given class waits while the queue is full."""
+        return self._policy is OverflowPolicy.WAIT
+
+    def hold(self, *, is_held: bool) -> None:
+        """Begin or cease to keep a full queue `full`, whatever its reader takes."""
+        was_held, self._is_held = self._is_held, is_held
+        if was_held and not is_held and not self._held:
+            self._update_full()
 
     def replaces(self, series: Series | None, size: int) -> bool:
         """Return whether an event of `size` bytes would replace the waiting event of its series.
@@ -179,17 +208,20 @@ class EventQueue:
 
     def put(self, delivery: Delivery, ticket: Ticket) -> None:
         """Queue one event, or apply the overflow policy. Never waits."""
+        if delivery.is_acknowledged:
+            self.has_acknowledged = True
         meta = delivery.envelope.meta
         if meta is not None and LATEST in meta and (series := delivery.series) is not None:
             if self.replaces(series, len(delivery.envelope.body)):
                 self._replace(self.by_series[series], delivery)
                 return
-            if self.full and not self._apply_overflow_policy(ticket):
+            if self.full and not self._apply_overflow_policy(delivery, ticket):
                 return
             # a copy, because `_replace` changes it and other subscriptions share the original
             delivery = self.by_series[series] = msgspec.structs.replace(delivery)
-        elif self.full and not self._apply_overflow_policy(ticket):
-            delivery.handled()  # an event that the policy drops counts as handled
+        elif self.full and not self._apply_overflow_policy(delivery, ticket):
+            if not delivery.is_refused:
+                delivery.handled()  # an event that the policy drops counts as handled
             return
         body = delivery.envelope.body
         size = len(body)
@@ -251,13 +283,6 @@ class EventQueue:
         for ticket in held:
             ticket.release()
 
-    def end_grace(self) -> None:
-        """End the back-pressure of a `drop_oldest` queue, until `is_in_grace` is set again."""
-        self.is_in_grace = False
-        self.release()
-        if self.on_space is not None:
-            self.on_space()
-
     def clear(self) -> None:
         """Empty the queue, and give its at-least-once events back."""
         for item in self.items:
@@ -268,8 +293,7 @@ class EventQueue:
         self.count = self.size = 0
         self.release()
         self.full = False
-        if self.on_space is not None:
-            self.on_space()
+        self._wake_publishers()
 
     def _replace(self, place: Delivery, newer: Delivery) -> None:
         """Overwrite the queued event `place` with a newer event of its series, keeping its position in the queue."""
@@ -286,20 +310,30 @@ class EventQueue:
         if (series := taken.series) is not None and self.by_series.get(series) is taken:
             del self.by_series[series]
 
-    def _apply_overflow_policy(self, ticket: Ticket) -> bool:
+    def _apply_overflow_policy(self, delivery: Delivery, ticket: Ticket) -> bool:
         """Apply the overflow policy to a new event. Return whether the event is to be queued."""
-        if self.waits and not isinstance(ticket, NoTicket):
+        if self._policy is OverflowPolicy.WAIT and not isinstance(ticket, NoTicket):
             ticket.held += 1
             self._held.append(ticket)
         elif self._policy is OverflowPolicy.DROP_OLDEST:
-            self.release()
             self._drop_oldest()
-        else:
+        elif not self._admit_one() and self._is_beyond_limits():
             # Drop even under `wait` if the event has no credit to hold. A peer that ignores credit must not fill this
             # node's memory.
             self._drop_newest()
             return False
         return True
+
+    def _is_beyond_limits(self) -> bool:
+        """Return whether the queue is full for another reason than `hold`."""
+        return not self._is_held or self.used_share >= 1
+
+    def _admit_one(self) -> bool:
+        """Use `admits_one`. Among events that hold credit, the admitted one takes a place, as a bound."""
+        is_admitted, self.admits_one = self.admits_one, False
+        if is_admitted and self._held:
+            self._held.append(NoTicket())
+        return is_admitted
 
     def _drop_newest(self) -> None:
         self.dropped += 1
@@ -323,24 +357,42 @@ class EventQueue:
             mark = Dropped()
             items.appendleft(first)
         while items and (self.count >= self._events_max or self.size >= self._bytes_max):
-            oldest = items.popleft()
-            assert type(oldest) is Delivery  # the only marker was at the head
-            self.count -= 1
-            self.size -= len(oldest.envelope.body)
-            if self.by_series:
-                self._unindex_series(oldest)
-            oldest.handled()  # an event that the policy drops counts as handled
-            mark.count += 1
-            self.dropped += 1
+            self._drop_head(mark)
         items.appendleft(mark)
         self.full = False
+
+    def _drop_head(self, mark: Dropped) -> None:
+        oldest = self.items.popleft()
+        assert type(oldest) is Delivery
+        self.count -= 1
+        self.size -= len(oldest.envelope.body)
+        if self.by_series:
+            self._unindex_series(oldest)
+        oldest.handled()  # an event that the policy drops counts as handled
+        mark.count += 1
+        self.dropped += 1
 
     def _on_taken_while_full(self) -> None:
         """Use the space of a taken event: release one held credit, or else recompute `full`."""
         self.taken_while_full += 1
-        if self._held:
-            self._held.popleft().release()  # an event that held credit takes the freed slot
+        if not self._held:
+            self._update_full()
             return
-        self.full = self.count >= self._events_max or self.size >= self._bytes_max
-        if not self.full and self.on_space is not None:
+        self._held.popleft().release()  # an event that held credit takes the freed slot
+        if not self.count:
+            self.release()
+            self._update_full()
+        # Other nodes may keep the queue full for ever, so this node's publishers get a share of the slots.
+        elif self.taken_while_full % 2 and not self.admits_one and not self._is_held and self.level < EXHAUSTED:
+            self.admits_one = True
+            self._wake_publishers()
+
+    def _update_full(self) -> None:
+        self.full = self._is_held or self.count >= self._events_max or self.size >= self._bytes_max
+        if not self.full:
+            self.admits_one = False
+            self._wake_publishers()
+
+    def _wake_publishers(self) -> None:
+        if self.on_space is not None:
             self.on_space()

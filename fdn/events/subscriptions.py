@@ -181,10 +181,6 @@ class Subscription(Generic[I_co]):
         self._recorder = recorder
         self._stamp: object = None  # the stamp of the event that was read last, until a gateway takes it
         self._series: Series | None = None  # the series of the event that was read last, until `_take_series`
-        self._queue = EventQueue(policy, events_max, bytes_max)
-        self._queue.on_space = self._on_space
-        self._queue.on_superseded = self._count_superseded
-        self._queue.on_overrun = functools.partial(self._drops.report, "event", self.pattern, _OVERRUN)
         self._decode = decoder.decode
         self._decoder = decoder
         self._loop = loop
@@ -196,7 +192,7 @@ class Subscription(Generic[I_co]):
         self._closed = False
         # readers wait for an event, and senders for space
         self._readers: list[asyncio.Future[None]] = []
-        self._senders: list[asyncio.Future[None]] = []
+        self._senders: dict[asyncio.Event, None] = {}  # each keeps its place until it has sent
         self._reads = 0
         self._reader: Callable[[], asyncio.Task[Any] | int | None] | None = (
             None  # returns the task or thread that reads
@@ -204,13 +200,20 @@ class Subscription(Generic[I_co]):
         # An attribute, so that `fdn.sync.node_streams` can replace it. `fdn.events.pubsub.Events.holdups` calls it.
         self._find_holdup: Callable[[], Holdup | None] = self._holdup
         self._unhandled: dict[asyncio.Task[Any] | None, Receipt] = {}  # the receipt of each reading task's last event
-        self.deliver: Callable[[Delivery, Ticket], None] = self._queue.put
-        self._takes = self._queue.takes
         # Set by a forwarding reader. It may send a client's run of events past the queue, and returns whether it did.
         self._forward_run: Callable[[str, Sequence[msgspec.Raw], dict[int, Any] | None], bool] | None = None
         self._observer = observer
-        if observer is not None:
-            self.deliver = self._put_observed
+        self.deliver: Callable[[Delivery, Ticket], None]
+        self._use_queue(EventQueue(policy, events_max, bytes_max))
+
+    def _use_queue(self, queue: EventQueue) -> None:
+        """Set the queue, before the first event arrives."""
+        self._queue = queue
+        queue.on_space = self._on_space
+        queue.on_superseded = self._count_superseded
+        queue.on_overrun = functools.partial(self._drops.report, "event", self.pattern, _OVERRUN)
+        self._takes = queue.takes
+        self.deliver = queue.put if self._observer is None else self._put_observed
 
     def __repr__(self) -> str:
         return f"<subscription {self.pattern!r} queue={self.queue!r} pending={self.pending}>"
@@ -323,9 +326,14 @@ class Subscription(Generic[I_co]):
         series, self._series = self._series, None
         return series
 
+    @property
+    def _is_read(self) -> bool:
+        """Whether a handler or a reader works on the events."""
+        return bool(self._queue.taken_while_full or (self._reader and self._reader()))
+
     def _holdup(self) -> Holdup | None:
         """Return a holdup if the full queue makes publishers wait. A slow reader that blocks nobody is no holdup."""
-        if self.policy is not OverflowPolicy.WAIT or not self.full:
+        if self.policy is not OverflowPolicy.WAIT or not self.full or not self.pending:
             return None
         # The first field identifies the holdup. It changes with each event that the reader takes.
         return Holdup(self._queue.taken_while_full, self.pending, self._locate)
@@ -394,7 +402,7 @@ class Subscription(Generic[I_co]):
         self.deliver = _ignore
         self._queue.release()
         wake(self._readers)
-        wake(self._senders)
+        self._on_space()
 
     @property
     def has_room(self) -> bool:
@@ -406,16 +414,22 @@ class Subscription(Generic[I_co]):
         """Whether a publisher on this node should `wait_room` first."""
         return self._queue.full and self._queue.waits and not self._closed
 
-    def _blocks(self, event: Envelope, origin: str) -> bool:
+    def _blocks(self, event: Envelope, origin: str, is_acknowledged: bool) -> bool:
         """Return whether the publisher of this event should `wait_room` first."""
-        if not self._queue.full or not self.full:  # the first test spares most events a call
+        queue = self._queue
+        if not queue.full or queue.admits_one or self._closed or not queue.makes_wait(is_acknowledged=is_acknowledged):
             return False
         return not self._queue.replaces(series_of(origin, event.to, event.meta), len(event.body or b""))
 
     async def wait_room(self) -> None:
         """Wait until `full` is false."""
-        while self.full:
-            await self._wait(self._senders)
+        self._senders[woken := asyncio.Event()] = None
+        try:
+            while self.full:
+                woken.clear()
+                await woken.wait()
+        finally:
+            del self._senders[woken]
 
     def _event(self, delivery: Delivery) -> Event[Any] | None:
         """Decode a queued event for the reader. Return None if it is revoked, expired or invalid."""
@@ -486,8 +500,8 @@ class Subscription(Generic[I_co]):
         wake(self._readers)
 
     def _on_space(self) -> None:
-        if self._senders:
-            wake(self._senders)
+        for woken in self._senders:
+            woken.set()
 
     async def _wait(self, waiters: list[asyncio.Future[None]]) -> None:
         waiter = self._loop.create_future()

@@ -58,7 +58,6 @@ from fdn.runtime.data.data_plane import Handler, NoTicket, Origin, Ticket
 from fdn.scopes.background import start_task
 from fdn.scopes.context import Scope, end_deadline, get_callees, lift_callbacks, new_span, new_trace, set_scope
 from fdn.scopes.process_exits import from_signal
-from fdn.settings import CallSettings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import bodies_of, run_length, split_run
 from fdn.warnings.messages import DELIVERY_ENDS_EARLY
@@ -74,7 +73,6 @@ _NO_TICKET = NoTicket()
 _FLUSH_PING_BODY = Raw(b"\xc3")
 _WAITING_PING_BODY = Raw(b"\xa7waiting")  # the payload of a ping whose reply lists the client's queued messages
 _WITHDRAWN_S = 30.0  # for this long after a withdrawal, callers may not know of it
-_DEFAULT_MAILBOX_MAX = CallSettings().mailbox_max
 PING = "fdn.node.ping"  # the dispatcher itself replies to this target, on every channel
 
 
@@ -155,7 +153,6 @@ class Dispatcher(QueuedJobs):
         # returns the error if this node may not serve a name
         self.check_access: Callable[[str], Error | None] | None = None
         self.client_forwarder: ClientForwarder | None = None
-        self.hold_local: Callable[[Envelope], Ticket] | None = None  # see `Loopback.hold`
         self._node = node
         self.on_numbered: Handler | None = None  # handles the CASTs that require an ACK
         self._n_calls = self._n_casts = 0  # in addition to the counters of the current services
@@ -236,6 +233,15 @@ class Dispatcher(QueuedJobs):
     def service(self, name: str) -> Service | None:
         """Return the service with this name, or None."""
         return self._services.get(name)
+
+    def method(self, target: str) -> Method | None:
+        """Return the method with this full name, or None."""
+        return self._methods.get(target)
+
+    def running_service(self) -> Service | None:
+        """Return the service whose handler is the running code, or None."""
+        callees = get_callees()
+        return None if callees is None else next((it for it in self._services.values() if it.callees is callees), None)
 
     def callees(self) -> dict[str, tuple[str, ...]]:
         """Return the names that each application service has called since it was added. Thread-safe."""
@@ -373,21 +379,6 @@ class Dispatcher(QueuedJobs):
             if not method.workers.put(job) and not self._queue_overflow(job, method.workers):
                 self._refuse(job)
 
-    def _queue_overflow(self, job: Job, workers: WorkerTasks) -> bool:
-        """Queue a cast although the mailbox is full, and return whether it was queued.
-
-        The cast must hold credit, so that back-pressure bounds the excess. A service whose `mailbox_max` is below the
-        default takes no excess.
-        """
-        if job.method.service.mailbox_max < _DEFAULT_MAILBOX_MAX or workers.is_closing:
-            return False
-        if isinstance(job.ticket, NoTicket):
-            if self.hold_local is None or job.origin.peer != self._node:
-                return False  # it was sent without credit
-            job.ticket = self.hold_local(job.envelope)
-        workers.put_overflow(job)
-        return True
-
     def on_run(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Handle a received RUN: consecutive casts to one method, in one frame."""
         if envelope.meta is not None:  # only a client's RUN has meta, and only headers
@@ -476,7 +467,12 @@ class Dispatcher(QueuedJobs):
             self._n_not_found += 1
             return DispatchOutcome.REFUSED
         inline = method.inline
-        if not inline and method.workers is not None and method.workers.full:
+        if (
+            not inline
+            and method.workers is not None
+            and method.workers.full
+            and not self._takes_excess(method, origin, ticket)
+        ):
             return DispatchOutcome.FULL
         method.counts.casts += 1
         if method.relay is not None:

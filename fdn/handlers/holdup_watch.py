@@ -46,11 +46,16 @@ class HoldupWatch:
         self._loop = loop
         self._clocks: dict[WatchedReceiver, HoldupClock] = {}
         self._problems: dict[str, Problem] = {}
+        self._stuck: set[object] = set()
         self._timer = loop.call_later(_POLL_S, self._poll)
 
     def problems(self) -> Iterator[Problem]:
         """Return the lasting holdups that the last poll has found."""
         return iter(self._problems.values())
+
+    def is_stuck(self, owner: object) -> bool:
+        """Return whether the last poll has found a lasting holdup at the receiver with this `owner`."""
+        return owner in self._stuck
 
     async def close(self) -> None:
         """Stop polling."""
@@ -61,9 +66,11 @@ class HoldupWatch:
         now = self._loop.time()
         clocks, self._clocks = self._clocks, {}
         earlier, self._problems = self._problems, {}
+        self._stuck.clear()
         for receiver, holdup in (found for source in self.sources for found in source()):
             clock = self._clocks[receiver] = clocks.get(receiver) or HoldupClock()
             if (held_s := clock.measure(holdup, now)) >= LASTING_S:
+                self._stuck.add(receiver.owner)
                 problem = holdup_problem(receiver, holdup, held_s, self._node)
                 self._problems[problem.subject] = problem
                 if clock.should_log(held_s):

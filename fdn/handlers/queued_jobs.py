@@ -45,9 +45,10 @@ from fdn.messages.message_metrics import Recorder
 from fdn.messages.observers import Observer, observed_items
 from fdn.messages.payloads import DECODE_ERRORS, validation_error
 from fdn.runner.call_admission import WAITED_SHARE, admission_refusal
-from fdn.runtime.data.data_plane import Origin, Ticket
+from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.send_options import key_of, reply_ms_of
 from fdn.scopes.context import end_deadline, get_scope, set_scope
+from fdn.settings import CallSettings
 from fdn.transports.parcel import Parcel
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
@@ -59,6 +60,7 @@ _FORWARDED_TARGET = "fdn.forwarded.call"
 _CALL = int(Kind.CALL)
 _REPLY = int(Kind.REPLY)
 _ERROR = int(Kind.ERROR)
+_DEFAULT_MAILBOX_MAX = CallSettings().mailbox_max
 _OPEN_ENDED_MS = 86_400_000  # a longer deadline marks the call of a stream
 _LONG_QUEUE_JOBS = 32  # with more queued jobs than this, a job with less than `_TIME_LEFT_S_MIN` left is dropped
 _TIME_LEFT_S_MIN = 0.02
@@ -75,6 +77,7 @@ class QueuedJobs:
 
     # The hot attributes: CPython reaches all attributes more slowly once an instance's dict has 30.
     __slots__ = ("__dict__", "_call_meters", "_cast_meters", "_now", "_runner", "observer")
+    _node: str
 
     def __init__(
         self,
@@ -87,6 +90,7 @@ class QueuedJobs:
         runner: JobRunner,
         observer: Observer | None,
     ) -> None:
+        self.hold_local: Callable[[Envelope], Ticket] | None = None  # see `Loopback.hold`
         self.results = results
         self._runner = runner
         self._node_name = node_name
@@ -193,8 +197,29 @@ class QueuedJobs:
             job = Job(method, origin, envelope, ticket, deadline_at, receipt=receipt)
         ticket.held += 1  # first, because a switched job begins inside `put`
         self._unfinished += 1
-        if not method.workers.put(job):
+        if not method.workers.put(job) and (job.is_call or not self._queue_overflow(job, method.workers)):
             self._refuse(job)
+
+    def _takes_excess(self, method: Method, origin: Origin, ticket: Ticket) -> bool:
+        """Return whether a cast may be queued although the mailbox is full.
+
+        The cast must hold credit, so that back-pressure bounds the excess. A node's service whose `mailbox_max` is
+        below the default takes no excess.
+        """
+        service = method.service
+        is_lowered = service.mailbox_max < _DEFAULT_MAILBOX_MAX and service.clients_make_progress is None
+        if is_lowered or method.workers is None or method.workers.is_closing:
+            return False
+        return not isinstance(ticket, NoTicket) or (self.hold_local is not None and origin.peer == self._node)
+
+    def _queue_overflow(self, job: Job, workers: WorkerTasks) -> bool:
+        """Queue a cast although the mailbox is full, and return whether it was queued."""
+        if not self._takes_excess(job.method, job.origin, job.ticket):
+            return False
+        if self.hold_local is not None and isinstance(job.ticket, NoTicket):
+            job.ticket = self.hold_local(job.envelope)
+        workers.put_overflow(job)
+        return True
 
     def _conflate(self, job: Job) -> bool:
         """Replace the queued cast of the same `latest=` series by this cast. Return False if none is queued."""

@@ -224,7 +224,7 @@ class WorkerTasks:
         Returns:
             False when `queue_max` jobs wait already, or after `stop_accepting`: the job was not taken.
         """
-        if len(self._jobs) + self._extra_messages >= self._queue_max and self.full and not self._may_exceed_limit(job):
+        if len(self._jobs) + self._extra_messages >= self._queue_max and self.full:
             return False
         self._jobs.append(job)
         if not self._awake:
@@ -329,10 +329,6 @@ class WorkerTasks:
         if tasks:
             # not `gather`, whose cancellation would hang on a handler that ignores cancellation
             await asyncio.wait(tasks)
-
-    def _may_exceed_limit(self, job: Any) -> bool:
-        """Return whether a job is queued although the queue is full. It is a hook for subclasses."""
-        return False
 
     def _wake_group(self) -> None:
         """Wake a group of workers for the queued jobs, after a job has suspended.

@@ -15,6 +15,7 @@ itself need no stream: see `LocalDelivery`.
 """
 
 import asyncio
+import functools
 import logging
 import random
 from collections.abc import Callable, Iterator, Sequence
@@ -57,6 +58,7 @@ from fdn.messages.node_allowances import NodeAllowances
 from fdn.messages.payloads import encode
 from fdn.messages.published import Published
 from fdn.messages.route_directory import Directory
+from fdn.messages.send_deadline import send_deadline, timeout_at
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.data.send_options import node_of_key
@@ -194,6 +196,7 @@ class AckedDelivery:
             on_overdue=self.intake.on_gone,
         )
         self._receipts = self.intake.receipts
+        events.publisher.on_refused = self._count_refused
         self._local: LocalDelivery = LocalDelivery(here, self._receiver, self._receipts, dispatcher, events, loop)
         self._space_waiters: list[asyncio.Future[None]] = []
         self._drain_waiters: list[asyncio.Future[None]] = []
@@ -266,6 +269,7 @@ class AckedDelivery:
             with self._senders.waiting(Channel.EVENTS, (*nodes, self._node), subject):
                 for node in nodes:
                     await allowances.spend(node, subject, ends_at, refuses=guarantees.refuse)
+                    ends_at = allowances.extend(ends_at, node, subject)
         self._submit(message, copies, guarantees.label, self._kept_copies(route, message) if route.absent else ())
         # for the statistics of saved sends
         self._events.publisher.savings.on_other_event(len(copies))
@@ -316,8 +320,12 @@ class AckedDelivery:
         if self._allowances.by_node:
             if not guarantees.key:
                 node = self._allowances.choose(route, node, ())
-            with self._senders.waiting(Channel.DATA, (node,), route.to):
-                await self._allowances.spend(node, route.to, ends_at, refuses=guarantees.refuse)
+            instances = () if guarantees.key else tuple(it for it in route.nodes if it != node)
+            with self._senders.waiting(Channel.DATA, (node, *instances), route.to):
+                node = await self._allowances.spend(
+                    node, route.to, ends_at, refuses=guarantees.refuse, others=instances
+                )
+            ends_at = self._allowances.extend(ends_at, node, route.to)
         if node == self._node:
             if await self._cast_locally(message, target, guarantees, ends_at):
                 return
@@ -490,9 +498,12 @@ class AckedDelivery:
         scope = scope_var.get()
         # `deadline_at` is when the message expires, or 0.0 for never. `ends_at` only limits the caller's wait.
         deadline_at = 0.0 if scope is None else scope.expires_at
-        ends_at = (0.0 if scope is None else scope.deadline_at) or self._loop.time() + self._timeout_s
+        ends_at = send_deadline(self._loop.time(), self._timeout_s)
         if self._sender.full:
-            await self._wait_for_space(guarantees.refuse, ends_at)
+            allowances = self._allowances if kind == Kind.CAST else self._events.publisher.allowances
+            extended = functools.partial(allowances.extend_by_any, ends_at, to)
+            await self._wait_for_space(guarantees.refuse, extended)
+            ends_at = extended()
         if guarantees.identified and identity is None:
             self._sequence += 1
             identity = MessageId(self._node, self._sequence)
@@ -577,7 +588,7 @@ class AckedDelivery:
     def _is_open(self, dependency: Dependency) -> bool:
         return self._sender.is_open((dependency.dest, _EVENTS), dependency.stream, dependency.sequence)
 
-    async def _wait_for_space(self, refuse: bool, ends_at: float) -> None:
+    async def _wait_for_space(self, refuse: bool, ends_at: Callable[[], float]) -> None:
         """Wait for space in the full retransmit buffer, or raise `Overloaded` at once if `refuse` is set."""
         self._sender.count_full()
         stats = self._sender.stats()
@@ -589,7 +600,7 @@ class AckedDelivery:
                 "acknowledge",
             )
         try:
-            async with asyncio.timeout_at(ends_at):
+            async with timeout_at(ends_at):
                 while self._sender.full:
                     await self._wait(self._space_waiters)
         except TimeoutError:
@@ -666,6 +677,9 @@ class AckedDelivery:
         self._set_timer()
 
     # -- outcomes and local delivery
+
+    def _count_refused(self) -> None:
+        self._redelivery.unflushed += 1
 
     def _on_change(self) -> None:
         """Reset the timer, and wake the callers that wait for buffer space or for an empty buffer."""

@@ -20,7 +20,7 @@ from fdn.errors import Overloaded, may_have_run, to_wire
 from fdn.runtime.data.chunk_receiver import BULK, ChunkReceiver, read_bulk_credit
 from fdn.runtime.data.congestion_controller import PROBE, CongestionController, FlowStats
 from fdn.runtime.data.data_links import DataLinks
-from fdn.runtime.data.flow_credit import FLOWS, BatchCredit, FlowCredit, FlowTicket
+from fdn.runtime.data.flow_credit import FLOWS, PROGRESS, BatchCredit, FlowCredit, FlowTicket
 from fdn.runtime.data.outlets import Outlet
 from fdn.runtime.data.relay_connection import RelayedListener
 from fdn.runtime.data.relaying import RelayingStats
@@ -66,7 +66,7 @@ _TRANSIT_SHARE = 1 / 32  # a margin, as a share of the message's delay: a long d
 _OVERLOAD_SHARE = 1 / 8  # the margin for `_OVERLOAD_S` after an expired message: a busy node replies slowly too
 _OVERLOAD_S = 1.0
 # optional in the protocol
-DATA_FEATURES = (ATTACHMENTS, CHUNKS, ZLIB, SENT, RUNS, DRAINS, DETOURS, WIDE_STRIPES, FLOWS, BATCH_TRACE)
+DATA_FEATURES = (ATTACHMENTS, CHUNKS, ZLIB, SENT, RUNS, DRAINS, DETOURS, WIDE_STRIPES, FLOWS, BATCH_TRACE, PROGRESS)
 # The reason reported for the messages that `drop_overtaken` drops.
 OVERTAKEN = "the client has moved to another node, where its newer messages would overtake"
 _MOVED = "moved"  # the code in the BYE of a client that has switched to another node

@@ -10,7 +10,7 @@ share its credit window, so one slow receiver could block the others (head-of-li
    for every two that the receiver has consumed. If it has consumed none, the allowance is the flow's free capacity.
 4. A sender that ignores its allowances fills the flow to its capacity, and then gets no further credit.
 
-A flow's size is measured as its *fill*; see `_FULL`.
+A flow's size is measured as its *fill*; `fdn.runtime.data.flow_accounts` defines it, and holds the flows.
 
 In two cases a member's queued messages stay on their connection's credit. Messages with priorities do, because
 priorities reorder only the backlog at the sender. All messages do if the user has lowered the window, which then bounds
@@ -21,13 +21,13 @@ memory of queued messages is bounded.
 """
 
 import asyncio
-import collections
-import math
 from collections.abc import Callable, Hashable, Sequence
 from typing import Final
 
 import msgspec
 
+from fdn.messages.progress import NO_REPORT, REPORTS, Report
+from fdn.runtime.data.flow_accounts import FULL, TICK_S, FlowAccount, FlowReceiver, FlowSender, FlowShare, ReceiverKey
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import cancel
 from fdn.settings import DataSettings, Settings
@@ -35,22 +35,16 @@ from fdn.transports.limits import Limits
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import run_length
 
-__all__ = ("ALLOWANCES", "FLOWS", "BatchCredit", "FlowAccount", "FlowCredit", "FlowTicket")
+__all__ = ("ALLOWANCES", "CAPACITY", "FLOWS", "PROGRESS", "BatchCredit", "FlowCredit", "FlowTicket")
 
 FLOWS: Final = "flows"  # the feature of nodes that send allowances, and of senders that obey them
+PROGRESS: Final = "progress"  # the feature of nodes that report on their receivers, and of senders that read that
 ALLOWANCES: Final = "fdn.flows"  # the `to` of a CORE with allowances
 
-_TICK_S: Final = 0.05  # a ticket moves to its flow after one to two ticks
-# between two notices to the sender of a limited flow, so that a lost notice does no harm
-_NOTICE_INTERVAL_S: Final = 1.0
-# A flow's fill is 1 when it holds as much as a connection's window and its sender's queue together.
-_FULL: Final = 1.0
-_STEP: Final = 1 / 8  # a change of the fill that is reported to the sender at once, before the next tick
-# the fill at which allowances stop; it leaves a margin for the messages in flight when a flow becomes full
-_GRANTS_BELOW: Final = 2.5
-_CAPACITY: Final = 4.0  # the fill beyond which tickets keep their credit, for a sender with the feature `flows`
+CAPACITY: Final = 4.0  # the fill beyond which tickets keep their credit, for a sender with the feature `flows`
 _ALL_FLOWS_MAX: Final = 64.0  # the same limit for the summed fill of all flows, which bounds small messages
 _ALL_BYTES_MAX: Final = 1024 * 1024 * 1024  # the same limit in bytes, which bounds large messages too
+_RESERVE_SHARE: Final = 0.75  # of both limits; cycles leave the rest, so that they stop no connection
 # a smaller body is copied out of its batch, or it would keep the whole frame in memory
 _COPIED_BYTES_MAX: Final = 16 * 1024
 _QUEUED_KINDS: Final = frozenset({Kind.CALL, Kind.CAST, Kind.EVENT, Kind.RUN})
@@ -120,7 +114,7 @@ class FlowTicket:
         self.credit = credit
         self.target = target
         self.held = 1  # the dispatch holds the ticket until `FlowCredit.on_dispatched`
-        self.share: _Share | None = None
+        self.share: FlowShare | None = None
 
     def switch_to(self, target: str) -> "FlowTicket":
         """Return the ticket for the batch's next message, which has another target."""
@@ -141,168 +135,14 @@ class FlowTicket:
             self.share.on_released(self.held)
 
 
-class _Share:
-    """One ticket's contribution to its flow's totals. It shrinks as the ticket's messages are released."""
-
-    __slots__ = ("_bytes_each", "_fill_each", "_flow", "_holds", "_messages", "is_withheld", "left")
-
-    def __init__(self, flow: "_Flow", holds: int, messages: int, size: int, fill: float) -> None:
-        self._flow = flow
-        # `_holds` and `_messages` are the ticket's totals. `left` counts its messages that are still queued.
-        self._holds = holds
-        self._messages = self.left = messages
-        self._bytes_each = size / messages
-        self._fill_each = fill / messages
-        self.is_withheld = False
-
-    @property
-    def fill(self) -> float:
-        return self.left * self._fill_each
-
-    def on_released(self, held: int) -> None:
-        # A queue may split a RUN envelope, and then holds the ticket once for each message in it.
-        self._holds = min(max(self._holds, held + 1), self._messages)
-        # The messages still queued are the ticket's, in proportion to its remaining holds; `-(-a // b)` rounds up.
-        taken = self.left - -(-self._messages * held // self._holds)
-        if taken > 0:
-            self.left -= taken
-            self._flow.on_taken(taken, taken * self._bytes_each, taken * self._fill_each, self.is_withheld)
-
-
-class _Flow:
-    """The queued messages of one sender for one receiver.
-
-    Attributes:
-        withheld: The tickets beyond the flow's capacity, which keep their connection's credit.
-        taken: The messages that the receiver has consumed since the last notice.
-        notified_fill: The fill at the last notice.
-        has_priorities: Whether a member's message with a priority has waited in the flow.
-    """
-
-    def __init__(self, account: "FlowAccount", receiver: str) -> None:
-        self.account = account
-        self.receiver = receiver
-        self.messages = 0
-        self.fill = 0.0
-        self.withheld: collections.deque[FlowTicket] = collections.deque()
-        self.withheld_fill = 0.0
-        self.taken = 0
-        self.notified_fill = 0.0
-        self.has_priorities = False
-
-    @property
-    def allowance(self) -> int:
-        """The further messages that the sender may send: half of those consumed, so that the queue shrinks."""
-        if self.fill >= _GRANTS_BELOW or not self.messages:
-            return 0
-        # If none was consumed, allow the free fill, converted to messages of the flow's mean size.
-        return math.ceil(self.taken / 2 or max(0.0, _FULL - self.fill) * self.messages / self.fill)
-
-    def _has_capacity(self, fill: float) -> bool:
-        return fill < self.account.capacity and self.account.owner.has_capacity and not self.has_priorities
-
-    def add(self, ticket: FlowTicket, messages: int, size: int, fill: float) -> None:
-        """Account for a ticket in this flow. Its connection's credit returns if the flow has free capacity."""
-        account = self.account
-        has_capacity = not self.withheld and self._has_capacity(self.fill)
-        ticket.share = _Share(self, ticket.held, messages, size, fill)
-        self.messages += messages
-        self.fill += fill
-        account.owner.count(size, fill)
-        if ticket.credit is not None and has_capacity:
-            ticket.credit.remove(ticket)
-        elif ticket.credit is not None:
-            ticket.share.is_withheld = True
-            self.withheld.append(ticket)
-            self.withheld_fill += fill
-        account.on_changed(self)
-
-    def on_taken(self, messages: int, size: float, fill: float, was_withheld: bool) -> None:
-        """Subtract consumed messages, and return the credit of the withheld tickets that fit again."""
-        self.messages -= messages
-        self.taken += messages
-        self.fill -= fill
-        self.withheld_fill -= fill * was_withheld
-        account = self.account
-        account.owner.count(-size, -fill)
-        # A withheld ticket without credit has been released meanwhile, and only needs to leave the queue.
-        while self.withheld and (self.withheld[0].credit is None or self._has_capacity(self.fill - self.withheld_fill)):
-            ticket = self.withheld.popleft()
-            assert ticket.share is not None
-            ticket.share.is_withheld = False
-            self.withheld_fill -= ticket.share.fill
-            if ticket.credit is not None:
-                ticket.credit.remove(ticket)
-        account.on_changed(self)
-
-
-class FlowAccount:
-    """The flows of one sender on one channel.
-
-    Attributes:
-        notify: Sends the allowances, by receiver, to the sender.
-        capacity: The fill up to which a flow returns the connection's credit.
-        is_notice_due: Whether the sender has earned an allowance since the last notice.
-    """
-
-    def __init__(
-        self, owner: "FlowCredit", key: Hashable, notify: Callable[[dict[str, int]], None], capacity: float
-    ) -> None:
-        self.owner = owner
-        self.key = key
-        self.notify = notify
-        self.capacity = capacity
-        self.flows: dict[str, _Flow] = {}
-        # The flows whose sender gets allowances. Like `flows`, it is keyed by receiver.
-        self.limited: dict[str, _Flow] = {}
-        self.is_notice_due = False
-        self.notified_at = 0.0
-
-    def flow_to(self, receiver: str) -> _Flow:
-        """Return the flow to a receiver. The caller must add a ticket to a new flow at once, or it is never removed."""
-        return self.flows.get(receiver) or self.flows.setdefault(receiver, _Flow(self, receiver))
-
-    def on_changed(self, flow: _Flow) -> None:
-        """Notify the sender if a flow has become limited, is not limited any more, or has changed by `_STEP`."""
-        if flow.receiver not in self.limited:
-            if flow.fill >= self.owner.window_fill and not flow.has_priorities:
-                self.limited[flow.receiver] = flow
-                flow.taken = 0
-                self.send_notice()
-        # Hysteresis: a flow becomes limited at one window, and free again at half a window.
-        elif flow.fill <= self.owner.window_fill / 2 or flow.has_priorities:
-            del self.limited[flow.receiver]
-            self.send_notice()
-        elif abs(flow.fill - flow.notified_fill) >= _STEP:
-            self.send_notice()
-        elif flow.taken and not self.is_notice_due:
-            self.is_notice_due = True
-            self.owner.tick_within(_TICK_S)
-        if not flow.messages and self.flows.get(flow.receiver) is flow:
-            del self.flows[flow.receiver]
-            if not self.flows:
-                self.owner.forget(self)
-
-    def send_notice(self) -> None:
-        """Send the allowances of all limited flows."""
-        allowances = {}
-        for receiver, flow in self.limited.items():
-            allowances[receiver] = flow.allowance
-            flow.taken = 0
-            flow.notified_fill = flow.fill
-        self.is_notice_due = False
-        self.notified_at = self.owner.now()
-        if self.limited:
-            self.owner.tick_within(_NOTICE_INTERVAL_S)
-        self.notify(allowances)
-
-
 class FlowCredit:
     """Moves long-held tickets to their flows. All methods belong to the data plane's loop.
 
     Attributes:
         window_fill: The fill of a flow that holds one window.
         receiver_of: Returns the name of the receiver that queues a session's messages to a target.
+        report_on: Returns the report on a receiver, given the level of its flows.
+        is_tick_near: Whether `tick_soon` has been called since the last tick.
     """
 
     def __init__(self, settings: Settings, limits: Limits, loop: asyncio.AbstractEventLoop) -> None:
@@ -319,6 +159,7 @@ class FlowCredit:
         data, default = settings.data, DataSettings()
         self._is_lowered = data.credit_messages < default.credit_messages or data.credit_bytes < default.credit_bytes
         self._accounts: dict[Hashable, FlowAccount] = {}
+        self._receivers: dict[ReceiverKey, FlowReceiver] = {}
         self._recent: list[BatchCredit] = []  # held since the last tick
         # held since the tick before that; the next tick moves them
         self._older: list[BatchCredit] = []
@@ -326,6 +167,13 @@ class FlowCredit:
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
         self.receiver_of: Callable[[Session, str], str] = lambda session, target: target
+        self.report_on: Callable[[ReceiverKey, int], Report] = lambda receiver, level: NO_REPORT
+        self.is_tick_near = False
+
+    @property
+    def has_reserve(self) -> bool:
+        """Whether the totals of all flows leave space for cycles."""
+        return max(self._size / _ALL_BYTES_MAX, self._fill / _ALL_FLOWS_MAX) < _RESERVE_SHARE
 
     @property
     def has_capacity(self) -> bool:
@@ -350,21 +198,27 @@ class FlowCredit:
         # `tickets`.
         for each in list(tickets.values()):
             each.release()
-        # A member's tickets stay on the connection's credit if it lacks `FLOWS`, or if the user has lowered the window.
-        if not tickets or not (session.is_client or (FLOWS in session.hello.features and not self._is_lowered)):
+        # A member's tickets stay on the connection's credit if it lacks `FLOWS`.
+        if not tickets or not (session.is_client or FLOWS in session.hello.features):
             return
         if self._accounts and (account := self._accounts.get(_key_of(session))) is not None:
             self._move(credit, account)
         if tickets:
             self._recent.append(credit)
             if len(self._recent) == 1:
-                self.tick_within(_TICK_S)
+                self.tick_soon()
 
-    def add_local(self, ticket: FlowTicket, size: int, notify: Callable[[dict[str, int]], None]) -> None:
+    def add_local(self, ticket: FlowTicket, size: int, sender: FlowSender) -> None:
         """Count a queued message from this node to itself. Such a message has no credit."""
         fill = max(1 / self._messages_max, size / self._large_bytes_max)
-        # A local sender has no session, so its callback is also the key of its account.
-        self._account(notify, notify, _CAPACITY).flow_to(ticket.target).add(ticket, 1, size, fill)
+        # A local sender has no session, so the key of its account is None.
+        self._account(None, sender).flow_to(ticket.target).add(ticket, 1, size, fill)
+
+    def report_soon(self) -> None:
+        """Send all notices with the next tick, because the paths of the reports have changed."""
+        for account in self._accounts.values():
+            account.notice_due_at = self.now()
+            self.tick_soon()
 
     def close(self) -> None:
         """Stop the timer."""
@@ -378,10 +232,21 @@ class FlowCredit:
         self._size += size
         self._fill += fill
 
-    def forget(self, account: FlowAccount) -> None:
-        """Remove an account without flows."""
-        if self._accounts.get(account.key) is account:
+    def receiver(self, key: ReceiverKey) -> FlowReceiver:
+        """Return the state that the flows into a receiver share."""
+        return self._receivers.get(key) or self._receivers.setdefault(key, FlowReceiver(key))
+
+    def forget_unused(self, account: FlowAccount, receiver: FlowReceiver) -> None:
+        """Remove an account and a receiver, each if it has lost its last flow."""
+        if not account.flows and self._accounts.get(account.key) is account:
             del self._accounts[account.key]
+        if not receiver.flows:
+            del self._receivers[receiver.key]
+
+    def tick_soon(self) -> None:
+        """Make sure that a tick comes within `TICK_S`."""
+        self.is_tick_near = True
+        self.tick_within(TICK_S)
 
     def tick_within(self, seconds: float) -> None:
         """Make sure that a tick comes within `seconds`."""
@@ -393,17 +258,18 @@ class FlowCredit:
     def _tick(self) -> None:
         """Move the tickets that were held for a whole tick to their flows, and send the notices that are due."""
         self._timer = None
+        self.is_tick_near = False
         older, self._older, self._recent = self._older, [it for it in self._recent if it.tickets], []
         for credit in older:
             self._move(credit, None)
         now = self.now()
         for account in list(self._accounts.values()):
-            if account.limited and (account.is_notice_due or now >= account.notified_at + _NOTICE_INTERVAL_S - _TICK_S):
+            if now >= account.notice_due_at - TICK_S or any(flow.earned for flow in account.limited.values()):
                 account.send_notice()
-            elif account.limited:
-                self.tick_within(account.notified_at + _NOTICE_INTERVAL_S - now)
+            else:
+                self.tick_within(account.notice_due_at - now)
         if self._older:
-            self.tick_within(_TICK_S)
+            self.tick_soon()
 
     def _move(self, credit: BatchCredit, only_in: FlowAccount | None) -> None:
         """Move a batch's tickets to their flows; with `only_in`, just to the flows that this account already has."""
@@ -426,8 +292,10 @@ class FlowCredit:
             bytes_max = self._large_bytes_max if credit.is_large else self._bytes_max
             fill = max(messages / self._messages_max, size / bytes_max)
             flow = self._account_of(session).flow_to(receivers[target])
-            if not session.is_client and any(it.meta and MetaKey.PRIORITY in it.meta for it in envelopes):
-                flow.has_priorities = True
+            if not session.is_client:
+                flow.keeps_credit |= self._is_lowered or any(
+                    it.meta and MetaKey.PRIORITY in it.meta for it in envelopes
+                )
             flow.add(credit.tickets[target], messages, size, fill)
 
     def _account_of(self, session: Session) -> FlowAccount:
@@ -435,11 +303,21 @@ class FlowCredit:
             if obeys_allowances:
                 session.reply(Envelope(Kind.CORE, ALLOWANCES, body=msgspec.Raw(_encode(allowances))))
 
-        obeys_allowances = FLOWS in session.hello.features
-        return self._account(_key_of(session), notify, _CAPACITY if obeys_allowances else _FULL)
+        def report(reports: dict[str, Report]) -> None:
+            session.reply(Envelope(Kind.CORE, REPORTS, body=msgspec.Raw(_encode(reports))))
 
-    def _account(self, key: Hashable, notify: Callable[[dict[str, int]], None], capacity: float) -> FlowAccount:
-        return self._accounts.get(key) or self._accounts.setdefault(key, FlowAccount(self, key, notify, capacity))
+        obeys_allowances = FLOWS in session.hello.features
+        sender = FlowSender(
+            channel=session.channel,
+            is_client=session.is_client,
+            capacity=CAPACITY if obeys_allowances else FULL,
+            notify=notify,
+            report=report if obeys_allowances and PROGRESS in session.hello.features else None,
+        )
+        return self._account(_key_of(session), sender)
+
+    def _account(self, key: Hashable, sender: FlowSender) -> FlowAccount:
+        return self._accounts.get(key) or self._accounts.setdefault(key, FlowAccount(self, key, sender))
 
 
 def _key_of(session: Session) -> Hashable:

@@ -122,6 +122,10 @@ class ClientOutlet:
         self._full_since = 0.0
         self._gone = False
 
+    def restart_read_timeout(self) -> None:
+        """Count the time in which the client reads nothing from the next wait on."""
+        self._full_since = 0.0
+
     def try_send(self, envelope: Envelope) -> bool:
         """See `Outlet.try_send`."""
         if not send_to_client(self._listener, self._source, self._features, envelope):
