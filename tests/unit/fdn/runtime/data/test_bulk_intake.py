@@ -19,6 +19,7 @@ class Peer:
     """What a session is to the intake."""
 
     peer = "n2-0000000000000002"
+    filter = None
 
     def __init__(self) -> None:
         self.answers: list[Envelope] = []
