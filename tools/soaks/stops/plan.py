@@ -43,6 +43,7 @@ _STORED: Final = ("durable", "watch", "lock", "task")
 
 _LONG_CALL_MS: Final = 3000
 _BACKLOG_MS: Final = 2000  # for which the handler pauses in a whole backlog
+_SCRIPTS: Final = 12  # an exit races with libzmq's threads, so one script proves little
 _LARGE: Final = 25_000_000
 _FRAME_LARGE: Final = 12_000_000  # a body has at most 16 MiB for a bridge, TypeScript and C
 _SLOW_LARGE: Final = 3_000_000  # the whole path must carry it within a node's time for a drain
@@ -55,6 +56,7 @@ class Flow:
     Attributes:
         verb: `event` has a plain subscription, and `group` a queue group. `download` and `upload` stream items.
         role: `steady` flows run throughout. `backlog`, `large` and `long_call` flows begin just before the stop.
+            Each message of a `script` flow comes from a process of its own, which then exits.
         size: The bytes of each message.
         pace_ms: The time from one send to the next.
         count: The number of messages, or 0 for a flow without an end.
@@ -262,4 +264,6 @@ def _last_flows(row: _Row, rng: random.Random) -> list[Flow]:
         is_python = {row.sender, row.receiver}.isdisjoint((PLAIN, "typescript", "c"))
         size = _SLOW_LARGE if row.is_slow else _LARGE if is_python else _FRAME_LARGE
         flows.append(Flow(verb=row.large, role="large", delivery=_delivery(row.large, row), size=size, count=count))
+        if (row.who, row.how, size) == (SENDER, "exit", _LARGE):
+            flows.append(Flow(verb="event", role="script", size=size, count=_SCRIPTS))
     return flows

@@ -114,7 +114,7 @@ class _Stage:
         self._endpoints = {name: f"tcp://127.0.0.1:{first_port + _PORTS * at}" for at, name in enumerate(NODES)}
         self._order = list(NODES)  # the node that stops first leads this list
         self._steady = [flow for flow in self._plan.flows if not flow.count]
-        self._last = [flow for flow in self._plan.flows if flow.count]
+        self._last = [flow for flow in self._plan.flows if flow.count and flow.role != "script"]
 
     def run(self) -> None:
         plan = self._plan
@@ -132,6 +132,9 @@ class _Stage:
             if plan.has_replacement:  # only now, so that the receiver has got the load
                 self._offer(REPLACEMENT, self._last)
             self._stop_as_planned()
+            for flow in plan.flows:
+                if flow.role == "script":
+                    self._run_scripts(flow)
             self._pass(self._steady if SENDER in self._processes else [flow for flow in self._steady if _is_lock(flow)])
             time.sleep(plan.steady_s)
             seconds = time.monotonic() - began_at
@@ -269,6 +272,14 @@ class _Stage:
         if plan.who == "sending_bridge":
             self._note_what_was_read()
             self._stop([SENDER], "abandon")
+
+    def _run_scripts(self, flow: Flow) -> None:
+        script = [*self._python, str(Path(__file__).with_name("script.py")), flow.name]
+        for number in range(flow.count):
+            name = f"script{number}"
+            self._launch(name, [*script, str(number), str(flow.size), self._endpoints_of(SENDER)[0]])
+            self._stop([name], "exit")
+            self._write(name, "sent", flow.name, number)
 
     def _note_what_was_read(self) -> None:
         name = bridge_of(SENDER)
