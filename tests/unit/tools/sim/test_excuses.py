@@ -108,3 +108,21 @@ async def test_only_a_fault_on_its_route_excuses_a_lost_message(faults, delivery
     assert bool(ledger.unfinished()) == is_owed
     await ledger.handle(processes["n2"], message)
     assert not ledger.unfinished()
+
+
+@pytest.mark.parametrize(
+    ("kind", "began_at", "ended", "is_owed"),
+    [("partition", 2, "", True), ("pause", 2, "", True), ("partition", 0, "", False), ("partition", 2, "n1", False)],
+)
+@virtual
+async def test_only_an_end_or_an_unknown_subscription_excuses_an_at_least_once_event(kind, began_at, ended, is_owed):
+    world, processes = world_with([], asyncio.get_running_loop())
+    world.faults.append(InjectedFault(number=0, kind=kind, names=("n2",), began_at=world.now + began_at))
+    ledger = Messages(world, "events")
+    ledger.add_receiver(processes["n2"])
+    await asyncio.sleep(20)
+    message = Message(what="send", sender=processes["n1"], delivery="at_least_once", is_shared=False)
+    await ledger.send(message, asyncio.sleep(0))
+    if ended:
+        processes[ended].ended_at = world.now
+    assert bool(ledger.unfinished()) == is_owed

@@ -2,6 +2,7 @@
 
 The route is the sender, the receiver, and the node of each if it is a client. In a seed without faults, the senders
 wait for all receivers, and nothing is excused. The classes are those of docs/explanation/delivery.md.
+No cut or pause excuses the loss of an acknowledged message, because none lasts for `delivery.member_wait_s`.
 """
 
 import asyncio
@@ -12,10 +13,10 @@ from collections.abc import Awaitable, Collection
 from typing import Any, Final
 
 import fdn
-from tools.sim.cluster.workloads._excuses import faults_of, was_silent
+from tools.sim.cluster.workloads._excuses import faults_of
 from tools.sim.cluster.workloads._runs import wait_until
 from tools.sim.cluster.workloads._traffic import living
-from tools.sim.cluster.world import SEVERING, Answer, Process, World
+from tools.sim.cluster.world import Answer, Process, World
 
 __all__ = ("CLASSES", "Message", "Messages")
 
@@ -23,7 +24,6 @@ CLASSES: Final = ("at_most_once", "at_least_once", "effectively_once")
 _SPREAD_S: Final = 1.0  # in which the members learn of a receiver
 _TRANSIT_S: Final = 0.5  # in which a message passes healthy links, with their handshakes
 _HARMLESS: Final = ("wrong_clock", "slow_disk")
-_RETRANSMITTED: Final = (*SEVERING, "reset", "client_cut")  # unless the fault lasts until a node seems dead
 
 
 @dataclasses.dataclass(eq=False, kw_only=True)
@@ -72,6 +72,7 @@ class Messages:
         self._accepted: list[Message] = []
         self._running: list[Process] = []
         self._ready_at: dict[Process, float] = {}
+        self._reached_at: dict[tuple[Process | None, Process], float] = {}  # the first run, by carrier and receiver
         self._met: collections.defaultdict[Process, set[str]] = collections.defaultdict(set)
 
     def add_receiver(self, process: Process) -> None:
@@ -124,6 +125,7 @@ class Messages:
             is_excused = bool(faults_of(world, route, message.sent_at, world.now))
             world.require(is_excused, f"{self._feature}: a message came twice without a fault", message)
         message.runs.append(process)
+        self._reached_at.setdefault((message.carrier, process), world.now)
         self._running.append(process)
         try:
             if message.work_s:
@@ -191,9 +193,21 @@ class Messages:
         faults = faults_of(world, route, message.sent_at, message.accepted_at + _TRANSIT_S)
         if all(it.kind in _HARMLESS for it in faults):
             return False
-        if clients or not message.is_acknowledged:
+        if not message.is_acknowledged or not all(it.is_serving for it in route):
             return True
-        # The retransmissions outlast a short fault of the links, but they may meet a later fault.
-        kinds = {it.kind for it in faults_of(world, route, message.sent_at, world.now)}
-        is_short = kinds <= {*_HARMLESS, *_RETRANSMITTED}
-        return not is_short or was_silent(world, message.sent_at, world.now, among=route)
+        # A client that has lost its connection has lost its subscription with it, and reports a gap.
+        if any(isinstance(it.api, fdn.Client) and it.api.connections != 1 for it in clients):
+            return True
+        return not all(self._was_known(it, message) for it in ends if it in self._ready_at)
+
+    def _was_known(self, receiver: Process, message: Message) -> bool:
+        """Return whether the carrier must have learned of a receiver before the message. A fault may delay that."""
+        carrier = message.carrier
+        assert carrier is not None
+        if self._reached_at.get((carrier, receiver), math.inf) <= message.sent_at:
+            return True
+        if carrier.started_at is None:
+            return False
+        since = max(self._ready_at[receiver], carrier.started_at)
+        route = [carrier, receiver, self._world.node_of(receiver)]
+        return since + _SPREAD_S <= message.sent_at and not faults_of(self._world, route, since, since + _SPREAD_S)

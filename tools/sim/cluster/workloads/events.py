@@ -17,7 +17,7 @@ _REDIAL_S = 4.0  # twice `links.redial_max_s`
 
 @dataclasses.dataclass(eq=False, kw_only=True)
 class _Event(Message):
-    """One published event. A job is shared, and news are not.
+    """One published event. A job or a bill is shared, and news are not.
 
     Attributes:
         series: The number of the first event that the same task published, with the same subject and options.
@@ -31,7 +31,10 @@ class _Event(Message):
 
 
 class Events(Workload):
-    """Every process subscribes to the news. Every node and some clients share the jobs in a group."""
+    """Every process subscribes to the news. Every node and some clients share the jobs in a group.
+
+    The group of the bills has one node, so no other member can take its events during a fault.
+    """
 
     NAME = "events"
     RARE = (
@@ -47,6 +50,8 @@ class Events(Workload):
         self._long = LongWork(world)
         self._news = Messages(world, self.NAME)
         self._jobs = Messages(world, self.NAME)
+        self._bills = Messages(world, self.NAME)
+        self._biller = ""  # the name of the first node
         self._events: list[_Event] = []
         self._latest: dict[tuple[Process, int], int] = {}
         self._subscribed_clients: list[Process] = []
@@ -59,6 +64,13 @@ class Events(Workload):
         @app.subscribe("events.job.*", queue="events-workers")
         async def do_job(number: int, context: fdn.Context) -> None:
             await self._receive(process, number, context.target, context.redelivered)
+
+        self._biller = self._biller or process.name
+        if process.name == self._biller:
+
+            @app.subscribe("events.bill.*", queue="events-billers")
+            async def bill(number: int, context: fdn.Context) -> None:
+                await self._receive(process, number, context.target, context.redelivered)
 
         async def announce() -> None:
             """Publish under the default timeout of a call, which must not limit the events."""
@@ -97,6 +109,8 @@ class Events(Workload):
         await self._ledger(event).handle(process, event)
 
     def _ledger(self, event: _Event) -> Messages:
+        if event.target:
+            return self._bills
         return self._jobs if event.is_shared else self._news
 
     async def drive(self, process: Process) -> None:
@@ -105,6 +119,8 @@ class Events(Workload):
             if not isinstance(process.api, fdn.Client):
                 self._news.add_receiver(process)
                 self._jobs.add_receiver(process)
+                if process.name == self._biller:
+                    self._bills.add_receiver(process)
                 return
             if self.world.draws(process.rng, 0.5):
                 tasks.create_task(self._read(process, self._jobs, "events.job.*", queue="events-workers"))
@@ -140,7 +156,8 @@ class Events(Workload):
     async def _publish_series(self, process: Process) -> None:
         rng = process.rng
         series = len(self._events)
-        subject = f"events.{rng.choice(('news', 'job'))}.s{series}"
+        shared = "job" if series % 3 or self.world.is_plain else "bill"
+        subject = f"events.{rng.choice(('news', shared))}.s{series}"
         delivery = rng.choice(CLASSES)
         key = rng.choice((None, f"k{series}"))
         for _ in range(rng.randint(1, 4)):
@@ -150,11 +167,13 @@ class Events(Workload):
     async def _publish(self, process: Process, subject: str, delivery: Any, series: int, key: str | None) -> None:
         number = len(self._events)
         is_job = subject.startswith("events.job.")
+        is_bill = subject.startswith("events.bill.")
         event = _Event(
             what=f"publish {delivery} {subject} {number}",
             sender=process,
             delivery=delivery,
-            is_shared=is_job,
+            is_shared=is_job or is_bill,
+            target=self._biller if is_bill else "",
             work_s=self._long.draw_s(process) or (self._work_s if is_job else 0.0),
             subject=subject,
             series=series,
@@ -164,7 +183,7 @@ class Events(Workload):
         await self._ledger(event).send(event, process.api.publish(subject, number, delivery=delivery, key=key))
 
     async def unfinished(self, process: Process) -> str:
-        return self._bursts.unfinished or self._jobs.unfinished() or self._news.unfinished()
+        return self._bursts.unfinished or self._jobs.unfinished() or self._bills.unfinished() or self._news.unfinished()
 
     async def judge(self, process: Process) -> None:
         world = self.world
