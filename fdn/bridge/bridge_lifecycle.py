@@ -46,7 +46,9 @@ async def run_bridge(
     """
     async with contextlib.AsyncExitStack() as stack:
         # The clients connect first, so that a bridge without a cluster takes no message from a program.
-        clients = [await stack.enter_async_context(new_client()) for _ in described]
+        clients = [await stack.enter_async_context(contextlib.aclosing(new_client())) for _ in described]
+        for client in clients:
+            await client.connect(wait=client.timeout)
         stacks = [await stack.enter_async_context(contextlib.AsyncExitStack()) for _ in described]
         sockets: list[BridgeEnd] = [
             (Tunnel if options.kind == "tunnel" else BridgeSocket)(options, socket_stack)

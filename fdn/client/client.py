@@ -17,6 +17,7 @@ import contextlib
 import functools
 import os
 import threading
+import time
 import weakref
 from collections.abc import (
     AsyncIterable,
@@ -35,7 +36,7 @@ from fdn.client.client_operations import END, Steps
 from fdn.client.client_sockets import ClientSockets
 from fdn.client.core import CancelJob, StartJob
 from fdn.client.decoded import UNTYPED, Decoded
-from fdn.client.driver import converter
+from fdn.client.driver import DROPPED_POLL_S, converter
 from fdn.client.handler_coroutines import feed
 from fdn.client.pending import Pending
 from fdn.client.scopes import enter, meta_of, replied, within_deadline
@@ -45,6 +46,7 @@ from fdn.client.wait_timeouts import WaitTimeouts, delay_s
 from fdn.errors import Error, raised_by_handler
 from fdn.parts import TASK_WORKER, resolve
 from fdn.scopes.child_exit import run_at_child_exit
+from fdn.scopes.interruptions import start_daemon
 from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
@@ -70,7 +72,7 @@ _ONE_WAY_BATCH: Final = 320
 _EARLY_MAX: Final = 1024
 _EXIT_S: Final = 1.0  # how long the program's exit waits for a client's loop that runs on another thread
 _EXITS: Final = "the program exits"
-# The clients that are bound to a loop, for `_after_fork` and `_close_at_exit`.
+# The clients that are bound to a loop, for `_close_at_exit`.
 _open: weakref.WeakSet[Client] = weakref.WeakSet()
 
 
@@ -136,15 +138,30 @@ class Client(ClientMethods):
         self._timer_at: float | None = None
         # Set while `_flush_batch` is scheduled. New messages then join the batch.
         self._flush_handle: asyncio.Handle | None = None
+        self._without_loop = threading.Lock()  # held by the thread that closes the client without its loop
+        call = self._reference.call
         self._sockets = ClientSockets(
             self._core,
             self._clock,
-            watch=self._watch,
-            unwatch=self._unwatch,
-            start_job=self._start_job,
-            cancel_job=self._cancel_job,
+            watch=functools.partial(call, Client._watch),
+            unwatch=functools.partial(call, Client._unwatch),
+            start_job=functools.partial(call, Client._start_job),
+            cancel_job=functools.partial(call, Client._cancel_job),
             keys=self._keys,
         )
+
+    def _on_fork(self) -> None:
+        self._checked_on = 0
+        super()._on_fork()
+
+    def _on_dropped(self) -> None:
+        if self._in_memory:  # its loop has ended, and its node with it
+            self._sockets.close()
+        elif self._loop is not None:
+            _open.add(self)
+            self._update_pin()
+            with contextlib.suppress(RuntimeError):  # no thread can start, so the exit closes the client
+                start_daemon("fdn-client-close", functools.partial(_close_dropped, self, self._loop))
 
     async def __aenter__(self) -> Client:
         await self.connect()
@@ -153,15 +170,19 @@ class Client(ClientMethods):
     async def __aexit__(self, *exception: object) -> None:
         await self.close()
 
-    async def connect(self) -> None:
+    async def connect(self, *, wait: Duration = 0.0) -> None:
         """Connect to the first seed that answers. Every other method also connects on demand.
+
+        Args:
+            wait: How long to dial again while no seed answers, for a node that has not started yet. `math.inf` sets no
+                limit. Each round of attempts has the client's timeout.
 
         Raises:
             Unreachable: No seed answered. The error gives the reason for each seed.
             ConfigError: A seed belongs to another cluster, or an address is invalid.
             VersionMismatch: The two sides share no protocol version.
         """
-        await self._run_steps(self._operations.connect())
+        await self._run_steps(self._operations.connect(wait))
 
     async def close(self) -> None:
         """Wait until the node has all casts and events, and disconnect. Repeated calls are harmless.
@@ -207,6 +228,7 @@ class Client(ClientMethods):
         while (context := self._sockets.release()) is not None:  # a call in flight may have dialled again
             await _terminate(self._loop or asyncio.get_running_loop(), context)
         _open.discard(self)
+        self._reference.pinned = None
         self._timeouts.stop()
         self._checked_on = 0
         self._is_read_scheduled = False
@@ -503,7 +525,10 @@ class Client(ClientMethods):
         if loop is not self._loop:
             if self._loop is not None:
                 raise Error("this client belongs to another event loop", hint="make one for each loop")
-            self._loop, self._timeouts = loop, WaitTimeouts(loop, self._clock)
+            with self._without_loop:
+                self._loop, self._timeouts = loop, WaitTimeouts(loop, self._clock)
+                for descriptor in self._sockets.descriptors:  # only a dropped client has left its loop with sockets
+                    self._watch(descriptor)
             _open.add(self)
             run_at_child_exit(_close_at_exit, self._pid)
         if self._flush_handle is not None:
@@ -571,6 +596,7 @@ class Client(ClientMethods):
         if more and not self._is_read_scheduled:
             self._is_read_scheduled = True
             self._loop.call_soon(self._resume_reading)
+        self._update_pin()
         if self._sockets.is_idle and not self._closing:
             context = self._sockets.release()
             if context is not None:  # no node was reached, or the node is gone for good: release the context
@@ -581,7 +607,9 @@ class Client(ClientMethods):
                 self._timer.cancel()
             self._timer, self._timer_at = None, deadline
             if deadline is not None:
-                self._timer = self._loop.call_later(delay_s(deadline, self._clock()), self._on_timer)
+                self._timer = self._loop.call_later(
+                    delay_s(deadline, self._clock()), self._reference.call, Client._on_timer
+                )
 
     def _on_timer(self) -> None:
         self._timer_at = None
@@ -589,7 +617,7 @@ class Client(ClientMethods):
 
     def _watch(self, descriptor: int) -> None:
         if self._loop is not None:  # otherwise `_close_now` polls
-            self._loop.add_reader(descriptor, self._pump, self._sockets.pump, (descriptor,))
+            self._loop.add_reader(descriptor, self._reference.call, Client._pump, self._sockets.pump, (descriptor,))
 
     def _unwatch(self, descriptor: int) -> None:
         if self._loop is not None and not self._loop.is_closed():
@@ -673,13 +701,26 @@ def _terminate(loop: asyncio.AbstractEventLoop, context: Any) -> asyncio.Future[
     return loop.run_in_executor(EXECUTOR, context.term)
 
 
-def _after_fork() -> None:
-    """Make each client check its process again, in a forked child."""
-    for client in _open:
-        client._checked_on = 0
+def _close_dropped(client: Client, loop: asyncio.AbstractEventLoop) -> None:
+    """Close a client that the program has dropped. A thread does so, because the loop may end at any moment."""
+    checked = threading.Event()
 
+    def leave_if_idle() -> None:
+        if client._loop is loop and not client._core.has_work:
+            _leave_loop(client)
+        checked.set()
 
-os.register_at_fork(after_in_child=_after_fork)
+    checked.set()
+    while client._loop is loop and not loop.is_closed():
+        time.sleep(DROPPED_POLL_S)
+        if checked.is_set():
+            checked.clear()
+            with contextlib.suppress(RuntimeError):  # the loop has just closed
+                loop.call_soon_threadsafe(leave_if_idle)
+            checked.wait(DROPPED_POLL_S)
+    with client._without_loop:
+        if client._loop is None or client._loop.is_closed():  # otherwise a finalizer has used the client again
+            _close_blocking(client, waits=True)
 
 
 @atexit.register
@@ -707,9 +748,22 @@ def _close_at_exit() -> None:
 def _close_now(client: Client, waits: bool, begun: threading.Event, done: threading.Event) -> None:
     """Close a client without its event loop, and block meanwhile."""
     begun.set()
+    try:
+        with client._without_loop:
+            _close_blocking(client, waits=waits)
+    finally:
+        done.set()
+
+
+def _leave_loop(client: Client) -> None:
     for descriptor in client._sockets.descriptors:
         client._unwatch(descriptor)
     client._loop = None
+    client._checked_on = 0
+
+
+def _close_blocking(client: Client, *, waits: bool) -> None:
+    _leave_loop(client)
     try:
         client._core.discard_backlogs()
         for job in client._jobs.abandon() if client._jobs else ():
@@ -717,13 +771,11 @@ def _close_now(client: Client, waits: bool, begun: threading.Event, done: thread
         if waits and not client._in_memory:  # a node in memory has ended with the loop
             _run_blocking(client, client._stops.confirm_goodbye(runs_handlers=False))
     finally:
-        try:
-            client._sockets.push()
-            client._core.close()
-            client._sockets.push()
-            client._sockets.close()
-        finally:
-            done.set()
+        client._sockets.push()
+        client._core.close()
+        client._sockets.push()
+        client._sockets.close()
+        client._reference.pinned = None
 
 
 def _run_blocking(client: Client, steps: Steps[None]) -> None:

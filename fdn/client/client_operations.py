@@ -28,7 +28,7 @@ import functools
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
-from fdn.client.codec import Meta, encode, headers_of, valid_target
+from fdn.client.codec import Encoded, Meta, encode, headers_of, valid_target
 from fdn.client.connection import CHANNELS, ClientLink, Phase
 from fdn.client.core import Core, closed_meanwhile
 from fdn.client.inbox import ClientEvent, Inbox
@@ -72,6 +72,7 @@ _RETRY_BACKOFF_S: Final = 0.02  # the backoff before the second retry, as in `fd
 _RETRY_BACKOFF_S_MAX: Final = 1.0
 _MOVE_BACKOFF_S: Final = 0.2  # the wait after a refusal by a stopping node
 _USUAL_ACK_S: Final = 0.25  # an event that stays unacknowledged for longer may wait for a full receiver
+_REDIAL_S: Final = 0.2  # the mean pause of `connect(wait=)` between two rounds
 _DELIVERIES: Final = ("at_most_once", "at_least_once", "effectively_once")
 # The payload of `fdn.stream.subjects`. It requests a map that also says whether the list is complete.
 _DETAILED: Final = {"detailed": True}
@@ -111,6 +112,7 @@ class ClientOperations:
         self._sender = sender
         self._is_strict = is_strict
         self._warnings_off = warnings_off
+        self.write_warning: Callable[[str], object] | None = None  # takes the warnings in place of their logger
         # Inspects the first payloads to each target for lossy values. After that, the target is `settled`.
         self._samples = PayloadSamples()
         # the validated headers of the last event; a burst usually repeats them
@@ -133,7 +135,7 @@ class ClientOperations:
         """The client's warnings."""
         from fdn.warnings.log import WarningLog  # imported late, because `logging` would slow the start of a script
 
-        return WarningLog(is_strict=self._is_strict, off=self._warnings_off)
+        return WarningLog(is_strict=self._is_strict, off=self._warnings_off, write=self.write_warning)
 
     @functools.cached_property
     def _flow_waits(self) -> "FlowWaits":
@@ -149,9 +151,20 @@ class ClientOperations:
         """Log a warning. Passing this method as a callback does not yet import the warning log."""
         self.warnings.warn(kind, place, detail)
 
-    def connect(self) -> Steps[None]:
-        """Wait until the handshake with a node has succeeded."""
-        yield from self._wait_sendable("coordination", self._deadline_at(None))
+    def connect(self, wait: Duration = 0.0) -> Steps[None]:
+        """Wait until the handshake with a node has succeeded. Dial unreachable seeds again for the time `wait`."""
+        wait_s = to_seconds("wait", wait, required=True)
+        if wait_s < 0:
+            raise BadRequest(f"wait={wait!r}", hint="expected seconds, not below 0")
+        ends_at = self._clock() + wait_s
+        while True:
+            try:
+                yield from self._wait_sendable("coordination", self._deadline_at(None))
+                return
+            except Unreachable:
+                if self._clock() >= ends_at:
+                    raise
+            yield from self._back_off(min(_REDIAL_S * (0.5 + self._rand()), ends_at - self._clock()))
 
     # -- calls
 
@@ -300,7 +313,7 @@ class ClientOperations:
     ) -> Steps[None]:
         """Queue a cast, after waiting for the connection and for space in the send queue."""
         valid_target(target)
-        if target not in self._samples.settled:
+        if target not in self._samples.settled and type(payload) is not Encoded:
             self._samples.inspect(target, payload, self._warn)
         body, headers = encode(payload), headers_of(headers)
         link = yield from self._wait_sendable_one_way("data", target)

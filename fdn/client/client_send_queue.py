@@ -178,6 +178,11 @@ class ClientSendQueue:
         return self._data_count >= _WAITING_MAX or self._data_bytes >= _WAITING_BYTES_MAX
 
     @property
+    def has_backlog(self) -> bool:
+        """Whether more than one small message waits for credit."""
+        return self._data_count > 1 or self._data_bytes > _BATCH_BYTES_MAX
+
+    @property
     def unconfirmed(self) -> int:
         """The number of sent casts and events that may not have reached the node yet."""
         return self.one_way_sent - self.one_way_settled

@@ -59,9 +59,8 @@ _HEARTBEAT_MS: Final = 1000
 _SILENCE_MS: Final = 5000
 _KEEPALIVE_S: Final = 5
 _UNACKNOWLEDGED_S: Final = 20  # after which the kernel ends a `data` or `events` connection
-# Keeps each context alive, so that the collector cannot finalise it before `ClientSockets.__del__` has closed its
-# sockets.
-_contexts: "set[zmq.Context[zmq.Socket[bytes]] | None]" = set()
+# The open contexts and sockets. The collector must not finalize them with a dropped client, which still says goodbye.
+_in_use: set[object] = set()
 
 
 class _ChannelSocket:
@@ -99,6 +98,7 @@ class _ChannelSocket:
         self.is_full = False
         self._connection = -1  # libzmq's descriptor of the TCP connection
         self.descriptors = (int(self.socket.getsockopt(zmq.FD)), int(self.monitor.getsockopt(zmq.FD)))
+        _in_use.add(self)
 
     def connect(self) -> None:
         """Connect, with the next untried node key if the client uses CURVE.
@@ -174,6 +174,7 @@ class _ChannelSocket:
         self.socket.disable_monitor()
         self.monitor.close(0)
         self.socket.close(linger_ms)
+        _in_use.discard(self)
 
 
 class ClientSockets:
@@ -186,6 +187,7 @@ class ClientSockets:
         unwatch: Makes the driver stop polling a descriptor.
         start_job: Starts a job's handler.
         cancel_job: Cancels a job's handler.
+        log: Takes each log line, and whether it is a warning. None writes it at once.
         keys: The CURVE credentials, or None for no encryption.
         blocks: Whether the client is the blocking one.
     """
@@ -199,6 +201,7 @@ class ClientSockets:
         unwatch: Callable[[int], object],
         start_job: Callable[[StartJob], object],
         cancel_job: Callable[[CancelJob], object],
+        log: Callable[[str, bool], object] | None = None,
         keys: "ClientKeys | None" = None,
         blocks: bool = False,
     ) -> None:
@@ -208,6 +211,7 @@ class ClientSockets:
         self._unwatch = unwatch
         self._start_job = start_job
         self._cancel_job = cancel_job
+        self._log = log or _log_notice
         self._keys = keys
         self._blocks = blocks
         self._context: zmq.Context[zmq.Socket[bytes]] | None = None
@@ -224,11 +228,6 @@ class ClientSockets:
         self._lookups: dict[str, NameLookup] = {}
         self._is_stale_at = 0.0  # from then on, the sockets are read before the next send
         self._pid = os.getpid()
-
-    def __del__(self) -> None:
-        # The client was dropped without `close`. libzmq would wait for its open sockets for ever.
-        self._unwatch = lambda descriptor: None
-        self.close()
 
     def pump(self, readable: Container[int] | None = None) -> bool:
         """Read the sockets, carry out the effects, and send, all without waiting.
@@ -293,7 +292,7 @@ class ClientSockets:
         for name in (*self._open, *self._lookups):
             self._close_socket(name, None, _LINGER_MS)
         context, self._context = self._context, None
-        _contexts.discard(context)
+        _in_use.discard(context)
         return context
 
     def close(self) -> None:
@@ -428,15 +427,15 @@ class ClientSockets:
                         self._set_aside(prefix, former)
                     case DrainSockets():
                         self._drain_sockets()
-                    case LogNotice():
-                        _log_notice(effect)
+                    case LogNotice(text, is_warning):
+                        self._log(text, is_warning)
                     case CancelJob():
                         self._cancel_job(effect)
 
     def _dial(self, channel: str, endpoint: str) -> None:
         if self._context is None:
             self._context = zmq.Context(io_threads=1)
-            _contexts.add(self._context)
+            _in_use.add(self._context)
         if host := host_name(endpoint):
             from fdn.client.name_lookup import NameLookup  # a client that dials addresses needs no resolver
 
@@ -485,11 +484,11 @@ class ClientSockets:
         channel_socket.close(linger_ms)
 
 
-def _log_notice(effect: LogNotice) -> None:
+def _log_notice(text: str, is_warning: bool) -> None:
     import logging  # imported late, because it would take a fifth of the client's import-time budget
 
     log = logging.getLogger("fdn.client")
-    log.log(logging.WARNING if effect.is_warning else logging.INFO, "%s", effect.text)
+    log.log(logging.WARNING if is_warning else logging.INFO, "%s", text)
 
 
 def _explain(channel_socket: _ChannelSocket, event: int) -> Error | None:

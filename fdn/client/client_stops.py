@@ -150,7 +150,7 @@ class ClientStops:
             yield from operations.sleep(_POLL_S)
         for inbox in inboxes:
             core.unsubscribe(inbox)
-        yield from self._wait_confirmed()
+        yield from self.wait_confirmed()
 
     def _has_node(self) -> bool:
         phase = self._core.connection.phase
@@ -160,7 +160,7 @@ class ClientStops:
         """Return whether a cast or event is being handled. The caller of a call learns of its end by itself."""
         return any(not job.number for job in self._running_jobs()) or any(it.is_handling() for it in inboxes)
 
-    def _wait_confirmed(self) -> Steps[None]:
+    def wait_confirmed(self) -> Steps[None]:
         """Wait until every link is confirmed. Give up after the client's timeout without progress."""
         core, changed = self._core, Signal()
         core.is_closing = True

@@ -18,6 +18,7 @@ from fdn.errors import BadRequest
 from fdn.values.arrays import is_array
 
 __all__ = (
+    "Encoded",
     "Kind",
     "Meta",
     "ReceivedEnvelope",
@@ -117,6 +118,10 @@ class ReceivedEnvelope(NamedTuple):
     meta: Mapping[int, Any]
     body: Any
     size: int
+
+
+class Encoded(bytes):
+    """A result of `encode`, which stands for its payload."""
 
 
 def encode(value: Any) -> bytes:
@@ -403,6 +408,8 @@ def _packed(value: Any) -> bytes:
     try:
         packed: bytes = msgpack.packb(value, default=_plain, datetime=True, strict_types=True)
     except _NotPlain:
+        if type(value) is Encoded:
+            return bytes(value)
         from fdn.messages.encoding import encode_inline  # loads msgspec, which a script with plain values never needs
 
         return encode_inline(value)

@@ -140,10 +140,11 @@ class Core(CoreJobs, ConnectionListener):
         self._rand = rand
         self._number = number
         self.node = node
+        self._identity = {"node": node, "name": name}
         self.connection = ClientConnection(
             SeedAddresses(seeds, rand),
             cluster=cluster,
-            identity={"node": node, "name": name},
+            identity=self._identity,
             timeout_s=timeout_s,
             reconnect=reconnect,
             # The connections' epochs also start at a random value, of 32 bits.
@@ -197,6 +198,29 @@ class Core(CoreJobs, ConnectionListener):
     def serves(self) -> bool:
         """Whether this client offers a service, or still runs a handler."""
         return bool(self._services or self.connection.links["data"].jobs)
+
+    @property
+    def has_receivers(self) -> bool:
+        """Whether this client has a subscription or a service."""
+        return bool(self._inboxes or self._services)
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether a send queue holds more than one small message."""
+        return self._send_queues["events"].has_backlog or self._send_queues["data"].has_backlog
+
+    @property
+    def has_work(self) -> bool:
+        """Whether this client has a subscription, a service, a program's open request, or an unsent cast or event."""
+        has_calls = any(pending is not self.members_request for pending in self._calls.values())
+        return self.has_receivers or has_calls or any(link.send_queue.has_queued_one_way for link in self.links())
+
+    def rename(self, node: str, name: str, number: int) -> None:
+        """Give a core that has never connected a new identity. The class describes the arguments."""
+        self.node = node
+        self._number = number
+        self._identity.update(node=node, name=name)
+        self._effects.clear()
 
     def new_number(self) -> int:
         """Return a new id for a call, subscription or service."""

@@ -109,7 +109,7 @@ class DirectCalls:
         self._make = functools.partial(
             make, cluster=client.cluster, reconnect=False, key_file=client.key_file, strict=False
         )
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # a signal handler may close the client
         # by target, the id and address of the only member that serves it
         self._servers: dict[str, tuple[str, str]] = {}
         self._connections: dict[tuple[str, str], _DirectConnection] = {}

@@ -6,12 +6,16 @@ which suspends on asyncio and blocks otherwise. `Driver._BLOCKS` is true for the
 
 import functools
 import os
+import sys
 import time
+import weakref
 from collections.abc import Callable, Collection, Coroutine, Iterable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fdn.client.client_operations import ClientOperations, Steps
+from fdn.client.client_reference import ClientReference
 from fdn.client.client_stops import ClientStops
+from fdn.client.connection import Phase
 from fdn.client.core import Core
 from fdn.client.environment import (
     DEFAULT_CLUSTER,
@@ -35,9 +39,12 @@ if TYPE_CHECKING:
     from fdn.client.direct import DirectCalls
     from fdn.warnings.log import WarningLog
 
-__all__ = ("Driver", "converter")
+__all__ = ("DROPPED_POLL_S", "Driver", "converter")
 
 _T = TypeVar("_T")
+# Precedes each check whether a dropped client is idle. Other finalizers of the same collection may still use it.
+DROPPED_POLL_S: Final = 0.05
+_clients: "weakref.WeakSet[Driver]" = weakref.WeakSet()
 
 _DEFAULT_TIMEOUT_S = 5.0
 
@@ -49,6 +56,7 @@ class Driver:
     """
 
     _BLOCKS = False
+    _is_dropped = False  # whether the finalizer has run, which Python calls only once
 
     if TYPE_CHECKING:  # each subclass implements these methods
         _sockets: ClientSockets
@@ -63,6 +71,7 @@ class Driver:
         def _push(self) -> None: ...
         def _runners(self) -> dict[ClientJob, Any]: ...  # the task or thread of each running job, the oldest first
         def _abandon(self, stream: ReplyStream) -> None: ...
+        def _on_dropped(self) -> None: ...  # closes the client in the background, as soon as it is idle
         # Runs a coroutine function in a task or on a thread.
         def _in_background(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None: ...
 
@@ -94,7 +103,7 @@ class Driver:
 
             self._clock, rand = loop_clock, seeded_rand()
         self._keys = _keys_of(key_file) if key_file else None
-        self.id = f"{self._keys.name if self._keys else 'client'}-{random_bytes(8).hex()}"
+        self.id = self._new_id()
         self._seeds = seeds
         self._pid = os.getpid()
         self._core = Core(
@@ -116,7 +125,36 @@ class Driver:
         )
         self._operations.patience_s = timeout if is_patient else 0.0
         self._is_direct = direct
+        self._reference: ClientReference[Any] = ClientReference(self)
         self._set_up()
+        _clients.add(self)
+
+    # The default keeps the function at hand while the interpreter clears its modules.
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if not is_finalizing() and hasattr(self, "_sockets") and self._pid == os.getpid():
+            self._is_dropped = True
+            self._reference.renew(self)
+            self._on_dropped()
+
+    def _update_pin(self) -> None:
+        """Keep the client alive for its subscriptions and services. Holds and handlers have references of their own.
+
+        A client of an in-memory cluster stays too, because the collector's timing must not change a simulation.
+        """
+        self._reference.pinned = self if self._core.has_receivers or self._is_dropped or self._in_memory else None
+
+    def _new_id(self) -> str:
+        return f"{self._keys.name if self._keys else 'client'}-{random_bytes(8).hex()}"
+
+    def _on_fork(self) -> None:
+        """In a forked child, make a client that has never connected a client of this process, with a new id."""
+        connection = self._core.connection
+        if not connection.connected and connection.phase is Phase.IDLE:
+            self.id = self._new_id()
+            self._core.rename(self.id, f"client pid {os.getpid()}", random_bits(56))
+            vars(self._operations).pop("warnings", None)
+            self._set_up()
+            self._pid = os.getpid()
 
     @staticmethod
     def _sender_id() -> object:
@@ -162,8 +200,12 @@ class Driver:
         result: _T = self._run_steps(steps)
         return result
 
+    def _run_soon(self, function: Callable[..., object], *arguments: Any) -> None:
+        """Act as `_run_now`, but postpone the call if a signal handler or finalizer has interrupted the client."""
+        self._run_now(function, *arguments)
+
     def _forget(self, pending: Pending) -> None:
-        self._run_now(self._core.forget, pending)
+        self._run_soon(self._core.forget, pending)
 
     def _failure(self, error: BaseException) -> BaseException:
         """Return a handler's exception as its caller should see it."""
@@ -171,7 +213,12 @@ class Driver:
 
     def _check_process(self) -> None:
         if self._pid != os.getpid():
-            raise Error("this client was made before a fork", hint="make a new one in the child")
+            self._on_fork()  # a server that forks in C may skip Python's hooks
+            if self._pid != os.getpid():
+                raise Error(
+                    "this client was made before a fork, and the parent has used it",
+                    hint="make a new one in the child, or use it only after the fork",
+                )
 
     def _open_streaming_call(
         self,
@@ -303,6 +350,14 @@ class Driver:
     def superseded(self) -> int:
         """The number of this client's casts and events that a newer value with `latest=` replaced before they left."""
         return sum(link.send_queue.superseded for link in self._core.connection.links.values())
+
+
+def _after_fork() -> None:
+    for client in list(_clients):
+        client._on_fork()
+
+
+os.register_at_fork(after_in_child=_after_fork)
 
 
 def converter(kind: Any) -> Callable[[Any], Any]:

@@ -286,7 +286,7 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
         """Return a function that reports the last event as handled. With concurrent runs, it is bound to that event."""
         client, inbox = self._client, self._inbox
         if self._runs is None:
-            return lambda: client._run_now(client._core.report_handled, inbox)
+            return lambda: client._run_soon(client._core.report_handled, inbox)
         if not inbox.unreported:
             return lambda: None
         return functools.partial(
@@ -348,7 +348,7 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
         return event if payload is event.payload else event._copy_with(payload=payload)
 
     def _unsubscribe(self) -> None:
-        self._client._run_now(self._client._core.unsubscribe, self._inbox)
+        self._client._run_soon(self._client._core.unsubscribe, self._inbox)
 
     def _meta_of(self, event: ClientEvent) -> Mapping[int, Any]:
         return event._trace_meta

@@ -6,7 +6,6 @@ function decides where a coroutine runs: on a node's event loop, or with `run_at
 
 from __future__ import annotations  # evaluating annotations would slow the start of a script
 
-import contextlib
 import functools
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, 
 
 from fdn.client.client_operations import resolved
 from fdn.coordination.locks.with_blocks import OpenBlocks, block_place
+from fdn.scopes.interruptions import cannot_wait
 from fdn.system_requests.api_variants import add_lazily
 from fdn.system_requests.handle import Handle
 
@@ -100,7 +100,7 @@ class Blocking:
 
     def __init__(self, run: Run, handle: Any) -> None:
         # A handle sets `_NEEDS_LOCK` if only one thread may use it at a time.
-        self._run = functools.partial(_run_locked, threading.Lock(), run) if handle._NEEDS_LOCK else run
+        self._run = functools.partial(_run_locked, threading.RLock(), run) if handle._NEEDS_LOCK else run
         self._handle = handle
         self._entered: OpenBlocks[Any] = OpenBlocks()
 
@@ -217,7 +217,9 @@ def _signature(function: Callable[..., Any]) -> Any:
     return inspect.Signature(parameters)
 
 
-def _run_locked(lock: contextlib.AbstractContextManager[Any], run: Run, make: Callable[[], Any]) -> Any:
+def _run_locked(lock: Any, run: Run, make: Callable[[], Any]) -> Any:
+    if lock._is_owned():
+        raise cannot_wait("a signal handler or finalizer has interrupted this handle on the same thread")
     with lock:
         return run(make)
 

@@ -1,11 +1,13 @@
 """The lock of `fdn.sync.Client`: the blocking form of `fdn.client.client_lock.ClientClaim`."""
 
+import sys
 import threading
 from types import TracebackType
-from typing import TYPE_CHECKING, Self, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from fdn.client.client_lock import BaseClaim
 from fdn.coordination.locks.with_blocks import block_place
+from fdn.scopes.interruptions import start_daemon
 from fdn.sync.blocking import at_once
 from fdn.values.durations import Duration
 
@@ -14,7 +16,7 @@ if TYPE_CHECKING:
 
 __all__ = ("ClientClaim",)
 
-_reserving = threading.Lock()
+_reserving = threading.RLock()  # a signal handler or finalizer may take a lock too
 
 
 class ClientClaim(BaseClaim):
@@ -64,7 +66,12 @@ class ClientClaim(BaseClaim):
 
     def close(self) -> None:
         """Release the lock if it is held. An unreleased item returns to its queue."""
-        if self._acquisition.in_use:
+        client: Any = self._acquisition.port.client
+        if not self._acquisition.in_use or sys.is_finalizing():
+            return
+        if client._wait_obstacle():
+            start_daemon("fdn-client", self.close)
+        else:
             self.release(done=False)
 
     def _reserve(self) -> Self:

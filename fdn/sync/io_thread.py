@@ -1,42 +1,69 @@
 """The I/O thread of `fdn.sync.Client`. It is the only thread that polls the client's sockets.
 
 It holds the client's lock while it reads the sockets and runs the core's timers, and releases the lock to poll. Other
-threads wake it through a pipe.
+threads wake it through a pipe. While it polls, it has only a weak reference to an idle client.
 """
 
 import os
 import select
 import threading
 import time
+import weakref
 from typing import TYPE_CHECKING
 
 from fdn.client.client_operations import FOREVER
+from fdn.client.client_reference import ClientReference
 
 if TYPE_CHECKING:
-    from fdn.sync.client import Client
+    from fdn.sync.client_driver import BlockingDriver
 
-__all__ = ("ClientIoThread",)
+__all__ = ("ClientIoThread", "WatchedDescriptors")
+
+
+class WatchedDescriptors:
+    """The file descriptors that the I/O thread must poll.
+
+    Attributes:
+        has_changed: Whether the thread's poll set is outdated.
+    """
+
+    def __init__(self) -> None:
+        self.descriptors: set[int] = set()
+        self.has_changed = False
+
+    def add(self, descriptor: int) -> None:
+        """Begin to poll a descriptor."""
+        self.descriptors.add(descriptor)
+        self.has_changed = True
+
+    def discard(self, descriptor: int) -> None:
+        """Stop polling a descriptor."""
+        self.descriptors.discard(descriptor)
+        self.has_changed = True
 
 
 class ClientIoThread:
     """The thread that polls a blocking client's sockets, and passes received messages to the core.
 
     Attributes:
+        id: The thread's id, once it runs.
         until: The time at which the current poll times out.
         sends_at: The time at which the thread sends the rest of a burst; 0 outside a burst.
-        watch_changes: The client's count of descriptor changes when the thread last updated its poll set.
     """
 
-    def __init__(self, client: "Client") -> None:
+    def __init__(self, client: "ClientReference[BlockingDriver]", name: str) -> None:
+        self.id = 0
         self.until = 0.0
         self.sends_at = 0.0
-        self.watch_changes = 0
         self._client = client
+        self._is_ended = False
         self._reads, self._writes = os.pipe()
-        os.set_blocking(self._reads, False)
-        os.set_blocking(self._writes, False)
+        # The pipe lasts as long as this object, because a finalizer may call `wake` without the lock.
+        for descriptor in (self._reads, self._writes):
+            os.set_blocking(descriptor, False)
+            weakref.finalize(self, os.close, descriptor).atexit = False
         self._watched: frozenset[int] = frozenset()
-        self._thread = threading.Thread(target=self._run, name=f"fdn-{client.id}", daemon=True)
+        self._thread = threading.Thread(target=self._run, name=f"fdn-{name}", daemon=True)
         self._thread.start()
 
     def wake(self) -> None:
@@ -46,35 +73,48 @@ class ClientIoThread:
         except BlockingIOError:
             pass  # the pipe is full, so the thread wakes anyway
 
+    def end(self) -> None:
+        """Let the thread end soon."""
+        self._is_ended = True
+        self.wake()
+
     def join(self) -> None:
-        """Wait for the thread to end. The client must have detached it, which makes it end soon."""
+        """Wait until the thread has followed `end`."""
         if self._thread is not threading.current_thread():
             self._thread.join()
 
     def _run(self) -> None:
-        client = self._client
+        self.id = threading.get_ident()
         poll = select.poll()
         poll.register(self._reads, select.POLLIN)
         readable: dict[int, int] = {}
-        try:
-            while True:
-                with client._lock:
-                    if client._io_thread is not self:
-                        return
-                    more = client._sockets.pump(readable)
-                    if client._sockets.is_idle and not client._core.has_effects:
-                        client._release_resources()
-                        return
-                    self._watch(poll, frozenset(client._watched))
-                    self.watch_changes = client._watch_changes
-                    deadline = client._core.next_deadline()
-                    if self.sends_at <= time.monotonic():
-                        self.sends_at = 0.0
-                    self.until = min(deadline or FOREVER, self.sends_at or FOREVER)
-                readable = self._sleep(poll, 0.0 if more else self.until)
-        finally:
-            os.close(self._reads)
-            os.close(self._writes)
+        while not self._is_ended:
+            readable = self._sleep(poll, self._pump(poll, readable))
+
+    def _pump(self, poll: "select.poll", readable: dict[int, int]) -> float:
+        """Do one round of I/O, and return the time of the next one."""
+        if (client := self._client.get()) is None:  # its finalizer renews the reference, and wakes this thread
+            self._watch(poll, frozenset())
+            return FOREVER
+        with client._lock:
+            if client._io_thread is not self:
+                self._is_ended = True
+                return 0.0
+            client._run_postponed()
+            more = client._sockets.pump(readable)
+            client._update_pin()
+            # No node was reached, or the node is gone for good. The next operation starts a new thread.
+            if client._sockets.is_idle and not client._core.has_effects:
+                client._detach_threads()
+                client._sockets.close()
+            self._watch(poll, frozenset(client._watched.descriptors))
+            client._watched.has_changed = False
+            if self.sends_at <= time.monotonic():
+                self.sends_at = 0.0
+            self.until = min(client._core.next_deadline() or FOREVER, self.sends_at or FOREVER)
+        if client._log.lines:
+            client._log.write_in_background()
+        return 0.0 if more else self.until
 
     def _watch(self, poll: "select.poll", wanted: frozenset[int]) -> None:
         if wanted != self._watched:

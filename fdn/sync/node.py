@@ -4,13 +4,15 @@ This module holds the methods that differ from their asyncio forms. `add_blockin
 """
 
 import asyncio
-import concurrent.futures
+import atexit
 import contextlib
 import functools
 import math
 import os
+import sys
 import threading
 import time
+import weakref
 from collections.abc import AsyncIterable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, TypeVar, Unpack, overload
 
@@ -23,18 +25,25 @@ from fdn.events.handler_options import OrderedBy, SubscribeOptions, check_concur
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event
 from fdn.messages.blob import Blob, Progress
+from fdn.messages.payloads import encode, wire_size
 from fdn.messages.retries_argument import subscription_retries
 from fdn.parts import resolve
 from fdn.registry.check import CheckSpec
 from fdn.runner.slot_lending import holding_var, wait_in_slices
-from fdn.runner.virtual_time import hold_virtual_clock
 from fdn.runtime.diagnostics.call_site import call_site
 from fdn.runtime.loops.loop_end import AT_ONCE_S
+from fdn.runtime.loops.plane_thread import PlaneLoop
+from fdn.scopes.interruptions import cannot_wait, holds_logging_lock, is_in_finalizer, start_daemon
 from fdn.scopes.process_exits import run_loop
 from fdn.settings import Settings
 from fdn.settings.policy import Policy
 from fdn.sync.blocking import Blocking, Run, add_blocking_forms, at_once, blocking_form, blocking_proxy, call_blocking
+from fdn.sync.deferred_sends import LOGGING_DEADLOCK, POLL_S, DeferredSends
+from fdn.sync.log_queue import LogQueue
+from fdn.sync.loop_calls import LoopCall, threads_in_logging
 from fdn.sync.node_streams import NodeStream, NodeSubscription, iterate_on_thread
+from fdn.transports.buffer_ownership import owned_parcel
+from fdn.transports.parcel import Parcel
 from fdn.values.durations import Duration
 from fdn.values.imported_modules import imported
 from fdn.verbs.config import SectionHandles
@@ -62,6 +71,8 @@ _ANY_THREAD: Final = {
     *("members", "reachable", "neighbours", "shared_buffer", "shared_array"),
 }
 _Section = TypeVar("_Section", bound="Config")
+_ONE_WAY_KINDS: Final = {"cast": "cast", "publish": "event"}
+_started: "weakref.WeakSet[Node]" = weakref.WeakSet()
 
 
 class _OnceOptions(TypedDict, total=False):
@@ -86,7 +97,8 @@ class Node(BlockingNodeVerbs):
     ```
 
     `def` handlers run on the node's loop, and must not block. Plain functions passed to `serve` and `subscribe` run on
-    threads. Ctrl-C cancels a waiting call.
+    threads. Ctrl-C cancels a waiting call. `publish`, `cast` and `close` also work in a signal handler, a logging
+    handler, a finalizer and `atexit`.
 
     A function on a thread or in a worker process gets its node in this form through a parameter with this annotation.
 
@@ -118,10 +130,9 @@ class Node(BlockingNodeVerbs):
         self._loop: asyncio.AbstractEventLoop | None = None
         # It stays None for a node from `_wrap`, whose loop this object does not own.
         self._thread: threading.Thread | None = None
-        # Orders the submission of work against the loop's end. Earlier work is cancelled with the loop; later work
-        # would hang for ever. The lock is reentrant, because the garbage collector may finalise a generator that
-        # submits work.
-        self._gate = threading.RLock()
+        self._calls: set[LoopCall[Any]] = set()  # the calls for which threads wait
+        self._log = LogQueue()
+        self._deferred = DeferredSends(self._log, __name__)
         self._is_ending = False
 
     def __repr__(self) -> str:
@@ -148,6 +159,7 @@ class Node(BlockingNodeVerbs):
         self._thread = threading.Thread(target=self._run_loop, args=(started,), name="fdn-sync-node", daemon=True)
         self._thread.start()
         started.wait()
+        _started.add(self)
         try:
             self._do(self._node.start)
         except BaseException:
@@ -156,10 +168,14 @@ class Node(BlockingNodeVerbs):
 
     def stop(self) -> None:
         """Drain, leave the cluster, and release everything. Idempotent. Ctrl-C cuts the drain short."""
-        if self._pid != os.getpid() or self._loop is None or self._loop.is_closed():
+        if self._pid != os.getpid() or self._loop is None or self._loop.is_closed() or sys.is_finalizing():
+            return
+        if holds_logging_lock() or (self._wait_obstacle() and is_in_finalizer()):
+            self._stop_on_thread()
             return
         self._check_thread()
         try:
+            self._deferred.wait_all(self)
             self._do(self._node.stop)
         except Error:
             if not self._is_ending:  # otherwise another thread has stopped the node first
@@ -170,6 +186,13 @@ class Node(BlockingNodeVerbs):
             raise
         finally:
             self._end_loop()
+            self._log.write()
+
+    def _stop_on_thread(self) -> None:
+        """Stop in the background, and wait for that unless the stop waits for this thread."""
+        start_daemon("fdn-sync-stop", self.stop)
+        while self._node._state != "stopped" and not (self._is_ending or self._wait_obstacle() or self._is_stalled()):
+            time.sleep(POLL_S)
 
     def leave(self) -> None:
         """Alias of `stop`. The members record a stopped node as `left`, not as `dead`."""
@@ -367,35 +390,57 @@ class Node(BlockingNodeVerbs):
 
     def _do(self, make: Callable[[], Coroutine[Any, Any, T]], timeout: float | None = None) -> T:
         """Run a coroutine on the loop, with the context of this thread, and wait for its result."""
-
-        async def run() -> T:
-            with hold_virtual_clock(is_timed=True):  # under virtual time, the result may need the clock to advance
-                return await make()
-
-        with self._gate:
-            loop = self._check()
-            future = asyncio.run_coroutine_threadsafe(run(), loop)
+        call = LoopCall(make)
         try:
-            # On a task's thread, wait in slices: a timeout or a cancellation reaches it only between two blocking
-            # calls.
-            if timeout is None and holding_var.get() is not None:
-                ended = threading.Event()
-                future.add_done_callback(lambda _: ended.set())
-                wait_in_slices(ended.wait, math.inf)
-            return future.result(timeout)
-        except concurrent.futures.CancelledError:
-            raise Error("this node was stopped meanwhile", hint="make a new Node") from None
-        except BaseException:
-            future.cancel()  # an interrupt or the timeout: the caller no longer waits
-            raise
+            self._calls.add(call)  # before the check, so that the end of the loop cannot miss the call
+            loop = self._check()
+            if self._deferred.queued:
+                self._deferred.wait_own(self)
+            try:
+                call.start(loop)
+                self._wait(call, timeout)
+            except BaseException:
+                call.cancel(loop)  # an interrupt or the timeout: the caller no longer waits
+                raise
+            return call.result()
+        finally:
+            self._calls.discard(call)
+
+    def _wait(self, call: LoopCall[Any], timeout: float | None) -> None:
+        if timeout is not None:
+            if not call.wait(timeout):
+                raise TimeoutError
+        elif call.wait(POLL_S):
+            return
+        elif holds_logging_lock():
+            was_stalled = False
+            while not call.wait(POLL_S):
+                is_stalled = self._node._thread in threads_in_logging()
+                if is_stalled and was_stalled:
+                    raise cannot_wait(LOGGING_DEADLOCK)
+                was_stalled = is_stalled
+        # On a task's thread, wait in slices: a timeout or a cancellation reaches it only between two blocking calls.
+        elif holding_var.get() is not None:
+            wait_in_slices(call.wait, math.inf)
+        else:
+            call.wait(None)
 
     def _do_unless_stopped(self, make: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run a cleanup coroutine on the loop, unless the node has stopped and so has released everything."""
-        if self._loop is not None and not self._loop.is_closed():
+        if self._loop is None or self._loop.is_closed() or sys.is_finalizing():
+            return
+        if self._wait_obstacle():
+            LoopCall(make).start(self._loop)
+        else:
             self._do(make)
 
     def _forward(self, name: str, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         """Run the asyncio method `method` for the generated blocking form `name`, on the loop if it needs that."""
+        if name in _ONE_WAY_KINDS:
+            return self._send(name, method, *arguments, **options)
+        if name in ("flush", "drain"):
+            self._check()
+            self._deferred.wait_all(self)
         if "items" in options:
             options["items"] = self._items(options["items"])
         # `HANDLES` names the members that return a handle, such as `kv`.
@@ -408,6 +453,48 @@ class Node(BlockingNodeVerbs):
             return blocking_form(self._do, method(self._node, *arguments, **options))
         return call_blocking(self._do, method, self._node, *arguments, **options)
 
+    def _send(self, name: str, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        """Run `cast` or `publish`, also on a thread that must not wait for the loop."""
+        target = arguments[0] if arguments else options.get("subject", options.get("target", ""))
+        payload = arguments[1] if len(arguments) > 1 else options.pop("payload", None)
+        # An error must not reach the node's own code that logs, also while the node starts or stops.
+        is_own_log = (
+            self._pid == os.getpid() and bool(self._wait_obstacle() or self._log.current) and holds_logging_lock()
+        )
+        if not is_own_log:
+            self._check_running()
+
+        async def there(value: Any) -> Any:
+            while is_own_log and self._node._state == "starting":  # noqa: ASYNC110
+                await asyncio.sleep(POLL_S)
+            return await method(self._node, *arguments[:1], *arguments[2:], payload=value, **options)
+
+        def send(value: Any) -> Any:
+            try:
+                return self._do(lambda: there(value))
+            except Error:
+                if not is_own_log or self._can_send_own_log():  # a node cannot send the lines about its own end
+                    raise
+
+        needs_result = bool(options.get("id") is not None or options.get("durable") or options.get("confirm"))
+        result = self._deferred.send(self, _ONE_WAY_KINDS[name], target, payload, send, needs_result=needs_result)
+        return 0 if result is None and name == "publish" else result
+
+    def _wait_obstacle(self) -> str:
+        if (loop := asyncio._get_running_loop()) is not None and (loop is self._loop or isinstance(loop, PlaneLoop)):
+            return "it runs on a node's own loop"
+        return "the interpreter has ended its threads; use `atexit`" if sys.is_finalizing() else ""
+
+    def _is_stalled(self) -> bool:
+        return bool(threads_in_logging())
+
+    def _can_send_own_log(self) -> bool:
+        return self._node._state == "running"
+
+    def _snapshot(self, payload: Any) -> tuple[Any, int]:
+        body = encode(payload)
+        return owned_parcel(body) if type(body) is Parcel else body, wire_size(body)
+
     @functools.cached_property
     def _port(self) -> "BlockingPort":
         from fdn.sync.port import BlockingPort
@@ -416,6 +503,11 @@ class Node(BlockingNodeVerbs):
 
     def _check(self) -> asyncio.AbstractEventLoop:
         """Return the loop. Raise after a fork, while the node does not run, or on the loop's own thread."""
+        loop = self._check_running()
+        self._check_thread()
+        return loop
+
+    def _check_running(self) -> asyncio.AbstractEventLoop:
         if self._pid != os.getpid():
             raise Error("this node was made before a fork", hint="start a new one here")
         if self._loop is None or self._is_ending or self._loop.is_closed():
@@ -423,7 +515,6 @@ class Node(BlockingNodeVerbs):
                 f"this node does not run{call_site()}",
                 hint="use it inside `with fdn.sync.Node(...)`, or between start and stop",
             )
-        self._check_thread()
         return self._loop
 
     def _check_thread(self) -> None:
@@ -432,6 +523,8 @@ class Node(BlockingNodeVerbs):
                 "a blocking verb on the node's own loop would wait for itself",
                 hint="in a handler that runs there use `fdn.Node` and `async def`, or give it threads=",
             )
+        if obstacle := self._wait_obstacle():
+            raise cannot_wait(obstacle)
 
     def _items(self, items: Iterable[Any] | AsyncIterable[Any] | None) -> Any:
         """Adapt a request stream. An iterator that may block is read on a thread, and not on the loop."""
@@ -448,17 +541,18 @@ class Node(BlockingNodeVerbs):
             started.set()
             await self._ended.wait()
 
-        run_loop(until_ended())
+        try:
+            run_loop(until_ended())
+        finally:
+            for call in self._calls.copy():
+                call.end()
 
     def _end_loop(self) -> None:
         """End the event loop, and join its thread."""
         if self._loop is not None and self._thread is not None:
-            with self._gate:
-                self._is_ending = True
-                try:
-                    self._loop.call_soon_threadsafe(self._ended.set)
-                except RuntimeError:
-                    pass  # another thread has already ended the loop
+            self._is_ending = True
+            with contextlib.suppress(RuntimeError):  # another thread has already ended the loop
+                self._loop.call_soon_threadsafe(self._ended.set)
             self._thread.join()
 
 
@@ -473,6 +567,15 @@ class _BlockingConfig(Blocking):
 
     def __reduce__(self) -> Any:
         return self._handle.__reduce__()
+
+
+@atexit.register
+def _send_deferred_at_exit() -> None:
+    """Wait for the deferred messages. This hook runs before that of `fdn.runtime.loops.loop_end` stops the nodes."""
+    with contextlib.suppress(KeyboardInterrupt):
+        for node in list(_started):
+            if node._pid == os.getpid():
+                node._deferred.wait_all(node)
 
 
 def _in_worker(proxy: Any, timeout_s: float) -> Node:

@@ -53,7 +53,13 @@ class WorkerNode(Node):
         return f"<blocking node {self._proxy.name} in a worker process>"
 
     def __getattr__(self, name: str) -> Any:
-        if name in ("_node", "_gate", "_pid", "_thread"):  # every unsupported method begins by reading one of these
+        if name in (
+            "_node",
+            "_calls",
+            "_deferred",
+            "_pid",
+            "_thread",
+        ):  # every unsupported method begins by reading one of these
             _refuse()
         raise AttributeError(name)
 

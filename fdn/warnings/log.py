@@ -48,14 +48,21 @@ class WarningLog:
         is_strict: Whether `warn_or_refuse` raises for the kinds that allow it.
         off: The ids that cause neither a warning nor a refusal.
         clock: Returns the current time in seconds, for the age of a notice.
+        write: Takes each line in place of the logger.
     """
 
     def __init__(
-        self, *, is_strict: bool = False, off: Collection[str] = (), clock: Callable[[], float] = time.monotonic
+        self,
+        *,
+        is_strict: bool = False,
+        off: Collection[str] = (),
+        clock: Callable[[], float] = time.monotonic,
+        write: Callable[[str], object] | None = None,
     ) -> None:
         self._is_strict = is_strict
         self._off = frozenset(off)
         self._clock = clock
+        self._write = write or (lambda line: _log.warning("%s", line))
         self._lock = threading.RLock()  # a finaliser may warn while its thread holds the lock
         self._seen: dict[WarningKind, dict[str, _Occurrence]] = {}
 
@@ -95,7 +102,7 @@ class WarningLog:
             times = places[place].times + 1 if place in places else 1
             places[place] = _Occurrence(self._clock(), times, sentence)
         if times == 1:
-            _log.warning("%s", kind.line(sentence))
+            self._write(kind.line(sentence))
 
     def problems(self) -> "list[Problem]":
         """Return a notice for each of the newest warnings of the last hour."""

@@ -14,6 +14,7 @@ from fdn.errors import ConfigError
 from fdn.runner.on_thread import on_thread
 from fdn.runner.thread_pool import WorkerThreads
 from fdn.scopes.background import as_future
+from fdn.scopes.interruptions import cannot_wait, start_daemon
 from fdn.services.streams.consumers.clients import client_subscription
 from fdn.services.streams.consumers.event import DurableEvent
 from fdn.services.streams.consumers.subscription import DurableSubscription
@@ -36,7 +37,10 @@ class BlockingDurableSubscription(Generic[T]):
     closed: bool  # whether the subscription has ended
     problem: str  # the reason why the subscription gets no events, or empty
 
-    def __init__(self, subscription: DurableSubscription[T], threads: WorkerThreads) -> None:
+    def __init__(
+        self, subscription: DurableSubscription[T], threads: WorkerThreads, wait_obstacle: Callable[[], str] = str
+    ) -> None:
+        self._client_obstacle = wait_obstacle
         self._subscription = subscription
         # resolved when the subscription has ended, so that other threads can wait for that
         self._ended: concurrent.futures.Future[Any] = concurrent.futures.Future()
@@ -90,7 +94,10 @@ class BlockingDurableSubscription(Generic[T]):
 
     def close(self) -> None:
         """Let the running handler finish, and give all other events back. Repeated calls are harmless."""
-        self._run_on_loop(self._subscription.close)
+        if self._wait_obstacle() and not self._ended.done() and not sys.is_finalizing():
+            start_daemon("fdn-durable-close", self.close)
+        else:
+            self._run_on_loop(self._subscription.close)
 
     def drain(self) -> None:
         """Alias of `close`, which loses no event."""
@@ -105,6 +112,10 @@ class BlockingDurableSubscription(Generic[T]):
     def _abort(self) -> None:
         self._run_on_loop(self._subscription._abort)
 
+    def _wait_obstacle(self) -> str:
+        is_own_loop = asyncio._get_running_loop() is self._subscription._loop
+        return "it runs on the subscription's own loop" if is_own_loop else self._client_obstacle()
+
     def _run_on_loop(self, act: Callable[[], Any]) -> Any:
         """Run `act` on the subscription's loop, and return its result.
 
@@ -115,8 +126,10 @@ class BlockingDurableSubscription(Generic[T]):
             result = act()
             return await result if inspect.isawaitable(result) else result
 
-        if self._ended.done():
+        if self._ended.done() or sys.is_finalizing():
             return None
+        if obstacle := self._wait_obstacle():
+            raise cannot_wait(obstacle)
         future = asyncio.run_coroutine_threadsafe(there(), self._subscription._loop)
         try:
             concurrent.futures.wait([future, self._ended], return_when=concurrent.futures.FIRST_COMPLETED)
@@ -146,7 +159,7 @@ def subscribe_client(client: Any, pattern: str, handler: Any, **options: Any) ->
             threads.end()
             opened.set_exception(error)
             return
-        subscription = BlockingDurableSubscription(inner, threads)
+        subscription = BlockingDurableSubscription(inner, threads, client._wait_obstacle)
         client._durable_subscriptions.add(subscription)
         opened.set_result(subscription)
         await subscription._watching

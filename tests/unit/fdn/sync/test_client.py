@@ -285,18 +285,19 @@ def test_ctrl_c_interrupts_a_wait_and_cancels(node: FakeNode):
 
 
 class InterruptedLock:
-    """A lock that Ctrl-C keeps from being taken `interrupts` times, where a verb has waited."""
+    """A lock that Ctrl-C interrupts at the attempt with the number `interrupts`."""
 
     def __init__(self) -> None:
         self.interrupts = 0
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
+        self._is_owned = self._lock._is_owned
         self.release = self._lock.release
 
-    def acquire(self, blocking: bool = True) -> bool:
-        if self.interrupts:
-            self.interrupts -= 1
+    def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
+        self.interrupts -= 1
+        if not self.interrupts:
             raise KeyboardInterrupt
-        return self._lock.acquire(blocking)
+        return self._lock.acquire(blocking, timeout)
 
     def __enter__(self) -> None:
         self._lock.acquire()

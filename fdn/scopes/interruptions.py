@@ -1,0 +1,47 @@
+"""Tools for code that signal handlers, finalizers and logging handlers call.
+
+Such a caller has interrupted other code on its thread, which may hold any lock. So these functions take none.
+"""
+
+import _thread
+import sys
+import threading
+import weakref
+from collections.abc import Callable
+from types import FrameType
+
+from fdn.errors import Error
+
+__all__ = ("cannot_wait", "holds_logging_lock", "is_in_finalizer", "start_daemon")
+
+
+def holds_logging_lock() -> bool:
+    """Return whether this thread is inside a logging handler. Each other thread that logs then waits for it."""
+    for handler in tuple(getattr(sys.modules.get("logging"), "_handlerList", ())):
+        is_owned = getattr(getattr(handler(), "lock", None), "_is_owned", None)
+        if is_owned is not None and is_owned():
+            return True
+    return False
+
+
+def is_in_finalizer() -> bool:
+    """Return whether this thread is inside a `__del__` method or a `weakref.finalize` callback."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        if frame.f_code.co_name == "__del__" or frame.f_code is weakref.finalize.__call__.__code__:
+            return True
+        frame = frame.f_back
+    return False
+
+
+def start_daemon(name: str, work: Callable[[], object]) -> None:
+    """Run `work` on a new daemon thread. `Thread.start` takes locks and waits, so a bare thread calls it."""
+    _thread.start_new_thread(threading.Thread(target=work, name=name, daemon=True).start, ())
+
+
+def cannot_wait(cause: str) -> Error:
+    """Return the error of a blocking method whose wait would never end."""
+    return Error(
+        f"this method would wait for itself: {cause}",
+        hint="use only publish, cast and close here, or pass the work to another thread",
+    )
