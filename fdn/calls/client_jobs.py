@@ -42,7 +42,7 @@ from fdn.handlers.jobs import SMALL_JOB_BYTES_MAX, CallJob, Job, scope_of
 from fdn.handlers.worker_tasks import GRACE_S, WorkerTasks
 from fdn.messages.conflation import LATEST
 from fdn.messages.payloads import encode
-from fdn.runtime.data.data_plane import NoTicket, Origin
+from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.outlets import send_to_client
 from fdn.scopes.background import start_task
 from fdn.scopes.context import Scope, inherited_meta, set_scope
@@ -211,6 +211,11 @@ class ClientJobs(WorkerTasks):
         clients.service.counts.casts += sent
         self._dispatcher.recorder.tables["cast.in"][self._name].untimed += sent
         return sent
+
+    def on_run_forwarded(self, ticket: Ticket) -> None:
+        """See `ClientWindow.pace`."""
+        if len(providers := self._clients.providers) == 1:
+            providers[0].window.pace(ticket)
 
     def make_job(self, forwarded: _ForwardedJob) -> Job:
         """Give a call of `begin_local` the job and the deadline that any other call has."""

@@ -27,6 +27,8 @@ import msgspec
 
 from fdn.messages.holdups import HOLDUP, LASTING_S, MARK, MARKS, Holdup
 from fdn.messages.payloads import encode
+from fdn.runtime.data.data_plane import Ticket
+from fdn.runtime.data.flow_accounts import TICK_S
 from fdn.runtime.data.flow_credit import PROGRESS
 from fdn.runtime.data.outlets import ClientOutlet, Outlet
 from fdn.runtime.links.sessions import Session
@@ -42,7 +44,9 @@ _ENVELOPE_BYTES: Final = 64  # counted in addition to each body, so that the win
 # The counted messages of a window. One step and one run more still fit into the client's queue.
 _EVENTS_MAX: Final = 2048
 _CASTS_MAX: Final = 768
-_CASTS_WITH_PROGRESS_MAX: Final = 16_384  # for a client with the feature `progress`
+_CASTS_WITH_PROGRESS_MAX: Final = 32_768  # for a client with the feature `progress`
+_PACED_FROM: Final = 8192  # counted messages, from which a run holds its credit for a moment
+_PACE_S: Final = 0.8 * TICK_S  # so short that the run never moves to a flow
 _MARKS_PER_WINDOW: Final = 16
 _PROGRESS_S: Final = LASTING_S + 10  # without a sign of progress for this long, `handler_stuck` names a silent client
 _RETRY_S: Final = 0.05  # for a mark that has found the connection full
@@ -89,6 +93,8 @@ class ClientWindow:
         self._counts_until = 0  # `_sent` after the last message that the client must not drop
         self._marks: collections.deque[tuple[int, int]] = collections.deque()  # `_sent` and `_counted` of open marks
         self._progress_at = loop.time()
+        self._paced: list[Ticket] = []
+        self._pace_timer: asyncio.TimerHandle | None = None
         self._retry: asyncio.TimerHandle | None = None
         self._messages = 0  # messages sent since the last holdup query that has got a reply
         self._messages_at_query: int | None = None  # `_messages` at the first unanswered query
@@ -125,6 +131,17 @@ class ClientWindow:
             if self._retry is None:
                 self._mark()
 
+    def pace(self, ticket: Ticket) -> None:
+        """Hold the credit of a sent run while the client is behind, for at most `_PACE_S`.
+
+        That slows a burst to a fast client's pace before the window closes, behind which each cast would cost a job.
+        """
+        if self.has_marks and self._counted - self._counted_taken >= _PACED_FROM:
+            if not self._paced:
+                self._pace_timer = self._loop.call_later(_PACE_S, self._release_paced)
+            ticket.held += 1
+            self._paced.append(ticket)
+
     def on_notice(self, envelope: Envelope) -> None:
         """Handle a returned mark, or the reply to a holdup query. An unreadable notice does not change the window."""
         try:
@@ -159,7 +176,13 @@ class ClientWindow:
     def close(self) -> None:
         """Send no further mark."""
         cancel(self._retry)
+        self._release_paced()
         self.has_marks = False
+
+    def _release_paced(self) -> None:
+        cancel(self._pace_timer)
+        while self._paced:
+            self._paced.pop().release()
 
     def _is_full(self) -> bool:
         return self._sent - self._taken >= self._bytes_max or self._counted - self._counted_taken >= self._counted_max
@@ -183,6 +206,8 @@ class ClientWindow:
                 self._counted_taken = self._marks.popleft()[1]
             self.is_closed = self._is_full()
             self._progress_at = self._loop.time()
+            if self._counted - self._counted_taken < _PACED_FROM:
+                self._release_paced()
             self.on_taken()
 
     def _on_report(self, waiting: int, held_s: float, line: str) -> None:

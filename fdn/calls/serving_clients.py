@@ -204,7 +204,10 @@ class ServingClients:
         gone = f"no client serves {job.envelope.to!r} any more"
         if job.is_call:
             raise no_longer_served(gone)
-        self._drops.report("cast", job.envelope.to, gone)
+        if job.receipt is None:
+            self._drops.report("cast", job.envelope.to, gone)
+        else:
+            job.receipt.give_back()
         return None, None
 
     async def _wait_acquire(self) -> ServingClient | None:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 __all__ = ("WAITING_MAX", "CancelJob", "ClientJob", "ServedName", "StartJob", "own_service_var")
 
-WAITING_MAX: Final = 65_536  # queued jobs; the node's window admits a quarter, which leaves space for reconnections
+WAITING_MAX: Final = 131_072  # queued jobs; the node's window admits a quarter, which leaves space for reconnections
 _NAME_CHARACTERS_MAX: Final = 256
 # The title of the service whose handler runs the current code, or has started the current task.
 own_service_var: Final = contextvars.ContextVar("fdn_own_service", default="")

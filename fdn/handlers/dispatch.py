@@ -390,6 +390,8 @@ class Dispatcher(QueuedJobs):
             and (passed := self.client_forwarder.forward_run(origin, envelope))
         ):
             self._n_casts += passed
+            if (workers := self._workers.get(envelope.to)) is not None:
+                workers.on_run_forwarded(ticket)
             return
         method = self._methods.get(envelope.to)
         if method is not None and method.decode_run is not None and self._accepting:
@@ -405,6 +407,7 @@ class Dispatcher(QueuedJobs):
         if method is not None and method.is_switched and method.workers is not None and not origin.is_client:
             forwarded = method.workers.forward_run(origin.peer, bodies_of(envelope), None)
             if forwarded == run_length(envelope):
+                method.workers.on_run_forwarded(ticket)
                 return
         for cast in split_run(envelope, meta=envelope.meta)[forwarded:]:
             self.on_cast(origin, cast, ticket)

@@ -37,6 +37,7 @@ from fdn.values.exception_reports import release_frames
 
 if TYPE_CHECKING:
     from fdn.runner.function_executor import FunctionExecutor
+    from fdn.runtime.data.data_plane import Ticket
 
 __all__ = ("GRACE_S", "CastRun", "WorkItem", "WorkerTasks", "yield_to_loop")
 
@@ -257,6 +258,9 @@ class WorkerTasks:
     def forward_run(self, peer: str, bodies: Sequence[Any], headers: Mapping[str, str] | None) -> int:
         """Forward the first casts of a run past the queue, and return their number. It is a hook for subclasses."""
         return 0
+
+    def on_run_forwarded(self, ticket: "Ticket") -> None:
+        """Called with the credit of a run that has passed the queue. It is a hook for subclasses."""
 
     def resize(self, concurrency: int) -> None:
         """Change the number of tasks. A surplus task ends after its job."""

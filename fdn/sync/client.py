@@ -22,7 +22,7 @@ from fdn.client.driver import converter
 from fdn.client.handler_coroutines import Items, feed, send_items, serve_job
 from fdn.client.pending import Pending
 from fdn.client.scopes import enter, meta_of, within_deadline
-from fdn.client.serving import ClientJob
+from fdn.client.serving import ClientJob, own_service_var
 from fdn.parts import TASK_WORKER, resolve
 from fdn.runner.thread_pool import WorkerThreads
 from fdn.scopes.interruptions import cannot_wait
@@ -332,6 +332,7 @@ class Client(BlockingDriver, BlockingClientVerbs):
 
         def serve() -> None:
             enter(effect.job.meta, effect.job.deadline_at)
+            own_service_var.set(effect.job.service.title)
             self._threads[effect.job] = threading.get_ident()
             try:
                 run_at_once(lambda: serve_job(self, effect.job))

@@ -198,6 +198,18 @@ async def test_small_casts_wait_for_a_client_whose_queue_is_short(sender, option
         assert worker.seen == list(range(4000))
 
 
+@virtual
+async def test_at_least_once_casts_that_wait_for_a_closed_client_go_to_its_successor():
+    async with Cluster(2, data=SMALL_WINDOW, warnings_off=("delivery_ends_early",)) as cluster:
+        service = await cluster.client(0).serve("work", Worker(10).__call__, concurrency=1)
+        await send_all(cluster[1].cast, 20, **ACKNOWLEDGED)
+        passed_on = service.running + service._service.queued
+        await service.withdraw()
+        await asyncio.sleep(1)
+        await attach(cluster.client(0), "cast", "work", successor := Worker(0))
+        await until(lambda: sorted(successor.seen) == list(range(passed_on, 20)))
+
+
 # -- cycles
 
 
