@@ -683,7 +683,8 @@ class Node(
             await self._acked.built.drain()
 
     async def _flush_sends(self) -> None:
-        while self._data.links.queued():
+        backlogs = self._events.publisher.backlogs
+        while self._data.links.queued() or (backlogs is not None and backlogs.is_awaited):
             await self._caller.sleep(_FLUSH_POLL_S)
         await self._barrier.confirm_links()
 

@@ -113,7 +113,7 @@ class ClientRuns:
 
     def _has_subscribers(self, subject: str) -> bool:
         route = self._events.publisher.route(subject)
-        return bool(route.nodes or route.groups)
+        return bool(route.nodes or route.groups or route.skipped)
 
     async def _finish(
         self,

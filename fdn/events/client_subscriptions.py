@@ -356,6 +356,7 @@ class ClientSubscriptions:
                 meta[LATEST] = series[-1]
             if subscription._stamp is not None:
                 meta[_STAMP], subscription._stamp = subscription._stamp, None
+            missed += event.missed
             if missed:
                 meta[int(MetaKey.MISSED)] = missed
             envelope = Envelope(Kind.EVENT, event.subject, number, 0, meta, event.payload)

@@ -32,7 +32,7 @@ from fdn.errors import ConfigError
 from fdn.events.handler_options import OrderedBy, check_concurrency, field_of, own_subscription_var
 from fdn.events.key_order import KeyOrder
 from fdn.events.queue import Delivery, Gap, OverflowPolicy
-from fdn.events.subscriptions import Subscription, wake
+from fdn.events.subscriptions import Subscription, missed_of, wake
 from fdn.handlers.handler_retries import run_with_retries
 from fdn.handlers.inline_runs import run_observed
 from fdn.handlers.jobs import scope_of
@@ -297,7 +297,7 @@ class HandledSubscription(Subscription[Any]):
 
     def _run_in_scope(self, delivery: Delivery, scope: Scope) -> None:
         scope_var.set(scope)
-        # An inline handler has no queue, so it has missed 0 events.
+        # An inline handler has no queue, so its policy has dropped 0 events.
         keywords, decode = self._keywords(delivery, scope, 0), self._signature.arguments
         if self._observer is None:
             self._function(*decode(delivery.envelope.body), **keywords)
@@ -480,7 +480,7 @@ class HandledSubscription(Subscription[Any]):
             parent_id=scope.parent_id.hex(),
             deadline_at=scope.deadline_at,
             headers=scope.headers or {},
-            missed=missed,
+            missed=missed + missed_of(delivery.envelope.meta),
             redelivered=attempt > 1,
             attempt=attempt,
         )

@@ -18,8 +18,9 @@ from fdn.messages.route_directory import BalancingPolicy
 from fdn.messages.subject_matching import PatternTrie, is_pattern
 from fdn.runtime.membership.view import EMPTY_VIEW, Member, NodeState, View
 
-__all__ = ("Interests", "QueueGroup", "SubjectRoute")
+__all__ = ("MISSED_EVENTS", "Interests", "QueueGroup", "SubjectRoute")
 
+MISSED_EVENTS: Final = "fdn.missed"  # the core protocol that tells a member how many events each interest has lost
 _ROUTES_MAX: Final = 4096
 
 
@@ -71,9 +72,10 @@ class SubjectRoute:
         is_stamped: Whether a draining node has plain subscribers. A client that moves may then get an event twice.
         patterns: The subscribed patterns that match, by node.
         absent: The ids of the absent nodes, by queue group. The empty name stands for the plain subscribers.
+        skipped: By wedged node, the groups that lose an at-most-once event.
     """
 
-    __slots__ = ("absent", "groups", "is_stamped", "is_stored", "nodes", "only", "patterns")
+    __slots__ = ("absent", "groups", "is_stamped", "is_stored", "nodes", "only", "patterns", "skipped")
 
     def __init__(self, nodes: tuple[str, ...], groups: tuple[QueueGroup, ...]) -> None:
         self.nodes = nodes
@@ -82,6 +84,7 @@ class SubjectRoute:
         self.is_stored = self.is_stamped = False
         self.patterns: dict[str, list[str]] = {}
         self.absent: dict[str, list[str]] = {}
+        self.skipped: dict[str, list[str]] = {}
 
 
 class Interests:
@@ -95,8 +98,8 @@ class Interests:
         balance: Returns the load balancer for a queue group's name and nodes, or None for round robin.
         restrict: Returns a member's permission check, or None if the member may do everything. The check takes an
             action and a subject, and returns the error that denies them.
-        is_stored: Whether a durable stream may store a subject. Such routes, and stamped ones, are cached in
-            `stored_routes`.
+        is_stored: Whether a durable stream may store a subject. Such routes, stamped ones, and those that skip a wedged
+            node are cached in `stored_routes`.
         routes: The cached routes on which an event can leave at once.
     """
 
@@ -158,11 +161,19 @@ class Interests:
         if route is None:
             route = self._build_route(subject)
             route.is_stored = self.is_stored(subject)
-            routes = self.stored_routes if route.is_stored or route.is_stamped else self.routes
+            routes = self.stored_routes if route.is_stored or route.is_stamped or route.skipped else self.routes
             if len(routes) >= _ROUTES_MAX:
                 routes.clear()  # an occasional reset drops the subjects that are not used again
             routes[subject] = route
         return route
+
+    def matching(self, subject: str) -> Iterable[tuple[str, str, str]]:
+        """Return the pattern, node id and queue group of each interest in a subject, also those of absent members."""
+        if self._patterns is None:
+            self._patterns = PatternTrie()
+            for interest in self._all():
+                self._patterns.add(interest[0], interest)
+        return self._patterns.matching(subject)
 
     def patterns_of(self, subject: str) -> dict[str, list[str]]:
         """Return the subscribed patterns that match a subject, by node."""
@@ -185,16 +196,12 @@ class Interests:
         self._changes += 1
 
     def _build_route(self, subject: str) -> SubjectRoute:
-        if self._patterns is None:
-            self._patterns = PatternTrie()
-            for interest in self._all():
-                self._patterns.add(interest[0], interest)
         # These dicts with None values are ordered sets of node ids.
         plain: dict[str, None] = {}
         groups: dict[str, dict[str, None]] = {}
         patterns: dict[str, list[str]] = {}
         absent: dict[str, dict[str, None]] = {}
-        for pattern, node, name in self._patterns.matching(subject):
+        for pattern, node, name in self.matching(subject):
             if self._is_absent(node):
                 absent.setdefault(name, {})[node] = None
                 continue
@@ -207,6 +214,10 @@ class Interests:
         route = SubjectRoute(tuple(plain), tuple(self._group(name, nodes) for name, nodes in sorted(groups.items())))
         route.patterns = patterns
         route.absent = {name: list(nodes) for name, nodes in absent.items()}
+        for name, nodes in absent.items():
+            wedged = [] if name in groups else [node for node in nodes if node not in self._silent]
+            for node in wedged[:1] if name else wedged:
+                route.skipped.setdefault(node, []).append(name)
         route.is_stamped = any(map(self._drains, plain))
         return route
 

@@ -26,7 +26,7 @@ import contextlib
 import functools
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Raw
 
@@ -66,6 +66,9 @@ from fdn.transports.parcel import Parcel
 from fdn.transports.transport import Connection
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
+if TYPE_CHECKING:
+    from fdn.events.handshake_backlogs import HandshakeBacklogs
+
 __all__ = ("PLAIN_GROUP", "Publisher")
 
 PLAIN_GROUP: Final = ""  # in an envelope's list of groups, the name for the subscribers without a queue group
@@ -98,6 +101,8 @@ class Publisher:
         local_waits: Makes publishers wait for the full subscriptions of this node.
         on_refused: Called for each at-least-once event of this node that a client of this node had no space for.
         savings: Compares the envelopes with those of a broadcast.
+        backlogs: The result of `get_backlogs`, or None before its first call.
+        earlier_events: Takes a node id. Returns a function that sends it the acknowledged events submitted so far.
     """
 
     def __init__(
@@ -123,8 +128,8 @@ class Publisher:
         self._here = here
         self._interests = interests
         links.patterns_of = interests.patterns_of
-        # The route caches of `Interests`, by subject. `_stored_routes` has the subjects whose events are stored or
-        # stamped, which must miss the fast path.
+        # The route caches of `Interests`, by subject. `_stored_routes` has the subjects whose events are stored,
+        # stamped or counted as missed, which must miss the fast path.
         self._routes = interests.routes
         self._stored_routes = interests.stored_routes
         self._gate = gate
@@ -151,6 +156,9 @@ class Publisher:
         self.local_waits = LocalWaits(loop)
         self.on_refused: Callable[[], None] = lambda: None
         self.savings = TrafficSavings()
+        self._settings = settings
+        self.backlogs: HandshakeBacklogs | None = None
+        self.earlier_events: Callable[[str], Callable[[], None]] = lambda node: lambda: None
 
     def publish(self, subject: str, payload: Any = None) -> Awaitable[int]:
         """Send an event to every subscribing node, at most once. The events of one task arrive in order.
@@ -251,6 +259,8 @@ class Publisher:
     ) -> Awaitable[int]:
         """Send an encoded event to its subscribers, after any stream has stored it. Return the number of nodes."""
         self.published += 1
+        if route.skipped:
+            self.get_backlogs().missed.on_skipped(route, subject, is_broadcast=len(route.nodes) > self._direct_max)
         if not route.nodes and not route.groups:
             return self._sent_to_none
         scope = get_scope()
@@ -353,11 +363,25 @@ class Publisher:
                 await self._wait_and_send(waiting, event, deadline_at)
         return any(not subscription.closed for subscription in target.here)
 
+    def get_backlogs(self) -> "HandshakeBacklogs":
+        """Return the component that holds and counts the events for blocked members. Most nodes never build it."""
+        if self.backlogs is None:
+            from fdn.events.handshake_backlogs import HandshakeBacklogs
+            from fdn.events.missed_events import MissedEvents
+
+            missed = MissedEvents(self._data_links, self._interests, self._here, self._drops)
+            self.backlogs = HandshakeBacklogs(
+                self._data_links, missed, lambda node: self.earlier_events(node), self._settings, self._loop
+            )
+        return self.backlogs
+
     def on_view(self, view: View) -> None:
         """Apply a membership change: drop the links and the allowances of former members."""
         # The first argument is the number of other members.
         self.savings.on_members(max(0, len(view.offers) - 1), self.published)
         self._direct_max = view.direct_max
+        if self.backlogs is not None:
+            self.backlogs.on_view()
         for links in (self._links, self._failing):
             for node in [node for node in links if node not in view.members]:
                 del links[node]
@@ -532,17 +556,23 @@ class Publisher:
                 reached.add(target.node)
             except Unreachable as error:
                 self.unreachable += 1
-                # No other node can stand in for a node's plain subscribers.
-                is_lost = target.plain
+                stranded = []
                 for group in target.groups:
                     other = group.next_but(tried)
                     if other is None:
-                        is_lost = True
+                        stranded.append(group)
                     else:
                         tried.add(other)
                         remaining.append(_SendTarget(other, False, (group,), target.options))
-                if is_lost:
-                    self._drops.report("event", event.to, error)
+                # No other node can stand in for a node's plain subscribers.
+                if target.plain or stranded:
+                    rest = _SendTarget(target.node, target.plain, stranded, target.options)
+                    send = functools.partial(self._send_held, rest, deadline_at)
+                    if self.get_backlogs().hold_or_drop(rest.node, event, rest.group_names(), send, error):
+                        reached.add(rest.node)
+
+    def _send_held(self, target: "_SendTarget", deadline_at: float, connection: Connection, event: Envelope) -> None:
+        self._send(connection, target, event, deadline_at)
 
     def _send_targets(self, route: SubjectRoute, subject: str, options: SendOptions | None) -> "list[_SendTarget]":
         """Pick a node for each queue group, and return one target for each receiving node."""
@@ -728,5 +758,9 @@ class _SendTarget:
         """Return the envelope's meta: `common`, plus the names of the groups for which this node was picked."""
         if not self.groups:
             return common
+        return {**(common or {}), int(MetaKey.GROUPS): self.group_names()}
+
+    def group_names(self) -> list[str]:
+        """Return the names of the groups that the event is for, with `PLAIN_GROUP` for the plain subscribers."""
         names = [group.name for group in self.groups]
-        return {**(common or {}), int(MetaKey.GROUPS): [PLAIN_GROUP, *names] if self.plain else names}
+        return [PLAIN_GROUP, *names] if self.plain else names

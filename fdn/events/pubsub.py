@@ -25,7 +25,7 @@ from fdn.errors import ConfigError, Error, Overloaded
 from fdn.events.broadcast_trees import EventTrees, EventTreesStats, TreeEvent
 from fdn.events.handler_options import check_concurrency
 from fdn.events.handler_subscriptions import HandledSubscription, OrderedBy
-from fdn.events.interests import Interests
+from fdn.events.interests import MISSED_EVENTS, Interests
 from fdn.events.local_subscriptions import LocalSubscriptions, SubjectSubscriptions
 from fdn.events.predecessor import Predecessor
 from fdn.events.publisher import PLAIN_GROUP, Publisher
@@ -153,6 +153,7 @@ class Events:
             recorder,
             self.gate,
         )
+        plane.protocols[MISSED_EVENTS] = lambda *notice: self.publisher.get_backlogs().missed.on_notice(*notice)
         # Announcements that have not begun, by timeout. None is for changes that no caller awaits.
         self._announcements: dict[float | None, asyncio.Task[tuple[str, ...]]] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -376,6 +377,8 @@ class Events:
         self.gate.close()
         self.predecessor.close()
         self.silent.close()
+        if self.publisher.backlogs is not None:
+            self.publisher.backlogs.close()
         self._trees.close()
         subscriptions = list(self._local)
         for subscription in subscriptions:

@@ -49,12 +49,13 @@ from fdn.transports.wire.envelope import Envelope, MetaKey
 from fdn.values.durations import Duration, to_seconds
 from fdn.warnings.messages import DELIVERY_ENDS_EARLY
 
-__all__ = ("Event", "Subscription", "meta_to_forward", "policy_of", "wake")
+__all__ = ("Event", "Subscription", "meta_to_forward", "missed_of", "policy_of", "wake")
 
 T = TypeVar("T")
 I_co = TypeVar("I_co", covariant=True)  # the item type of the iterator: `Event[T]`, or `Event[T] | Gap`
 _NO_HEADERS: Final[Mapping[str, str]] = types.MappingProxyType({})
 _CLUSTERS: Final = int(MetaKey.CLUSTERS)
+_MISSED: Final = int(MetaKey.MISSED)
 _STAMP: Final = int(MetaKey.STAMP)
 _discards_log = logging.getLogger("fdn.events.subscriptions")
 _TRACE, _TRACESTATE, _HEADERS = int(MetaKey.TRACE), int(MetaKey.TRACESTATE), int(MetaKey.HEADERS)
@@ -79,6 +80,7 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
         parent_id: The span that published it, 16 hex digits, or empty.
         trace_flags: The W3C trace flags of the publisher.
         tracestate: The W3C `tracestate` header of the publisher, or empty.
+        missed: The number of at-most-once events that publishers have dropped while this node was blocked.
     """
 
     subject: str
@@ -92,6 +94,7 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
     parent_id: str = ""
     trace_flags: int = 0
     tracestate: str = ""
+    missed: int = 0
 
     @property
     def traceparent(self) -> str:
@@ -107,6 +110,12 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
     def node_name(self) -> str:
         """The name of the publisher's node."""
         return self.origin.rpartition("-")[0]
+
+
+def missed_of(meta: Mapping[int, Any] | None) -> int:
+    """Return the number of events that publishers have dropped before the event with this meta."""
+    count = None if meta is None else meta.get(_MISSED)
+    return count if type(count) is int and count > 0 else 0
 
 
 def meta_to_forward(event: Event[Any]) -> dict[int, Any]:
@@ -194,6 +203,7 @@ class Subscription(Generic[I_co]):
         self._readers: list[asyncio.Future[None]] = []
         self._senders: dict[asyncio.Event, None] = {}  # each keeps its place until it has sent
         self._reads = 0
+        self._unreported = 0  # the missed events that the next event will count
         self._reader: Callable[[], asyncio.Task[Any] | int | None] | None = (
             None  # returns the task or thread that reads
         )
@@ -281,7 +291,7 @@ class Subscription(Generic[I_co]):
 
     @property
     def dropped(self) -> int:
-        """Events dropped because the queue was full."""
+        """Events dropped because the queue was full, or by their publishers while this node was blocked."""
         return self._queue.dropped
 
     @property
@@ -344,6 +354,26 @@ class Subscription(Generic[I_co]):
 
         reader = self._reader and self._reader()
         return "" if reader is None else wait_location(reader)
+
+    def _note_missed(self, count: int) -> None:
+        """Count events that a publisher has dropped, in `dropped` and in the next event that arrives."""
+        deliver = self.deliver
+
+        # It replaces `deliver` for one event, so that the other events pay for no check.
+        def deliver_with_count(delivery: Delivery, ticket: Ticket) -> None:
+            if self.deliver is deliver_with_count:
+                self.deliver = deliver
+            count, self._unreported = self._unreported, 0
+            # Other subscriptions share the delivery and its envelope.
+            meta = {**(delivery.envelope.meta or {}), _MISSED: count}
+            own = msgspec.structs.replace(delivery, envelope=msgspec.structs.replace(delivery.envelope, meta=meta))
+            deliver(own if count else delivery, ticket)
+            delivery.is_refused |= own.is_refused
+
+        if not self._unreported:
+            self.deliver = deliver_with_count
+        self._unreported += count
+        self._queue.dropped += count
 
     def _count_superseded(self) -> None:
         self.superseded += 1
@@ -475,6 +505,7 @@ class Subscription(Generic[I_co]):
             parent_id.hex(),
             flags,
             state,
+            missed_of(envelope.meta) if _MISSED in envelope.meta else 0,
         )
 
     def _put_observed(self, delivery: Delivery, ticket: Ticket) -> None:

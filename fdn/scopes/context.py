@@ -221,7 +221,8 @@ class Context(msgspec.Struct, frozen=True):
         span_id: The handler's span id as 16 hex digits, or empty.
         deadline_at: Loop time in seconds by which the caller needs the answer.
         headers: The sender's headers, including inherited baggage.
-        missed: The number of events that a dropping policy discarded just before this event.
+        missed: The number of events that a dropping policy discarded just before this event, or that publishers
+            dropped while this node was blocked.
         redelivered: Whether the message was delivered before. A handler may already have processed it.
         attempt: 1 for the first run; each retransmission, redelivery and retry adds 1.
         parent_id: The `span_id` of the sender; empty at the root of a trace.

@@ -15,7 +15,6 @@ itself need no stream: see `LocalDelivery`.
 """
 
 import asyncio
-import functools
 import logging
 import random
 from collections.abc import Callable, Iterator, Sequence
@@ -58,7 +57,7 @@ from fdn.messages.node_allowances import NodeAllowances
 from fdn.messages.payloads import encode
 from fdn.messages.published import Published
 from fdn.messages.route_directory import Directory
-from fdn.messages.send_deadline import send_deadline, timeout_at
+from fdn.messages.send_deadline import extended, send_deadline, timeout_at
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.data.send_options import node_of_key
@@ -149,6 +148,7 @@ class AckedDelivery:
             rng=rng,
         )
         self._transmitter = DeliveryTransmitter(self._sender, links, self._backoff, bounds.retransmit_min_s, loop)
+        events.publisher.earlier_events = self._transmitter.earlier_events
         self._receiver = Receiver(
             node,
             lambda other: other in self._living or other in self._silent,
@@ -501,9 +501,12 @@ class AckedDelivery:
         ends_at = send_deadline(self._loop.time(), self._timeout_s)
         if self._sender.full:
             allowances = self._allowances if kind == Kind.CAST else self._events.publisher.allowances
-            extended = functools.partial(allowances.extend_by_any, ends_at, to)
-            await self._wait_for_space(guarantees.refuse, extended)
-            ends_at = extended()
+
+            def after_progress(first: float = ends_at) -> float:
+                return extended(allowances.extend_by_any(first, to), self._sender.kept_acked_at)
+
+            await self._wait_for_space(guarantees.refuse, after_progress)
+            ends_at = after_progress()
         if guarantees.identified and identity is None:
             self._sequence += 1
             identity = MessageId(self._node, self._sequence)

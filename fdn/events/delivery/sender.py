@@ -114,6 +114,7 @@ class Sender:
     Attributes:
         full: Whether the buffer is full, so that submitters must wait.
         absent: The ids of the nodes for whose kept copies no caller waits. The driver maintains it.
+        kept_acked_at: When a kept copy was last acknowledged. That frees no buffer space, but it is progress.
     """
 
     def __init__(
@@ -136,6 +137,7 @@ class Sender:
         self._kept = self._kept_bytes = 0  # the share of the kept copies in `_unacked` and `_bytes`
         self.full = False
         self.absent: set[str] = set()
+        self.kept_acked_at = 0.0
 
     # -- messages
 
@@ -169,6 +171,11 @@ class Sender:
     def stream_of(self, destination: Destination) -> int:
         """Return the id of the stream to a destination, and create the stream if there is none."""
         return self._outbound(destination).stream
+
+    def next_number(self, destination: Destination) -> int:
+        """Return the number that the next copy for a destination will get."""
+        outbound = self._streams.get(destination)
+        return 1 if outbound is None else outbound.next_number
 
     def redirect(self, copy: MessageCopy, destination: Destination) -> None:
         """Put a copy that lost its receiver into the stream to another destination."""
@@ -313,17 +320,20 @@ class Sender:
         outbound = self._streams.get(destination)
         return outbound is not None and bool(outbound.next_due(now, self._window_max))
 
-    def take(self, destination: Destination, now: float, *, only_new: bool = False) -> Transmission | None:
+    def take(
+        self, destination: Destination, now: float, *, only_new: bool = False, below: int = 0
+    ) -> Transmission | None:
         """Return the next due copy for a destination, and schedule its retransmission. Return None if none is due.
 
         Args:
             only_new: Return only a copy that has never been sent.
+            below: Return only a copy with a lower number. 0 sets no limit.
         """
         outbound = self._streams.get(destination)
         if outbound is None:
             return None
         due = outbound.next_due(now, self._window_max, only_new)
-        if not due or (only_new and due[0].sends):
+        if not due or (only_new and due[0].sends) or 0 < below <= due[0].number:
             return None
         copy = due.popleft()
         copy.due = False
@@ -423,6 +433,8 @@ class Sender:
                 if keep is not None:
                     keep(copy)
                 effects += self.release(copy)
+        if newest is not None and newest.kept_until:
+            self.kept_acked_at = now
         if newest is not None and newest.sends == 1:  # the round trip of a retransmitted copy is ambiguous (Karn)
             outbound.on_round_trip(now - newest.sent_at)
         return effects

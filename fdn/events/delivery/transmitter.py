@@ -8,11 +8,12 @@ connection without credit queues messages, and is *full* when it can queue no mo
 """
 
 import asyncio
-from collections.abc import Iterable
+import functools
+from collections.abc import Callable, Iterable
 
 from fdn.errors import Unreachable
 from fdn.events.delivery.backoff import RetransmitBackoff
-from fdn.events.delivery.message_copies import CHANNELS
+from fdn.events.delivery.message_copies import CHANNELS, destination_of
 from fdn.events.delivery.sender import Destination, Sender, Transmission
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.links.link import Link
@@ -49,8 +50,12 @@ class DeliveryTransmitter:
         self._waiting_tasks: dict[Destination, asyncio.Task[None]] = {}
         self._closed = False
 
-    def send(self, destination: Destination) -> None:
-        """Send the due messages for one destination while its link has capacity, and schedule the rest."""
+    def send(self, destination: Destination, below: int = 0) -> None:
+        """Send the due messages for one destination while its link has capacity, and schedule the rest.
+
+        Args:
+            below: Send only the copies with a lower number now. 0 sets no limit.
+        """
         if not self._sender.has_open(destination) or self._closed:
             return
         link = self._link(destination)
@@ -63,7 +68,7 @@ class DeliveryTransmitter:
                 self._connections[destination] = connection
             while not connection.full:
                 # Do not retransmit without credit: the earlier transmission is only waiting, here or at the peer.
-                transmission = self._sender.take(destination, now, only_new=not connection.has_credit)
+                transmission = self._sender.take(destination, now, only_new=not connection.has_credit, below=below)
                 if transmission is None:
                     break
                 message = transmission.copy.message
@@ -87,6 +92,11 @@ class DeliveryTransmitter:
                 self._set_timer(destination, now + self._blocked_s)
         else:
             self._set_timer(destination, self._sender.next_deadline(destination))
+
+    def earlier_events(self, node: str) -> Callable[[], None]:
+        """Return a function that sends a node the events that have been submitted until now."""
+        destination = destination_of(node, Kind.EVENT)
+        return functools.partial(self.send, destination, self._sender.next_number(destination))
 
     def is_blocked(self, destination: Destination) -> bool:
         """Return whether messages for this destination wait for a link to open or for its capacity."""

@@ -70,6 +70,7 @@ class DataLinks:
         strays: The number of unexpected envelopes that came back on our links.
         on_close: Callbacks that `close` calls first.
         on_dropped: Called with the arguments of `DropLog.report` for lost casts and events.
+        on_events_link_open: Called with a node id and the connection when lane 0 of its `events` link has opened.
         patterns_of: Returns the subscribed patterns that match a subject, by node.
         service_of: Returns the service that a target belongs to.
         on_peer_lost: Called with a node id and a reason when the calls in flight to that node can get no reply any
@@ -135,6 +136,7 @@ class DataLinks:
         self.lender: Callable[[str], Lender | None] = lambda peer: None
         # Called whenever a link has opened; `DataPlane` starts congestion control with it.
         self.on_opened: Callable[[], None] = lambda: None
+        self.on_events_link_open: Callable[[str, Connection], None] = lambda node, connection: None
         self.on_rerouted: Callable[[str], None] = lambda node: None
         self.is_starved: Callable[[], bool] = bool  # whether the machine lacks processors
         self.on_reached: Callable[[str, Relays], None] = lambda node, relays: None
@@ -523,6 +525,8 @@ class DataLinks:
             link.connection.use_detour(staging, self._settings.data.stripes)
         if link.channel is Channel.DATA and (self._trials.get(link.peer) is link or link.peer not in self._routes):
             self._routes.on_direct_dial(link.peer, True)
+        if link.connection is not None and self.first.get((link.peer, Channel.EVENTS)) is link:
+            self.on_events_link_open(link.peer, link.connection)
         self._publish(LinkUp(self._loop.time(), link.peer, link.channel.value, link.endpoint))
 
     def report_dropped(self, envelope: Envelope, reason: str) -> None:

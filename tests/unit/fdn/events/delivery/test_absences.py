@@ -223,6 +223,24 @@ async def test_an_effect_follows_its_cause_after_a_cut_and_waits_only_once_for_a
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("bottleneck", ["handler", "client", "link"])
+@virtual
+async def test_a_publisher_waits_while_a_returned_member_works_through_its_backlog(bottleneck, caplog):
+    limits = DeliverySettings(buffer_max=16, window_max=16 if bottleneck == "link" else 8192)
+    count = 2000 if bottleneck == "link" else 30_000
+    async with Cluster(2, delivery=limits) as cluster, cluster.client(1) as client:
+        got = await collect(client if bottleneck == "client" else cluster[1], "g", work_s=0.002)
+        with fault(cluster, "cut", cluster[1]):
+            await noticed(cluster[0], cluster[1])
+            await send(cluster[0], range(count), 0)
+        cluster.slow(0, 1, "50ms")
+        await until(lambda: len(cluster[0].reachable()) == 2, 30)
+        await send(cluster[0], range(count, count + 100), 0.01)
+        await asyncio.sleep(70)
+        assert (got == list(range(count + 100)), given_up(caplog)) == (True, 0)
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(("kind", "size"), [("pause", 512 * 1024), ("pause", 1024), ("block", 512 * 1024)])
 @virtual
 async def test_ten_minutes_of_absence_stay_within_the_limits_and_each_loss_is_reported(kind, size, caplog):

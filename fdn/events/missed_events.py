@@ -1,0 +1,88 @@
+"""Counts the at-most-once events that a publisher has dropped for a living member, and tells that member later.
+
+The counts are by pattern and queue group, so the member's subscriptions bound them. Spec 0002 defines the notice.
+"""
+
+import collections
+import contextlib
+from collections.abc import Collection
+from typing import Annotated, Final
+
+import msgspec
+
+from fdn.errors import Unreachable
+from fdn.events.interests import MISSED_EVENTS, Interests, SubjectRoute
+from fdn.events.local_subscriptions import LocalSubscriptions
+from fdn.messages.drop_log import DropLog
+from fdn.messages.payloads import encode
+from fdn.runtime.data.data_links import DataLinks
+from fdn.runtime.data.data_plane import Origin, Ticket
+from fdn.runtime.membership.view import NodeState, version_key
+from fdn.transports.channel import Channel
+from fdn.transports.wire.envelope import Envelope, Kind
+
+__all__ = ("MissedEvents",)
+
+_SINCE_VERSION: Final = (0, 6)
+_notices = msgspec.msgpack.Decoder(list[tuple[str, str, Annotated[int, msgspec.Meta(ge=1, le=2**48)]]])
+
+
+class MissedEvents:
+    """Both ends of the notice. All methods belong to the data plane's loop."""
+
+    def __init__(self, links: DataLinks, interests: Interests, here: LocalSubscriptions, drops: DropLog) -> None:
+        self._links = links
+        self._interests = interests
+        self._here = here
+        self._drops = drops
+        self._counts: dict[str, collections.Counter[tuple[str, str]]] = {}  # by node, then by pattern and group
+
+    def on_skipped(self, route: SubjectRoute, subject: str, *, is_broadcast: bool) -> None:
+        """Count an event for the wedged nodes that its route skips. A broadcast reaches their plain subscribers."""
+        for node, groups in route.skipped.items():
+            if lost := [group for group in groups if group or not is_broadcast]:
+                self.on_dropped(node, subject, lost, f"the event loop of node {node} is blocked")
+
+    def on_dropped(self, node: str, subject: str, groups: Collection[str], reason: object) -> None:
+        """Log and count an event that some groups of a node do not get. The empty name is for plain subscribers."""
+        self._drops.report("event", subject, reason)
+        left = set(groups)
+        for pattern, owner, group in self._interests.matching(subject):
+            if owner == node and group in left:
+                self._counts.setdefault(node, collections.Counter())[pattern, group] += 1
+                if group:
+                    left.remove(group)  # only one member of a group would have got the event
+
+    def on_view(self) -> None:
+        """Notify the members that have recovered, and forget the former members."""
+        for node in list(self._counts):
+            if not self._links.is_member(node):
+                del self._counts[node]
+            elif self._links.view.members[node].state is not NodeState.WEDGED:
+                self.notify(node)
+
+    def notify(self, node: str) -> None:
+        """Send a node its counts, or open the link. Call it again when the link has opened."""
+        if node not in self._counts:
+            return
+        with contextlib.suppress(Unreachable):
+            link = self._links.link(node, Channel.EVENTS)
+            if link.connection is None:
+                link.dial_until_open()
+                return
+            rows = [(pattern, group, count) for (pattern, group), count in self._counts.pop(node).items()]
+            member = self._links.view.members.get(node)
+            if member is not None and version_key(member.version) >= _SINCE_VERSION:
+                link.send_exempt(Envelope(Kind.CORE, MISSED_EVENTS, body=encode(rows)))
+
+    def on_notice(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        """Pass a member's counts to the subscriptions. Ignore a client's notice, and a malformed one."""
+        try:
+            rows = () if origin.is_client else _notices.decode(envelope.body)
+        except (ValueError, TypeError, RecursionError):
+            return
+        counts = {(pattern, group): count for pattern, group, count in rows}
+        for subscription in self._here if counts else ():
+            interest = subscription.pattern, subscription.queue
+            if count := counts.pop(interest, 0) if subscription.queue else counts.get(interest):
+                subscription._note_missed(count)
