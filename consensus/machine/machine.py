@@ -212,7 +212,7 @@ class Machine:
         head = _Head(_FORMAT, self.index, len(self._sessions), len(self._store), len(self.wait_queues))
         if self.skipped:
             head = _RestoredHead(*msgspec.structs.astuple(head), self.skipped)  # type: ignore[call-arg]
-        packed = [_encode(head), *map(_encode, self._sessions), *map(_encode, self.wait_queues)]
+        packed = [_encode(head), *map(_encode, self._sessions), *map(_encode_wait_queue, self.wait_queues)]
         return _chunks(packed, self._store.dump())
 
     def load(self, chunks: Iterable[bytes]) -> None:
@@ -292,6 +292,11 @@ class Machine:
         successors: dict[int, int] = {session.number: self.index if session in delayed else 0 for session in ended}
         self.wait_queues.end_sessions(successors, self.index)
         return changes
+
+
+def _encode_wait_queue(queue: ClaimQueue) -> bytes:
+    """Leave out an empty `absent`, the last field, so that the state's digest equals that of a member before 0.6.0."""
+    return _encode(queue if queue.absent else msgspec.structs.astuple(queue)[:-1])
 
 
 def _chunks(packed: list[bytes], rows: Iterable[KeyValue]) -> Iterator[bytes]:

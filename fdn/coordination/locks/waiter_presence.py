@@ -123,6 +123,10 @@ class WaiterPresence:
                 self._group.submit(command, functools.partial(self._on_outcome, key, absent))
         self._group.flush()
 
+    def excludes(self, node: str) -> bool:
+        """Return whether the log holds a verdict that a member cannot apply."""
+        return self._table.has_seen_absence and node in self._members and predates_presence(self._members[node])
+
     def close(self) -> None:
         """Stop proposing."""
         self._is_closed = True

@@ -355,6 +355,10 @@ class ConsensusMember:
         members = tuple(self._consensus.members.values())
         return self._identity.may_write("0.2.0") and not any(it.is_outdated for it in members if it.status != "left")
 
+    def would_misread_log(self, node: str) -> bool:
+        """Return whether a member is too old for a command in this node's log."""
+        return self._responder is not None and self._responder.presence.excludes(node)
+
     def name_of(self, node: str) -> str:
         """Return a node's display name, or its id if the node is unknown."""
         member = self._consensus.members.get(node)

@@ -3,9 +3,12 @@
 import asyncio
 import contextlib
 
+import msgspec
 import pytest
 
 import fdn
+from fdn.consensus.claims import AddClaim, ClaimKind
+from fdn.consensus.machine import Machine, MachineLimits
 from fdn.runtime.membership import own_record
 from fdn.testing import Cluster, until, virtual
 from tests.unit.fdn.coordination.voters import in_role, three_voters
@@ -134,6 +137,30 @@ async def test_a_dead_callers_countdown_counts():
         assert await cluster[0].latch("ready", 2).count_down() == 0
 
 
+@virtual
+async def test_a_renewal_makes_a_waiter_present_that_never_polls():
+    async with Cluster(1) as cluster:
+        async with cluster.client() as client:
+            session = await client.call("fdn.session.open", {"ttl_s": 60.0}, channel="coordination")
+            enter = {"kind": "barrier", "name": "round", "size": 2, "session": session}
+            await client.call("fdn.line.enter", enter, channel="coordination")
+        await asyncio.sleep(10)
+        async with waiting(cluster[0].barrier("round", 2, **LONG)) as second:
+            assert not second.done()
+            await cluster.client().call("fdn.session.renew", {"session": session}, channel="coordination")
+            assert (await second).token
+
+
+def test_a_snapshot_has_the_released_bytes_unless_a_waiter_is_absent():
+    machine, loaded = Machine(MachineLimits()), Machine(MachineLimits())
+    claim = machine.wait_queues.apply(AddClaim(ClaimKind.BARRIER, "round", 2), 7, 1)
+    released = msgspec.msgpack.encode(["barrier", "round", 2, False, 0, [], [claim], [], 7, 2])
+    assert b"".join(machine.dump()).endswith(released)
+    machine.wait_queues.set_absent(ClaimKind.BARRIER, "round", [7], 8)
+    loaded.load(machine.dump())
+    assert [it.absent for it in loaded.wait_queues] == [[7]]
+
+
 async def start_older(cluster, monkeypatch):
     """Start a member that gossips the version 0.5.0."""
     current = [it._control._own for it in cluster.nodes]
@@ -178,4 +205,6 @@ async def test_an_older_member_gets_no_log_that_has_skipped_a_waiter(monkeypatch
             older = await start_older(cluster, monkeypatch)
             assert older not in in_role(cluster, "voter") + in_role(cluster, "learner")
             assert (await older.barrier("round", 2).look()).absent == 1
+            with pytest.raises(fdn.VersionMismatch, match="older is too old for this log"):
+                await cluster.client(0).call("fdn.raft.change", {"add": older.id}, channel="coordination")
             cluster.heal()
