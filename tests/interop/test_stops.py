@@ -4,6 +4,7 @@
 that it has sent or handled. A sender with the count 0, and each receiver, go on until they read `close` or `drain`.
 """
 
+import asyncio
 import contextlib
 import functools
 import itertools
@@ -183,6 +184,22 @@ def test_a_backlog_is_handled_by_a_drain_and_counted_by_a_close(run, cluster, ro
         assert (len(handled), receiver.errors) == (count, "")
     else:
         assert len(handled) + dropped(receiver.errors + node.log, role) == count, receiver.errors
+
+
+@pytest.mark.parametrize("role", ["group", "serve"])
+def test_casts_and_at_least_once_events_wait_for_a_slow_program(run, cluster, role):
+    count = 6000  # more than the queue of a TypeScript subscription holds
+    [node] = cluster.start(1)
+    receiver = run(role, node, pause_ms=1)
+
+    async def send_burst():
+        async with fdn.Client(node.endpoint, cluster="test", timeout=PATIENCE_S) as client:
+            send = client.cast if role == "serve" else functools.partial(client.publish, delivery="at_least_once")
+            await asyncio.gather(*(send(role, [number, b""]) for number in range(count)))
+
+    asyncio.run(send_burst())
+    eventually("every message is handled", lambda: len(receiver.numbers) == count, 4 * PATIENCE_S)
+    receiver.stop()
 
 
 def test_a_close_counts_the_messages_that_a_frozen_node_has_not_taken(run):
