@@ -75,7 +75,8 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
     fresh = Machine(tmp_path, monkeypatch)
     fresh.put_zeromq("6.8.0")
     shutil.copytree(folder, tmp_path / components.TYPESCRIPT_FOLDER)
-    (tmp_path / components.OPENAPI_CLIENT / "openapi_python_client").mkdir(parents=True)
+    for name in ("openapi_python_client", "ipykernel", "PySide6", "streamlit", "uvicorn"):
+        (components.library_folder(name, tmp_path) / name).mkdir(parents=True)
     fresh.put_kmock()
     return fresh
 
@@ -85,7 +86,7 @@ def test_present_components_are_not_installed(machine: Machine) -> None:
     assert said.startswith(
         "components: Node.js with zeromq found; C with libzmq found; dnsmasq found; dig found; etcd found"
     )
-    assert said.count("found") == 4 + len(SCRIPTS) + len(components.PROGRAMS)
+    assert said.count("found") == 8 + len(SCRIPTS) + len(components.PROGRAMS)
     assert machine.installs == []
 
 

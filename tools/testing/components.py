@@ -27,6 +27,7 @@ __all__ = (
     "ensure_library",
     "ensure_program",
     "install_node",
+    "library_folder",
     "missing_c",
     "missing_c_library",
     "missing_library",
@@ -53,6 +54,10 @@ _LONG_ONLY: Final = "mysqld"  # its long test installs it
 _LIBRARIES: Final = {
     "openapi_python_client": "openapi-python-client==0.29.1",
     "kmock": "kmock==0.8",
+    "ipykernel": "ipykernel==7.4.0",
+    "PySide6": "PySide6-Essentials==6.12.0",
+    "streamlit": "streamlit==1.67.0",
+    "uvicorn": "uvicorn==0.54.0",
     "schemathesis": "schemathesis==4.32.5",
     "wagtail": "wagtail==8.1.1",
 }
@@ -184,9 +189,14 @@ def missing_program(name: str, root: Path) -> str:
     return f"not installed: {name} ({source}: {package})"
 
 
+def library_folder(name: str, root: Path) -> Path:
+    """Return the entry of PYTHONPATH for a library that has its own folder."""
+    return root / _OWN / name
+
+
 def missing_library(name: str, root: Path) -> str:
     """Return why a library such as `kmock` cannot be imported from its own folder, or an empty text."""
-    return "" if (root / _OWN / name / name).is_dir() else f"not installed: {name} (PyPI, in {_OWN / name})"
+    return "" if (library_folder(name, root) / name).is_dir() else f"not installed: {name} (PyPI, in {_OWN / name})"
 
 
 def ensure_library(name: str, root: Path) -> str:
