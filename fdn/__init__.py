@@ -422,15 +422,15 @@ sys.meta_path.append(AliasFinder())
 
 def __getattr__(name: str) -> object:
     if name in _SUBPACKAGES:
-        return _import(f"fdn.{name}")  # the import also makes it an attribute of `fdn`
+        return _import_in_turn(f"fdn.{name}")  # the import also makes it an attribute of `fdn`
     if name not in __all__:
         raise AttributeError(f"module 'fdn' has no attribute {name!r}; its public names: {', '.join(__all__)}")
-    value = getattr(_import(_DEFINING_MODULES.get(name, "fdn.errors")), name)
+    value = getattr(_import_in_turn(_DEFINING_MODULES.get(name, "fdn.errors")), name)
     globals()[name] = value  # later look-ups bypass `__getattr__`
     return value
 
 
-def _import(module: str) -> object:
+def _import_in_turn(module: str) -> object:
     """Import the module of a lazy name, on one thread at a time.
 
     Python locks each module separately. Two threads that enter one package through different modules can deadlock, or

@@ -5,7 +5,7 @@ Each is imported at its first use. `python3 -m tools docs --write` generates `ty
 
 from typing import Final
 
-from fdn import _import
+from fdn import _import_in_turn
 
 _NAMES: Final = {
     "fdn.consensus.claims.operations": "Claim ClaimKind Item",
@@ -38,7 +38,7 @@ __all__ = tuple(sorted(_DEFINING_MODULES))
 def __getattr__(name: str) -> object:
     if name not in _DEFINING_MODULES:
         raise AttributeError(f"module 'fdn.types' has no attribute {name!r}; its names: {', '.join(__all__)}")
-    return getattr(_import(_DEFINING_MODULES[name]), name)
+    return getattr(_import_in_turn(_DEFINING_MODULES[name]), name)
 
 
 def __dir__() -> list[str]:

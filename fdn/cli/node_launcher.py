@@ -85,7 +85,8 @@ class NodeOptions:
     def load(self, invocation: Invocation) -> LoadedSettings:
         """Load the effective settings, rereading the files. `bind` defaults to the ports that commands probe."""
         invocation.context = self.context or invocation.context
-        loaded = invocation.load(self.flags, self.config, serves=True)
+        with collector_paused():  # the first call imports the settings of all parts
+            loaded = invocation.load(self.flags, self.config, serves=True)
         if loaded.origins["bind"] != "default":
             return loaded
         # The `+` lets the node take the next free port.

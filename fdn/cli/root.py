@@ -24,6 +24,7 @@ from fdn.cli.options import Invocation, output_options, target_options
 from fdn.cli.output import escape_unencodable
 from fdn.errors import BadRequest, Error
 from fdn.parts import PARTS
+from fdn.values.collector_pause import collector_paused
 
 __all__ = ("COMMANDS", "HEADINGS", "main", "root", "run")
 
@@ -100,7 +101,8 @@ class _LazyGroup(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
             return None
-        command = importlib.import_module(COMMANDS[cmd_name][0]).command
+        with collector_paused():
+            command = importlib.import_module(COMMANDS[cmd_name][0]).command
         assert isinstance(command, click.Command)
         for part in PARTS:
             if cmd_name in part.subcommands:

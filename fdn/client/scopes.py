@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from fdn.client.codec import Meta, conflated, encode_send_options
 from fdn.errors import DeadlineExceeded
 from fdn.values.durations import Duration, to_seconds
+from fdn.values.imported_modules import imported
 
 if TYPE_CHECKING:
     from fdn.client.driver import Driver
@@ -164,7 +165,8 @@ def _context() -> ModuleType:
 
 def _scope() -> "Scope | None":
     """Return the current scope without importing its module. Link it to OpenTelemetry if that SDK is loaded."""
-    if "opentelemetry.sdk.trace" in sys.modules and "fdn.scopes.otel" not in sys.modules:
+    sdk = "opentelemetry.sdk.trace"
+    if sdk in sys.modules and "fdn.scopes.otel" not in sys.modules and imported(sdk):
         from fdn.scopes.otel import wrap_otel_context
 
         wrap_otel_context()

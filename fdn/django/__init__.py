@@ -7,7 +7,7 @@ at its first use, because `fdn.django.outbox` needs neither of the two.
 
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn import _import
+from fdn import _import_in_turn
 
 if TYPE_CHECKING:
     from fdn.django.backend import TaskBackend, client
@@ -29,4 +29,4 @@ _MODULES: Final = {
 def __getattr__(name: str) -> Any:
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(_import(f"{__name__}.{_MODULES[name]}"), name)
+    return getattr(_import_in_turn(f"{__name__}.{_MODULES[name]}"), name)

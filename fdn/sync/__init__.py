@@ -5,7 +5,7 @@
 
 from typing import TYPE_CHECKING
 
-from fdn import _import
+from fdn import _import_in_turn
 from fdn.sync.client import Client
 from fdn.sync.client_streams import ClientService, ClientStream, ClientSubscription
 
@@ -39,5 +39,5 @@ _HOMES = {
 def __getattr__(name: str) -> object:
     if name not in _HOMES:
         raise AttributeError(f"module 'fdn.sync' has no attribute {name!r}; its public names: {', '.join(__all__)}")
-    globals()[name] = getattr(_import(_HOMES[name]), name)
+    globals()[name] = getattr(_import_in_turn(_HOMES[name]), name)
     return globals()[name]

@@ -5,7 +5,7 @@ Each name is imported lazily, because pytest loads the plugin in every test run 
 
 from typing import TYPE_CHECKING, Final
 
-from fdn import _import
+from fdn import _import_in_turn
 
 if TYPE_CHECKING:
     from fdn.testing.clock import until, virtual
@@ -58,7 +58,7 @@ def __getattr__(name: str) -> object:
     module_name = _MODULE_BY_NAME.get(name)
     if module_name is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}", name=name, obj=__name__)
-    value: object = getattr(_import(f"{__name__}.{module_name}"), name)
+    value: object = getattr(_import_in_turn(f"{__name__}.{module_name}"), name)
     globals()[name] = value  # cached, so that later lookups skip `__getattr__`
     return value
 

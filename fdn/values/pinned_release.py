@@ -9,7 +9,7 @@ A forkserver runs this source before it imports fdn, so the module's top level i
 
 import contextlib
 import fcntl
-import marshal
+import json
 import os
 from collections.abc import Iterator, Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -42,7 +42,7 @@ class _Copy:
         self.index_at = index_at
         self._status = os.fstat(descriptor)
         index = os.pread(descriptor, self._status.st_size - index_at, index_at)
-        self.index: dict[str, tuple[int, int]] = marshal.loads(index)
+        self.index: dict[str, list[int]] = json.loads(index)
 
     def is_open(self) -> bool:
         """Return False if the program has closed the descriptor, as a daemon does after its fork."""
@@ -177,10 +177,10 @@ class _PinnedLoader(SourceFileLoader):
 
 def _copy_of(root: str) -> _Copy | None:
     """Copy the package, or return None if the temporary folder is almost full."""
-    import tempfile
-
-    # Without `dir`, `tempfile` would settle its folder for the whole program.
-    with tempfile.TemporaryFile(buffering=4 * _READ_BYTES, dir=os.environ.get("TMPDIR") or "/tmp") as output:
+    # `tempfile` is slow to import, and would settle its folder for the whole program.
+    path = os.path.join(os.environ.get("TMPDIR") or "/tmp", f"fdn-release-{os.urandom(16).hex()}")
+    with open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600), "wb", buffering=4 * _READ_BYTES) as output:
+        os.unlink(path)
         disk = os.fstatvfs(output.fileno())
         if disk.f_bavail * disk.f_frsize < _FREE_BYTES_MIN:
             return None
@@ -190,7 +190,7 @@ def _copy_of(root: str) -> _Copy | None:
             size = output.write(_content(f"{root}/{file}"))
             index[file] = size, offset
             offset += size
-        output.write(marshal.dumps(index))
+        output.write(json.dumps(index).encode())
         output.flush()
         # The descriptors below 3 are a child's standard streams.
         return _Copy(fcntl.fcntl(output, fcntl.F_DUPFD_CLOEXEC, 3), offset)

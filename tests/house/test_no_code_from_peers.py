@@ -22,6 +22,7 @@ ROOT = Path(__file__).parents[2]
 PACKAGES = ("fdn", "transports", "topologies", "consensus")
 EXECUTES = {"pickle", "cPickle", "dill", "cloudpickle", "marshal", "shelve", "joblib", "jsonpickle"}
 RUNS = {"eval", "exec", "compile", "__import__", "import_module", "run_path", "run_module", "spec_from_file_location"}
+RUNS |= {"_import_in_turn"}  # of fdn/__init__.py
 # Where something is run or imported by a name that is no constant, and whose word that is.
 BY_NAME = {
     "consensus/claims/__init__.py": "a name of ours",
@@ -39,12 +40,14 @@ BY_NAME = {
     "fdn/django/results.py": "a module of Django",
     "fdn/discovery/strategies.py": "a kind of source that we know, from the settings",
     "fdn/hosting/app_loader.py": "the user's, on the command line",
+    "fdn/hosting/process_tuning.py": "modules of ours, from its constant START_MODULES",
     "fdn/hosting/processes/leash.py": "the one that we were started with",
     "fdn/hosting/processes/prefork.py": "modules of ours, before the first fork",
     "fdn/sync/__init__.py": "a name of ours",
     "fdn/testing/__init__.py": "a name of ours",
     "fdn/types.py": "a name of ours",
     "fdn/values/deferred_imports.py": "an import under `if TYPE_CHECKING:` in the source of a local handler",
+    "fdn/values/pinned_release.py": "a module of ours, from the copy that the process has made",
     "fdn/warnings/kinds.py": "a module of ours, from its constant AREAS",
     "fdn/workers/fork_safety.py": "the modules of the node's own functions, named over a private socket",
     "fdn/workers/pinned_code.py": "the source of the node's own modules, sent over a private socket",

@@ -10,7 +10,7 @@ REDACTED: Final = "[redacted]"
 # Each pattern below contains one of these words. Most text has none of them, and skips the regular expressions.
 _CUES: Final = (
     *("pass", "pwd", "secret", "token", "credential", "key", "authorization", "cookie"),
-    *("://", "bearer ", "eyj", "sk-", "sk_live_", "ghp_", "xox", "akia"),
+    *("bearer ", "eyj", "sk-", "sk_live_", "ghp_", "xox", "akia"),
 )
 _NAME: Final = (
     r"(?:passw(?:or)?d|passphrase|pwd|secret|token|credentials?|(?:api|access|private|secret)[_-]?key"
@@ -39,7 +39,9 @@ def redacted(text: str, *, is_source: bool = False) -> str:
         is_source: Whether the text is Python, where `token=token` names a variable unless a string holds it.
     """
     lowered = text.lower()
-    if not any(cue in lowered for cue in _CUES):
+    # A plain address, as in a node's first log line, must not cost the compilation of the patterns.
+    may_have_login = "://" in text and ("@" in text or "..." in text)
+    if not may_have_login and not any(cue in lowered for cue in _CUES):
         return text
     if not is_source:
         return _compiled(_IN_TEXT).sub(_without_secret, text)
