@@ -74,7 +74,7 @@ def barrier_sync(name: str, count: int, timeout: float = 10_000) -> Ok[None] | t
         barrier.wait(timeout=timeout / 1000)
     except DeadlineExceeded:
         wait_queue = barrier.look()
-        return "timeout", min(count - 1, 1 + (wait_queue.waits if wait_queue else 0))
+        return "timeout", min(count - 1, 1 + (wait_queue.waits - wait_queue.absent if wait_queue else 0))
     return OK
 
 
