@@ -10,7 +10,14 @@ from fdn.errors import ConfigError
 from fdn.runner.run_hooks import node_classes
 from fdn.values import annotations
 
-__all__ = ("NodeInjectables", "inject", "injectable_parameters")
+__all__ = ("Construction", "NodeInjectables", "inject", "injectable_parameters")
+
+
+class Construction(typing.NamedTuple):
+    """A class, and the injected arguments with which its service builds the instance."""
+
+    kind: type
+    arguments: Mapping[str, object]
 
 
 class NodeInjectables(Mapping[type, object]):
@@ -37,9 +44,9 @@ class NodeInjectables(Mapping[type, object]):
 def inject(target: Any, injectables: Mapping[type, object]) -> Any:
     """Return `target` with its annotated dependencies injected.
 
-    A class whose `__init__` has injectable parameters is instantiated. A function with such parameters is bound, and
-    loses them from its signature. Any other target is returned unchanged. Injection happens once, so it costs nothing
-    per message.
+    A class whose `__init__` has injectable parameters becomes a `Construction`. A function with such parameters is
+    bound, and loses them from its signature. Any other target is returned unchanged. Injection happens once, so it
+    costs nothing per message.
 
     Args:
         target: A class, a function or an instance.
@@ -49,7 +56,7 @@ def inject(target: Any, injectables: Mapping[type, object]) -> Any:
         ConfigError: The `__init__` of a class needs an argument that cannot be injected.
     """
     if inspect.isclass(target):
-        return _instantiate(target, injectables)
+        return _construction(target, injectables)
     return _bind(target, injectables) if inspect.isroutine(target) else target
 
 
@@ -78,8 +85,8 @@ def injectable_parameters(what: str, handler: Callable[..., Any], kinds: typing.
     return wanted
 
 
-def _instantiate(target: type, injectables: Mapping[type, object]) -> Any:
-    """Return an instance of a class with injected arguments, or the class itself if it needs none."""
+def _construction(target: type, injectables: Mapping[type, object]) -> Any:
+    """Return the `Construction` of a class with injected arguments, or the class itself if it needs none."""
     init = target.__init__  # type: ignore[misc]  # any class will do: its parameters are checked next
     if not inspect.isfunction(init):
         return target
@@ -107,7 +114,7 @@ def _instantiate(target: type, injectables: Mapping[type, object]) -> Any:
             f"{target.__name__} needs the argument {', '.join(missing)}, which fdn cannot supply",
             hint="annotate it as fdn.Node, give it a default, or serve an instance",
         )
-    return target(**wanted) if wanted else target
+    return Construction(target, wanted) if wanted else target
 
 
 def _bind(function: Callable[..., Any], injectables: Mapping[type, object]) -> Callable[..., Any]:

@@ -13,16 +13,19 @@ method runs in one of these ways:
 with interceptors, it also clears `inline`, `fast_decode` and `decode_run`.
 """
 
+import asyncio
 import contextvars
 import functools
 import inspect
 import logging
 import re
-from collections.abc import Callable, Collection, Coroutine
+import weakref
+from collections.abc import Callable, Collection, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fdn.errors import ConfigError, raised_by_handler
 from fdn.handlers.callees import callees_var
+from fdn.handlers.injection import Construction
 from fdn.handlers.stats import ServiceCounts
 from fdn.handlers.worker_tasks import WorkerTasks
 from fdn.messages.conflation import Series
@@ -198,7 +201,7 @@ class Service:
     Args:
         name: The dotted name.
         target: A function, or an instance or class whose public methods are served. A class is instantiated without
-            arguments.
+            arguments, unless it comes as a `Construction`.
         version: The application's version of the service, for display and matching.
         capabilities: Labels.
         concurrency: The number of calls that run at once in an `async def` or on threads. Further calls queue in the
@@ -244,6 +247,7 @@ class Service:
         warnings: WarningLog | None = None,
         timeout_s: float | None = None,
     ) -> None:
+        target, arguments = target if isinstance(target, Construction) else (target, {})
         self.name = name if system else valid_name(name)
         self.system = system
         self.counts = ServiceCounts()
@@ -287,7 +291,7 @@ class Service:
             # The method names for the offer. A function has none, because its target is the service's name.
             self._names: tuple[str, ...] = ()
         else:
-            instance = target() if inspect.isclass(target) else target
+            instance = self._build(target, arguments) if inspect.isclass(target) else target
             found = sorted(
                 attribute
                 for attribute in dir(type(instance))
@@ -314,6 +318,19 @@ class Service:
             )
         for signature_error in signature_errors:  # such a method may be a local helper, and the other methods work
             _log.warning("%s, or begin the method's name with _", signature_error)
+
+    def _build(self, kind: type, arguments: Mapping[str, object]) -> Any:
+        """Instantiate a class, on the thread of its methods if they all run on the same one."""
+        build = functools.partial(kind, **arguments)
+        # Without a running loop, the service only checks a declaration.
+        if self.executor is None or self.threads != 1 or asyncio._get_running_loop() is None:
+            return build()
+        from fdn.handlers.thread_construction import build_on_thread, has_only_plain_methods
+
+        if not has_only_plain_methods(kind):
+            return build()
+        weakref.finalize(self, self.executor.end_threads).atexit = False  # a refused service is never closed
+        return build_on_thread(self.name, self.executor.threads, build)
 
     @property
     def offer(self) -> Offer:

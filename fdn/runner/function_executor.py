@@ -79,6 +79,11 @@ class FunctionExecutor:
             self.pool = _new_pool(functools.partial(_in_worker, runner.hooks, bool(web_imports), function), name, pool)
 
     @property
+    def threads(self) -> WorkerThreads:
+        """The threads on which the plain functions run."""
+        return self._threads
+
+    @property
     def size(self) -> int:
         """The number of workers, or 0 without a limit."""
         return self.pool.size if self.pool else self.slots.size if self.slots else 0

@@ -24,6 +24,7 @@ from fdn.errors import Error
 from fdn.events.handler_options import OrderedBy, SubscribeOptions, check_concurrency, limited_handler
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event
+from fdn.handlers.thread_construction import blocks_loop
 from fdn.messages.blob import Blob, Progress
 from fdn.messages.payloads import encode, wire_size
 from fdn.messages.retries_argument import subscription_retries
@@ -431,8 +432,12 @@ class Node(BlockingNodeVerbs):
             return
         if self._wait_obstacle():
             LoopCall(make).start(self._loop)
-        else:
+            return
+        try:
             self._do(make)
+        except Error:
+            if not self._is_ending:  # otherwise another thread has stopped the node meanwhile
+                raise
 
     def _forward(self, name: str, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         """Run the asyncio method `method` for the generated blocking form `name`, on the loop if it needs that."""
@@ -483,6 +488,8 @@ class Node(BlockingNodeVerbs):
     def _wait_obstacle(self) -> str:
         if (loop := asyncio._get_running_loop()) is not None and (loop is self._loop or isinstance(loop, PlaneLoop)):
             return "it runs on a node's own loop"
+        if blocks_loop(self._node._thread):
+            return "the node's loop waits for this constructor"
         return "the interpreter has ended its threads; use `atexit`" if sys.is_finalizing() else ""
 
     def _is_stalled(self) -> bool:
