@@ -35,7 +35,7 @@ from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import cancel
 from fdn.scopes.context import DEADLINE_S_MAX
 from fdn.transports.channel import Channel
-from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("ClientWindow",)
 
@@ -189,15 +189,17 @@ class ClientWindow:
 
     def _mark(self) -> None:
         self._retry = None
-        if self._send(MARK, self._sent):
+        # A client's subscriptions may share this window, and must learn that a slow one may drop nothing.
+        is_reliable = self._counts_until > self._marked and self._session.channel is Channel.EVENTS
+        if self._send(MARK, self._sent, {int(MetaKey.DELIVERY): [0]} if is_reliable else None):
             self._marked = self._sent
             self._mark_at_count = self._counted + self._counted_max // _MARKS_PER_WINDOW
             self._marks.append((self._sent, self._counted))
         else:
             self._retry = self._loop.call_later(_RETRY_S, self._mark)
 
-    def _send(self, to: str, value: int) -> bool:
-        return self._session.outlet().try_send(Envelope(Kind.CORE, to, self._number, 0, None, encode(value)))
+    def _send(self, to: str, value: int, meta: dict[int, object] | None = None) -> bool:
+        return self._session.outlet().try_send(Envelope(Kind.CORE, to, self._number, 0, meta, encode(value)))
 
     def _on_mark(self, total: int) -> None:
         if self._taken < total <= self._marked:

@@ -34,6 +34,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from fdn.client.client_methods import ClientMethods
 from fdn.client.client_operations import END, Steps
 from fdn.client.client_sockets import ClientSockets
+from fdn.client.connection import Phase
 from fdn.client.core import CancelJob, StartJob
 from fdn.client.decoded import UNTYPED, Decoded
 from fdn.client.driver import DROPPED_POLL_S, converter
@@ -155,7 +156,8 @@ class Client(ClientMethods):
         super()._on_fork()
 
     def _on_dropped(self) -> None:
-        if self._in_memory:  # its loop has ended, and its node with it
+        # A node in memory has ended with the loop.
+        if self._in_memory or self._core.connection.phase is Phase.IDLE:
             self._sockets.close()
         elif self._loop is not None:
             _open.add(self)

@@ -66,6 +66,7 @@ END: Final = object()  # the sentinel after the last item or event
 FOREVER: Final = float("inf")
 _READY: Final = Phase.READY  # a member of an enum is slow to look up
 _SUBSCRIBE_S: Final = 5.0  # longer than a node waits for its members' confirmations by default
+_IN_FLIGHT_S: Final = 2.0  # the longest wait for a ping that back-pressure may hold up
 _PING: Final = "fdn.node.ping"
 _REJOIN_S: Final = 1.0  # the wait after a partition has healed, because the lost members return one by one
 _RETRY_BACKOFF_S: Final = 0.02  # the backoff before the second retry, as in `fdn.Retry`; the first retry is immediate
@@ -125,6 +126,7 @@ class ClientOperations:
         # by owner, the operations that `ClientStops.confirm_goodbye` runs before the client disconnects
         self.close_hooks: dict[object, Callable[[], Steps[None]]] = {}
         self._rand = rand
+        self._events_ping: Pending | None = None
         self._connection = core.connection
         self._is_stored = _matcher(())  # validates a subject, and returns whether a durable stream stores it
         self._stored_patterns: set[str] = set()
@@ -706,13 +708,42 @@ class ClientOperations:
         yield from self._wait_sendable("events", deadline_at)
         inbox = Inbox(pattern, queue, self.core.new_number(), None if timeout is None else int(timeout * 1000))
         inbox.on_gap = on_gap
-        self.core.subscribe(inbox)
+        if (twin := self.core.twin_of(inbox)) is not None and twin.confirmed:
+            yield from self.pass_events_in_flight()  # they are older than this subscription
+            self._check_open()
+            yield from self._wait_sendable("events", deadline_at)
+            twin = self.core.twin_of(inbox)
+        if twin is None:
+            self.core.subscribe(inbox)
+        else:
+            self.core.share(twin, inbox)
         try:
             yield from self._wait_confirmed(inbox, f"subscribing to {pattern}", deadline_at)
         except BaseException:
             self.core.unsubscribe(inbox)
             raise
         return inbox
+
+    def pass_events_in_flight(self) -> Steps[bool]:
+        """Wait for the events that the node is forwarding now. Return False if it has not answered."""
+        # The first reply may overtake an event that the node has queued in the same turn of its loop.
+        return (yield from self._events_round_trip()) and (yield from self._events_round_trip())
+
+    def _events_round_trip(self) -> Steps[bool]:
+        """Return whether a new ping on the `events` channel gets its reply. Concurrent callers share their pings."""
+        until, earlier = self._clock() + _IN_FLIGHT_S, self._events_ping
+        while (link := self._connection.links["events"]).ready and self._clock() < until:
+            ping = self._events_ping
+            if ping is not None and not ping.over and self._clock() < ping.deadline_at:
+                yield Wait(ping.signal, min(until, ping.deadline_at))
+                if ping is not earlier and ping.over:
+                    return ping.error is None
+            else:
+                if ping is not None:
+                    self.core.forget(ping)
+                self._events_ping = self.core.confirm(link)
+                self._events_ping.deadline_at = self._clock() + _IN_FLIGHT_S
+        return False
 
     def next_event(self, inbox: Inbox, until: float) -> Steps[ClientEvent | object | None]:
         """Return the next event, None at the time `until`, or `END` after a close or a drain."""

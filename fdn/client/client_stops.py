@@ -10,7 +10,7 @@ handed to the socket has not arrived yet. Wire format: `docs/spec/0001-wire.md`,
 import collections
 import contextlib
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from fdn.client.client_operations import FOREVER, ClientOperations, Steps
 from fdn.client.connection import ClientLink, Phase
@@ -19,6 +19,9 @@ from fdn.client.pending import Confirmation
 from fdn.client.serving import ClientJob, ServedName
 from fdn.client.signals import Signal, Wait
 from fdn.errors import DeadlineExceeded, Error
+
+if TYPE_CHECKING:
+    from fdn.client.shared_inbox import SharedInbox
 
 __all__ = ("ClientStops",)
 
@@ -29,6 +32,7 @@ _POLL_S: Final = 0.005  # between two checks for the end of handlers
 _PROGRESS_POLL_S: Final = 0.1
 _REPEAT_S: Final = 1.0  # a ping is repeated after this time, because a node drops a reply for a full connection
 _PROGRESS_BYTES_MIN: Final = 512  # fewer acknowledged bytes may be those pings, which a frozen node's kernel accepts
+_NODE_BACKLOG_MAX: Final = 131_072  # more events than a node keeps for one subscription, with its default limits
 _ROUNDS_MAX: Final = 3  # confirmations of one link, while other tasks or threads go on sending
 
 
@@ -58,31 +62,97 @@ class ClientStops:
 
     def drain_inbox(self, inbox: Inbox) -> Steps[None]:
         """Drain a subscription: stop further events, and wait until the last one is in the inbox."""
-        yield from self._begin_drain([inbox])
-        yield from self._wait_drained(inbox)
+        if inbox.shared is None:
+            yield from self._confirm_own([inbox])
+        shared = inbox.shared
+        if shared is None:
+            self._core.drain(inbox, self._clock())
+            yield from self._wait_drained(inbox)
+        elif inbox.expects_messages:
+            yield from self._drain_reader(inbox, shared)
+
+    def _drain_reader(self, reader: Inbox, shared: "SharedInbox") -> Steps[None]:
+        """Drain one reader of a shared subscription, which goes on for the other readers."""
+        reader.is_draining = True
+        due = shared.barriers_begun + 1  # a running barrier has begun too early for this reader
+        while reader.expects_messages and shared.barriers_passed < due:
+            if shared.has_barrier:
+                yield Wait(shared.barrier_ended, FOREVER)
+                continue
+            shared.has_barrier = True
+            shared.barriers_begun += 1
+            try:
+                yield from self._pass_barrier(shared)
+                shared.barriers_passed = shared.barriers_begun
+            finally:
+                shared.has_barrier = False
+                shared.barrier_ended.fire()
+        reader.on_drained()
+
+    def _pass_barrier(self, shared: "SharedInbox") -> Steps[None]:
+        """Wait until a shared subscription has the events that are under way now.
+
+        The drain of a second subscription brings the members' events to the node. The node has then sent them all when
+        a round trip passes in which it waits for no mark.
+        """
+        core, operations = self._core, self._operations
+        yield from self._confirm_own([shared])
+        if shared.is_draining or all(it.is_draining for it in shared.readers):
+            core.drain(shared, self._clock())
+            yield from self._wait_drained(shared)
+            return
+        barrier = Inbox(shared.pattern, "", core.new_number(), 0)
+        barrier.is_barrier = barrier.is_discarding = True
+        core.subscribe(barrier)
+        try:
+            core.drain(barrier, self._clock())
+            yield from self._wait_drained(barrier)
+        finally:
+            core.unsubscribe(barrier)
+        if barrier.error is not None:
+            core.warn(f"the drain of {shared.pattern} may miss events in flight: {barrier.error.message}")
+        enough = shared.received + _NODE_BACKLOG_MAX
+        received, silent_at = -1, 0.0
+        while shared.expects_messages and shared.received < enough and not shared.is_in_gap:
+            if shared.received != received:
+                received = shared.received
+                silent_at = self._clock() + operations.timeout_s + _MEMBERS_S
+            elif self._clock() >= silent_at:
+                raise self._too_late(shared)
+            marked = shared.marked
+            is_open = not shared.owes_mark and shared.number not in core.held
+            if is_open and (yield from operations.pass_events_in_flight()) and marked == shared.marked:
+                return
+            yield from operations.sleep(_PROGRESS_POLL_S)
+
+    def _too_late(self, inbox: Inbox) -> DeadlineExceeded:
+        late = f"draining {inbox.pattern}: no answer from {self._core.connection.endpoint} in time"
+        return DeadlineExceeded(late, hint="drain again, or close the subscription")
 
     def drain_service(self, service: ServedName) -> Steps[None]:
         """Drain a service: stop further calls and casts, finish the accepted ones, and withdraw it."""
-        yield from self._begin_drain([service])
+        yield from self._confirm_own([service])
+        self._core.drain(service, self._clock())
         yield from self._finish_service(service)
 
     def drain_all(self) -> Steps[None]:
         """Drain all subscriptions and services, and wait for their handlers."""
+        yield from self._confirm_own(self._core.receivers())
         receivers = self._core.receivers()
-        yield from self._begin_drain(receivers)
+        for receiver in receivers:
+            self._core.drain(receiver, self._clock())
         for receiver in receivers:
             if isinstance(receiver, ServedName):
                 yield from self._finish_service(receiver)
                 continue
             yield from self._wait_drained(receiver)
-            while receiver.has_handler and not receiver.closed and receiver.error is None:
-                yield Wait(receiver.signal, FOREVER)
+            for reader in list(receiver.readers):
+                while reader.has_handler and not reader.closed and reader.error is None:
+                    yield Wait(reader.signal, FOREVER)
 
-    def _begin_drain(self, receivers: list[Inbox | ServedName]) -> Steps[None]:
+    def _confirm_own(self, receivers: list[Inbox | ServedName]) -> Steps[None]:
         for channel in dict.fromkeys(it.channel for it in receivers if it.expects_messages):
             yield from self._confirm(channel)  # the drain must not overtake this client's own messages
-        for receiver in receivers:
-            self._core.drain(receiver, self._clock())
 
     def _wait_drained(self, inbox: Inbox) -> Steps[None]:
         """Wait for the END of a subscription's drain, for as long as events arrive or are read."""
@@ -97,8 +167,7 @@ class ClientStops:
             if inbox.queued != queued:
                 queued, deadline_at = inbox.queued, self._clock() + silence_s
             elif self._clock() >= deadline_at:
-                late = f"draining {inbox.pattern}: no answer from {self._core.connection.endpoint} in time"
-                raise DeadlineExceeded(late, hint="drain again, or close the subscription")
+                raise self._too_late(inbox)
             yield Wait(inbox.signal, deadline_at)
 
     def _finish_service(self, service: ServedName) -> Steps[None]:

@@ -83,6 +83,7 @@ _RELEASE_POLL_S: Final = 0.01  # between two checks for space, while held messag
 _UNREAD_LOG_S: Final = 1.0  # the late events of a closed iterator share one line for this time
 _CLOSED_INBOXES_MAX: Final = 256  # closed subscriptions whose late events are still counted
 _CLOSED: Final = "the client was closed"
+_TOO_SLOW: Final = "the program reads too slowly"
 _UNSUBSCRIBED: Final = "the subscription was closed"
 # distinct texts for `warn_once`, so that a program with many different errors cannot flood its log
 _WARNINGS_MAX: Final = 64
@@ -328,12 +329,13 @@ class Core(CoreJobs, ConnectionListener):
         for service in self._withdrawn:
             self.drops.report("cast", service.name, _CLOSED, service.clear())
         self._withdrawn.clear()
-        for inbox in self._inboxes.values():
+        readers = [reader for inbox in self._inboxes.values() for reader in inbox.readers]
+        for inbox in dict.fromkeys((*readers, *self._inboxes.values())):
             inbox.was_idle |= bool(inbox.signal) and not inbox.is_draining
             inbox.is_discarding = True
             self._count_discarded(inbox, inbox.discard(), _CLOSED)
             inbox.on_drained()
-        return list(self._inboxes.values())
+        return readers
 
     def close(self) -> None:
         """Fail all calls, end all subscriptions and services, and disconnect. The core can be used again.
@@ -503,9 +505,29 @@ class Core(CoreJobs, ConnectionListener):
         if self.connection.links["events"].ready:
             self._send_subscribe(inbox)
 
+    def share(self, twin: Inbox, inbox: Inbox) -> None:
+        """Make a new subscription a reader of the one that `twin_of` has returned."""
+        from fdn.client.shared_inbox import SharedInbox
+
+        if not isinstance(twin, SharedInbox):
+            twin = self._inboxes[twin.number] = SharedInbox(twin)
+            for former in self.formers:
+                former.replace(twin)
+            if twin.number in self.held:
+                self.held[twin.number].receiver = twin
+        twin.add(inbox)
+
+    def twin_of(self, inbox: Inbox) -> Inbox | None:
+        """Return the subscription at the node that a new one can share, or None."""
+        return next((it for it in self._inboxes.values() if it.can_share_with(inbox)), None)
+
     def unsubscribe(self, inbox: Inbox) -> None:
         """End a subscription, and count its unread events. Idempotent."""
-        if self._inboxes.pop(inbox.number, None) is not None:
+        if inbox.shared is not None:
+            inbox.shared.remove(inbox)
+            if not inbox.shared.readers:
+                self.unsubscribe(inbox.shared)
+        elif self._inboxes.pop(inbox.number, None) is not None:
             self._closed_inboxes[inbox.number] = inbox
             if len(self._closed_inboxes) > _CLOSED_INBOXES_MAX:
                 del self._closed_inboxes[next(iter(self._closed_inboxes))]
@@ -732,14 +754,14 @@ class Core(CoreJobs, ConnectionListener):
             if event._number:
                 inbox.number_event(event, link)
             # `put` returns False if it had to drop the oldest event.
-            count, dropped = 1, 0 if inbox.put(event) else 1
+            count, dropped = 1, 0 if inbox.put(event) else inbox.dropped_last
         elif isinstance(received.body, list):
             count, dropped = len(received.body), inbox.put_run(received)
         else:
             return
         if dropped:  # a full queue causes no read pause, so that a stuck reader does not slow the other readers
-            self.drops.report("event", inbox.pattern, "the program reads too slowly", dropped)
-        elif inbox.is_backlogged:
+            self.drops.report("event", inbox.pattern, _TOO_SLOW, dropped)
+        elif inbox.needs_pause:
             self._on_backlogged(count, now)
 
     def _on_backlog_request(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
@@ -751,14 +773,17 @@ class Core(CoreJobs, ConnectionListener):
         def answer(body: object) -> None:
             link.send_queue.put(QueuedEnvelope(Kind.CORE, received.to, number, encode(body)))
 
-        if received.to == MARK:
+        if received.to != MARK:
+            reporter = receiver.reporter if isinstance(receiver, Inbox) else receiver.backlog
+            answer(reporter.report_holdup(receiver.title, received.body, now, self.warn))
+        elif isinstance(receiver, Inbox):
+            dropped = receiver.on_mark(received.body, answer, is_reliable=Meta.DELIVERY in received.meta)
+            self.drops.report("event", receiver.pattern, _TOO_SLOW, dropped)
+        else:
             receiver.backlog.return_mark = answer
             receiver.backlog.add_mark(received.body, receiver.queued)
             # Handlers may run while the socket is read, so stop reading until the mark is sent.
-            if isinstance(receiver, ServedName):
-                self.reads_paused_until = max(self.reads_paused_until, now)
-        else:
-            answer(receiver.backlog.report_holdup(receiver.title, received.body, now, self.warn))
+            self.reads_paused_until = max(self.reads_paused_until, now)
 
     def _on_undecodable(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
         """Fail the one call or stream that the value belongs to; count and log an event or cast."""
@@ -987,6 +1012,8 @@ class Core(CoreJobs, ConnectionListener):
 
     def _count_discarded(self, inbox: Inbox, count: int, reason: str) -> None:
         """Log unread events. A program that iterates decides itself when to stop, so that is no warning."""
+        if inbox.is_barrier:
+            return
         if inbox.has_handler:
             self.drops.report("event", inbox.pattern, reason, count)
         elif count:

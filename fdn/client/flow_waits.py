@@ -12,6 +12,7 @@ from fdn.client.client_send_queue import QueuedEnvelope
 from fdn.client.codec import Kind, encode
 from fdn.client.connection import ClientLink
 from fdn.client.core import Core
+from fdn.client.inbox import Inbox
 from fdn.client.pending import Pending
 from fdn.client.serving import own_service_var
 from fdn.client.signals import Signal, Wait
@@ -89,7 +90,8 @@ class FlowWaits:
         if service := own_service_var.get():
             return (service,)
         sender = self._sender()
-        return [it.title for it in self._core.receivers() if sender is not None and it.backlog.reader == sender]
+        inboxes = (it for it in self._core.receivers() if isinstance(it, Inbox) and sender is not None)
+        return [it.title for it in inboxes if any(each.backlog.reader == sender for each in it.readers)]
 
     def _name(self, link: ClientLink, handlers: Sequence[str], receiver: str) -> None:
         """Tell the node that the handlers wait for a receiver."""

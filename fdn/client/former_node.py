@@ -118,6 +118,11 @@ class FormerNode(ConnectionListener):
         """Say BYE. Long polls fail, and their callers repeat them at the next node."""
         self.connection.leave(f"the client has left the node at {self.connection.endpoint}", now)
 
+    def replace(self, inbox: Inbox) -> None:
+        """Follow a subscription whose id has passed to a shared inbox."""
+        if inbox.number in self._receivers:
+            self._receivers[inbox.number] = inbox
+
     def on_closed(self, receiver: Inbox | ServedName) -> None:
         """End a subscription or service that the program has closed."""
         if self._receivers.pop(receiver.number, None) is not None:

@@ -10,7 +10,7 @@ own numbers across connections.
 
 import collections
 import types
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple
 
 from fdn.client.backlog_reports import BacklogReports
@@ -22,8 +22,9 @@ from fdn.messages.conflation import LATEST, Series, series_of
 
 if TYPE_CHECKING:
     from fdn.client.connection import ClientLink
+    from fdn.client.shared_inbox import SharedInbox
 
-__all__ = ("ClientEvent", "Inbox", "event_of")
+__all__ = ("ClientEvent", "Inbox", "event_of", "events_of")
 
 _WAITING_MAX: Final = 8192
 # The value of `missed` after a reconnect, when the number of lost events is unknown.
@@ -109,6 +110,19 @@ def event_of(received: ReceivedEnvelope) -> ClientEvent:
     return event
 
 
+def events_of(received: ReceivedEnvelope) -> list[ClientEvent]:
+    """Convert a RUN envelope to its events."""
+    shared = event_of(received)
+    # For speed, `tuple.__new__` bypasses the named tuple's constructor.
+    subject, origin, headers, new = received.to, shared.origin, shared.headers, tuple.__new__
+    # In the order of `_EventFields`: `missed` is 0, and `redelivered` is False.
+    events = [new(ClientEvent, (subject, payload, origin, 0, {**headers}, False)) for payload in received.body]
+    if headers:
+        for event in events:
+            event._trace_meta = received.meta
+    return events
+
+
 class _Numbering(NamedTuple):
     """One connection's at-least-once events. The inbox's number of each is `base` plus the connection's number."""
 
@@ -142,9 +156,16 @@ class Inbox:
         was_idle: Whether the reader was waiting for an event when the client began to close.
         on_gap: Called when events may have been missed. It must not raise.
         is_handling: Returns whether the handler runs, other than in the calling task or thread.
+        capacity: The most unread events.
+        shared: The node's subscription, if this inbox is one of its readers.
+        unshare: For such a reader, returns its own copy of an event.
     """
 
     channel = "events"
+    shared: "SharedInbox | None" = None
+    is_barrier = False  # whether the subscription exists only for its drain, and has no reader
+    dropped_last = 1  # the events that `put` has dropped when it last returned False
+    _reliable_mark = 0  # the last mark that has followed an at-least-once event
 
     def __init__(self, pattern: str, queue: str, number: int, timeout_ms: int | None) -> None:
         self.pattern = pattern
@@ -176,6 +197,8 @@ class Inbox:
         self._last_number = self._reported = 0
         self._stamps: collections.OrderedDict[tuple[str, int], None] = collections.OrderedDict()
         self.has_new_stamps = False
+        self.capacity = _WAITING_MAX
+        self.unshare: Callable[[ClientEvent], ClientEvent] | None = None
 
     def __len__(self) -> int:
         """Return the number of unread events."""
@@ -190,6 +213,32 @@ class Inbox:
     def expects_messages(self) -> bool:
         """Whether further events may arrive."""
         return not (self.closed or self.is_drained) and self.error is None
+
+    @property
+    def readers(self) -> "Collection[Inbox]":
+        """The inboxes from which the program reads this subscription's events."""
+        return (self,)
+
+    @property
+    def reporter(self) -> BacklogReports:
+        """The backlog that answers the node's holdup request."""
+        return self.backlog
+
+    def can_share_with(self, new: "Inbox") -> bool:
+        """Return whether a new subscription may share this one at the node."""
+        if self.pattern != new.pattern or self.queue or new.queue:
+            return False
+        is_ending = self.is_draining or self.is_discarding or new.is_discarding
+        # With the timeout 0, the node's reply does not prove that the members know the subscription.
+        return not is_ending and (self.timeout_ms != 0 or new.timeout_ms == 0)
+
+    def on_mark(self, mark: int, answer: Callable[[int], object], *, is_reliable: bool) -> int:
+        """Pass a mark to `answer` when the earlier events are read. Return the number of events that it has dropped."""
+        if is_reliable:
+            self._reliable_mark = mark
+        self.backlog.return_mark = answer
+        self.backlog.add_mark(mark, len(self._waiting))
+        return 0
 
     def on_drained(self) -> None:
         """Note that the last event of a drain has arrived."""
@@ -329,27 +378,27 @@ class Inbox:
             self._newest[series] = event
             # Queue a placeholder. `_pop` exchanges it for the newest event of the series.
             event = event._copy_with(payload=None, missed=0)
-        has_capacity = len(self._waiting) < _WAITING_MAX
+        has_capacity = len(self._waiting) < self.capacity
         if not has_capacity:
-            self.dropped += 1
-            self.on_gap()
-            dropped = self._pop()
-            self._waiting[0] = self._waiting[0]._copy_with(missed=_sum(dropped.missed, 1, self._waiting[0].missed))
+            self.drop_oldest()
         self._waiting.append(event)
         self.signal.fire()
         return has_capacity
 
+    def drop_oldest(self) -> None:
+        """Drop the oldest event, and count it in the next one. There must be two."""
+        self.dropped += 1
+        self.on_gap()
+        dropped = self._pop()
+        self._waiting[0] = self._waiting[0]._copy_with(missed=_sum(dropped.missed, 1, self._waiting[0].missed))
+
     def put_run(self, received: ReceivedEnvelope) -> int:
         """Queue the events of a RUN envelope. Return the number of older events that the full queue has dropped."""
-        shared = event_of(received)
-        # For speed, `tuple.__new__` bypasses the named tuple's constructor.
-        subject, origin, headers, new = received.to, shared.origin, shared.headers, tuple.__new__
-        # In the order of `_EventFields`: `missed` is 0, and `redelivered` is False.
-        events = [new(ClientEvent, (subject, payload, origin, 0, {**headers}, False)) for payload in received.body]
-        if headers:
-            for event in events:
-                event._trace_meta = received.meta
-        if self._missed or len(self._waiting) + len(events) > _WAITING_MAX:
+        return self.put_plain(events_of(received))
+
+    def put_plain(self, events: list[ClientEvent]) -> int:
+        """Queue the events from `events_of`. Return the number of older events that the full queue has dropped."""
+        if self._missed or len(self._waiting) + len(events) > self.capacity:
             return sum(not self.put(event) for event in events)
         self._waiting.extend(events)
         self.signal.fire()
@@ -358,7 +407,12 @@ class Inbox:
     @property
     def is_backlogged(self) -> bool:
         """Whether the queue is at least half full."""
-        return 2 * len(self._waiting) >= _WAITING_MAX
+        return 2 * len(self._waiting) >= self.capacity
+
+    @property
+    def needs_pause(self) -> bool:
+        """Whether the client should read its sockets more slowly, so that a reader catches up."""
+        return 2 * len(self._waiting) >= self.capacity
 
     def take_if_any(self) -> ClientEvent | None:
         """Take the oldest event. Return None if there is none, or if the previous event is still unreported."""
@@ -367,13 +421,13 @@ class Inbox:
         # Without placeholders and marks, `_pop` has nothing to add to `popleft`.
         event = self._pop() if self._newest or self.backlog else self._waiting.popleft()
         self.unreported = event._number
-        return event
+        return event if self.unshare is None else self.unshare(event)
 
     def take(self) -> ClientEvent:
         """Take the oldest event. There must be one."""
         event = self._pop()
         self.unreported = event._number
-        return event
+        return event if self.unshare is None else self.unshare(event)
 
     def _pop(self) -> ClientEvent:
         event = self._waiting.popleft()

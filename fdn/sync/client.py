@@ -275,7 +275,7 @@ class Client(BlockingDriver, BlockingClientVerbs):
         if lock._is_owned() or self._log.lines or (self._deferred.queued and self._deferred.has_own()):
             return False
         try:
-            if self._in_memory or self._is_past_exit or not lock.acquire(True, POLL_S):
+            if self._in_memory or self._is_past_exit or not (lock.acquire(False) or lock.acquire(True, POLL_S)):
                 return False
             if (io_thread := self._io_thread) is None or not queue(*arguments):
                 return False

@@ -310,7 +310,10 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
         if is_borrowed and (self._io_thread is None or self._core.connection.phase is not Phase.READY):
             return
         self._closer = 0
+        senders = self._deferred.senders
+        was_sending = get_ident() in senders
         try:
+            senders.add(get_ident())  # the `close` of a second signal must leave the sockets open too
             if is_borrowed:
                 self._lock.release()
             self._deferred.wait_all(self)
@@ -318,6 +321,8 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
         finally:
             if is_borrowed and not self._lock._is_owned():
                 self._lock.acquire()
+            if not was_sending:
+                senders.discard(get_ident())
 
     def _close_if_due(self) -> None:
         if self._closer == get_ident() and self._closer not in self._deferred.senders:

@@ -197,13 +197,18 @@ class DeferredSends:
             self._finish(message)
         self.thread = 0
 
-    def _finish(self, message: _Message) -> None:
-        if message.error is not None and not message.is_awaited:
+    def _report(self, message: _Message, *, is_due: bool) -> None:
+        if is_due and message.error is not None:
             self._drops.report(message.kind, message.target, message.error)
         if len(self.queued) == 1:
             self._drops.flush()
+
+    def _finish(self, message: _Message) -> None:
+        was_awaited = message.is_awaited
+        self._report(message, is_due=not was_awaited)  # before a closing thread learns of the outcome
         self._bytes -= message.size
         message.send = None
+        self._report(message, is_due=was_awaited and not message.is_awaited)  # its caller has just given up
         self.queued.popleft()
         message.ended.put(None)
         if self._log.lines:

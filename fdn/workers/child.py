@@ -79,7 +79,7 @@ class _NodeLink(logging.Handler):
         # the cache of `parent_node`
         self.node: Any = None
         # replies carry no id, so only one thread at a time may have a request open
-        self.request_lock = threading.Lock()
+        self.request_lock: Any = threading.RLock()
         self._notifications: list[tuple[Any, ...]] = []
         self._flushed_at = 0.0
 
@@ -116,6 +116,11 @@ class _NodeLink(logging.Handler):
 
     def request(self, key: int, method: str, /, *arguments: Any, **keywords: Any) -> Any:
         """Call a method of an object in the node's process, and return its result."""
+        if self.request_lock._is_owned():
+            raise Error(
+                "a signal handler or finalizer has interrupted this worker's request, and would wait for itself",
+                hint="use the node after that handler has returned",
+            )
         with self.request_lock:
             if not self.is_working or os.getpid() != self.pid:
                 raise Error(f"a worker can use {method} only during a call", hint="finish that work before returning")

@@ -6,11 +6,24 @@ import logging
 import os
 import queue
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import fdn.sync
-from tests.unit.fdn.client.fake_node import BYE, CALL, CAST, CREDIT, ERROR, EVENT, HELLO, REFUSED, REPLY, FakeNode
+from tests.unit.fdn.client.fake_node import (
+    BYE,
+    CALL,
+    CAST,
+    CREDIT,
+    ERROR,
+    EVENT,
+    HELLO,
+    REFUSED,
+    REPLY,
+    UNSUBSCRIBE,
+    FakeNode,
+)
 
 pytestmark = pytest.mark.timeout(60)
 LEAVING = [REFUSED, "", 0, 0, None, {"code": "leaving", "reason": "not yet"}]
@@ -154,3 +167,15 @@ def test_deferred_messages_have_a_limit_and_their_failures_are_logged(node, on_l
         client._run_now(interrupt)
         assert lines.get(timeout=20).startswith("dropped 1 event(s) for 'no subject")
     assert [event[1] for event in node.said_by_client("events", EVENT)] == ["valid"]
+
+
+@pytest.mark.parametrize("closed", ["client", "subscription"])
+@pytest.mark.parametrize("drained", ["client", "subscription"])
+def test_a_close_ends_the_drain_of_a_blocking_client_without_an_error(node, drained, closed):
+    node.greet = lambda hello: [*(it := node.mark_alive(hello))[:5], it[5] | {"features": ["subscription_end"]}]
+    with ThreadPoolExecutor(1) as pool, fdn.sync.Client(node.endpoint, timeout=20) as client:
+        objects = {"client": client, "subscription": client.subscribe("a", print)}
+        draining = pool.submit(objects[drained].drain)
+        node.hears("events", UNSUBSCRIBE)
+        objects[closed].close()
+        assert draining.result(20) is None

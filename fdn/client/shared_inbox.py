@@ -1,0 +1,215 @@
+"""One subscription at the node for several of a client's subscriptions to the same pattern. No I/O.
+
+The second subscription to a pattern puts a `SharedInbox` in the place of the first one's `Inbox`. Each subscription, a
+*reader*, keeps its own `Inbox`, and the shared one passes every event and every change of state to them.
+
+The fastest reader returns the node's marks, so a slow reader delays no other: its full queue drops events instead.
+At-least-once events must not be dropped. They get a longer queue, and the marks wait while that is half full.
+"""
+
+import copy
+import functools
+from collections.abc import Callable, Collection
+from typing import Any, Final
+
+from fdn.client.backlog_reports import BacklogReports
+from fdn.client.codec import ReceivedEnvelope
+from fdn.client.inbox import ClientEvent, Inbox, events_of
+from fdn.client.signals import Signal
+from fdn.errors import Error
+
+__all__ = ("SharedInbox",)
+
+_BYTES_MAX: Final = 128 * 1024 * 1024  # how far a reader may lag, in the bytes that the marks count
+_RELIABLE_MAX: Final = 131_072  # the capacity of a reader's queue with at-least-once events
+_IMMUTABLE: Final = frozenset({type(None), bool, int, float, str, bytes, memoryview})
+
+
+class SharedInbox(Inbox):
+    """The node's subscription behind several readers. Its own queue stays empty.
+
+    Attributes:
+        received: The number of events so far.
+        marked: The node's last mark.
+        has_barrier: Whether a barrier runs. `fdn.client.client_stops` drains single readers with numbered barriers.
+    """
+
+    def __init__(self, first: Inbox) -> None:
+        super().__init__(first.pattern, "", first.number, first.timeout_ms)
+        self.confirmed = first.confirmed
+        self.unaware = first.unaware
+        self.received = 0
+        self.has_barrier = False
+        self.barriers_begun = self.barriers_passed = 0
+        self.barrier_ended = Signal()
+        self._stamps = first._stamps
+        self.has_new_stamps = first.has_new_stamps
+        self.marked = first.backlog[-1][1] if first.backlog else 0
+        self._passed = self._returned = 0  # the highest marks that a reader has passed, and that the node has got back
+        self._reliable_mark = first._reliable_mark
+        self._answer = first.backlog.return_mark
+        self._readers: dict[Inbox, None] = {}
+        self._laggards: dict[Inbox, None] = {}  # the readers for which the marks wait
+        self.add(first)
+
+    @property
+    def readers(self) -> Collection[Inbox]:
+        return self._readers.keys()
+
+    @property
+    def queued(self) -> int:
+        return sum(map(len, self._readers))
+
+    @property
+    def is_backlogged(self) -> bool:
+        return bool(self._laggards) or min((it.is_backlogged for it in self._receiving()), default=False)
+
+    @property
+    def needs_pause(self) -> bool:
+        return any(it.is_backlogged for it in self._receiving())
+
+    @property
+    def owes_mark(self) -> bool:
+        """Whether the node may keep events back, because it waits for a mark."""
+        return self._returned < self.marked
+
+    @property
+    def is_in_gap(self) -> bool:
+        """Whether the node is lost, and the events in flight with it."""
+        return any(it._is_in_gap for it in self._readers)
+
+    @property
+    def reporter(self) -> BacklogReports:
+        if self.owes_mark and not self._laggards:  # the node waits for the fastest reader
+            return min(self._readers, key=len).backlog
+        return max(self._laggards or self._readers, key=lambda it: (it.has_handler, len(it))).backlog
+
+    def add(self, reader: Inbox) -> None:
+        """Pass all further events to a reader."""
+        self._readers[reader] = None
+        reader.shared = self
+        reader.unshare = _own_copy
+        reader.backlog.return_mark = functools.partial(self._on_passed, reader)
+        if self.confirmed and not reader.confirmed:
+            reader.on_confirmed(list(self.unaware))
+        if not len(reader):
+            self._on_passed(reader, self.marked)
+
+    def remove(self, reader: Inbox) -> None:
+        """Forget a reader. Idempotent."""
+        self._readers.pop(reader, None)
+        self.has_handler = reader.has_handler
+        reader.backlog.clear()
+        self._on_passed(reader, 0 if any(not it.is_drained for it in self._readers) else self.marked)
+
+    # -- events
+
+    def put(self, event: ClientEvent) -> bool:
+        self.dropped_last = self._put_all([event])
+        return not self.dropped_last
+
+    def put_run(self, received: ReceivedEnvelope) -> int:
+        return self._put_all(events_of(received))
+
+    def _put_all(self, events: list[ClientEvent]) -> int:
+        self.received += len(events)
+        self.signal.fire()
+        if len(events) == 1:
+            return sum(not reader.put(events[0]) for reader in self._receiving())
+        return sum(reader.put_plain(events) for reader in self._receiving())
+
+    def _receiving(self) -> list[Inbox]:
+        return [reader for reader in self._readers if not reader.is_drained]
+
+    # -- marks
+
+    def on_mark(self, mark: int, answer: Callable[[int], object], *, is_reliable: bool) -> int:
+        self._answer = answer
+        self.marked = mark
+        if is_reliable:
+            self._reliable_mark = mark
+        readers, dropped = self._receiving(), 0
+        for reader in readers:
+            if is_reliable or self._has_reliable(reader):
+                reader.capacity = _RELIABLE_MAX
+            if self._must_wait_for(reader):
+                self._laggards[reader] = None
+        for reader in readers:
+            reader.backlog.add_mark(mark, len(reader))
+            while self._lag(reader) > _BYTES_MAX and len(reader) > 1 and not self._has_reliable(reader):
+                reader.drop_oldest()
+                dropped += 1
+        if not readers:
+            self._on_passed(self, mark)
+        return dropped
+
+    def _lag(self, reader: Inbox) -> int:
+        return self.marked - reader.backlog[0][1] if reader.backlog else 0
+
+    def _has_reliable(self, reader: Inbox) -> bool:
+        return bool(reader.backlog) and reader.backlog[0][1] <= self._reliable_mark
+
+    def _must_wait_for(self, reader: Inbox) -> bool:
+        return self._has_reliable(reader) and (reader.is_backlogged or 2 * self._lag(reader) >= _BYTES_MAX)
+
+    def _on_passed(self, reader: Inbox, mark: int) -> None:
+        if reader in self._laggards and not self._must_wait_for(reader):
+            del self._laggards[reader]
+        self._passed = max(self._passed, mark)
+        if self._passed > self._returned and not self._laggards:
+            self._returned = self._passed
+            self._answer(self._passed)
+
+    def _forget_marks(self) -> None:
+        self.marked = self._passed = self._returned = self._reliable_mark = 0
+        self._laggards.clear()
+
+    # -- changes of state
+
+    def on_confirmed(self, unaware: Any) -> None:
+        super().on_confirmed(unaware)
+        for reader in self._readers:
+            reader.on_confirmed(unaware)
+
+    def on_drained(self) -> None:
+        super().on_drained()
+        for reader in self._readers:
+            reader.on_drained()
+
+    def end(self, error: Error) -> None:
+        super().end(error)
+        for reader in self._receiving():
+            reader.end(
+                type(error)(error.message, hint=error.hint)
+            )  # each reader's `raise` extends its error's traceback
+
+    def on_left(self) -> None:
+        self._forget_marks()
+        for reader in self._readers:
+            reader.confirmed = self.confirmed
+            reader.on_left()
+        self.confirmed = False
+
+    def on_leg_ended(self, *, has_gap: bool) -> None:
+        self._forget_marks()
+        for reader in self._readers:
+            reader.confirmed = self.confirmed
+            reader.on_leg_ended(has_gap=has_gap)
+
+    def skip(self, missed: Any) -> None:
+        for reader in self._receiving():
+            reader.skip(missed)
+
+
+def _own_copy(event: ClientEvent) -> ClientEvent:
+    """Return an event that its reader may change. A loop copies the payload, which may be too deep for recursion."""
+    root = [event.payload]
+    containers: list[Any] = [root]
+    for container in containers:
+        for key, value in container.items() if type(container) is dict else enumerate(container):
+            if type(value) in (dict, list):
+                container[key] = value.copy()
+                containers.append(container[key])
+            elif type(value) not in _IMMUTABLE:
+                container[key] = copy.deepcopy(value)
+    return event._copy_with(payload=root[0], headers={**event.headers})
