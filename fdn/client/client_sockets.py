@@ -18,6 +18,8 @@ import zmq
 from fdn.client.addresses import host_name
 from fdn.client.connection import (
     PROBE,
+    SILENCE_S,
+    UNACKNOWLEDGED_S,
     ClientConnection,
     ClientLink,
     CloseSocket,
@@ -56,9 +58,7 @@ _LOST: Final = zmq.EVENT_CLOSED | zmq.EVENT_DISCONNECTED
 _MONITOR_EVENT: Final = struct.Struct("=Hi")  # the first frame of a monitor's message: the event and its value
 _STALE_S: Final = 0.25  # less than a stopping node waits for a silent client
 _HEARTBEAT_MS: Final = 1000
-_SILENCE_MS: Final = 5000
 _KEEPALIVE_S: Final = 5
-_UNACKNOWLEDGED_S: Final = 20  # after which the kernel ends a `data` or `events` connection
 # The open contexts and sockets. The collector must not finalize them with a dropped client, which still says goodbye.
 _in_use: set[object] = set()
 
@@ -80,12 +80,12 @@ class _ChannelSocket:
         if channel == "coordination":
             self.socket.rcvhwm = 0
             self.socket.heartbeat_ivl = _HEARTBEAT_MS
-            self.socket.heartbeat_timeout = _SILENCE_MS
+            self.socket.heartbeat_timeout = SILENCE_S * 1000
         else:
             self.socket.tcp_keepalive = 1
             self.socket.tcp_keepalive_idle = self.socket.tcp_keepalive_intvl = _KEEPALIVE_S
-            self.socket.tcp_keepalive_cnt = _UNACKNOWLEDGED_S // _KEEPALIVE_S - 1
-            self.socket.tcp_maxrt = _UNACKNOWLEDGED_S * 1000
+            self.socket.tcp_keepalive_cnt = UNACKNOWLEDGED_S // _KEEPALIVE_S - 1
+            self.socket.tcp_maxrt = UNACKNOWLEDGED_S * 1000
         self.socket.ipv6 = "[" in endpoint
         self.monitor = self.socket.get_monitor_socket(_LOST | zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_CONNECTED)
         self.endpoint = endpoint
@@ -447,7 +447,9 @@ class ClientSockets:
             from fdn.client.memory_socket import MemoryClientSocket
 
             key = self._keys.public if self._keys else None
-            channel_socket = cast("_ChannelSocket", MemoryClientSocket(endpoint, key, self._blocks, self._core.node))
+            silence_s = SILENCE_S if self._links[channel].name == "coordination" else UNACKNOWLEDGED_S
+            simulated = MemoryClientSocket(endpoint, key, self._blocks, self._core.node, silence_s)
+            channel_socket = cast("_ChannelSocket", simulated)
         else:
             channel_socket = _ChannelSocket(self._context, self._links[channel].name, endpoint, self._keys)
             if self._keys is not None:

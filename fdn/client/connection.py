@@ -13,6 +13,10 @@
 A *round* dials each known address in turn, on the `coordination` channel. The `data` and `events` channels are dialled
 on first use. A failure of any channel ends the whole connection, because the client should not stay with such a node.
 
+Only `coordination` has heartbeats, so a pause or a short cut of the client's own host breaks only that channel. An
+`events` link with subscriptions then stays open, but *dormant*: it sends nothing. As soon as another node answers, the
+client tries its former node once more. If that node answers, also on the dormant link, then no event is lost.
+
 A connection *fails fast* until it has connected once, and always with `reconnect=False`: the first failed round is then
 reported to the callers. Otherwise it retries with backoff.
 
@@ -48,6 +52,8 @@ __all__ = (
     "CHANNELS",
     "MOVED",
     "PROBE",
+    "SILENCE_S",
+    "UNACKNOWLEDGED_S",
     "ClientConnection",
     "ClientLink",
     "CloseSocket",
@@ -93,6 +99,10 @@ _STALL_HINT: Final = (
     "`fdn debug stacks` shows what it runs"
 )
 _SILENCE_HINT: Final = "is the node running, and the address right?"
+SILENCE_S: Final = 5  # after which the heartbeats end a `coordination` connection
+UNACKNOWLEDGED_S: Final = 20  # after which the kernel ends a `data` or `events` connection
+_LINK_PROBE: Final = "fdn.probe"  # the `to` of a CORE that needs no credit, and that the node answers
+_PROBE_S: Final = 2.0  # for that answer, if no cut has delayed the reconnection
 _STABLE_S: Final = 1.0  # a connection that is lost sooner is followed by a backoff
 
 
@@ -162,6 +172,7 @@ class ClientLink:
         jobs: By the node's request id, the incoming calls that run or wait. Casts have the id 0, and are not listed.
         has_receivers: Whether this connection has carried a SUBSCRIBE, and so perhaps replies and reports.
         has_handover: Whether the node has the feature `handover`.
+        is_dormant: Whether the link has outlived the rest of its connection.
         dialled: Whether the channel has a socket.
         ready: Whether the node has sent WELCOME.
         supports_match: Whether the node applies `match` on this channel.
@@ -188,12 +199,14 @@ class ClientLink:
         self.has_receivers = self.has_handover = False
         self.dialled = False
         self.ready = False
+        self.is_dormant = False
         self.supports_match = self.has_streams = self.ends_subscriptions = self.has_flows = self.has_progress = False
         self._reports: Reports | None = None
         self.endpoint = ""
         # The handshake's deadline at the current IP address. `_dial_ends_at` is the deadline for all addresses of the
         # endpoint.
         self.deadline_at = 0.0
+        self.dialled_at = 0.0
         self.resolving = self.accepted = False
         self.host = ""
         self.untried: list[str] = []
@@ -208,7 +221,7 @@ class ClientLink:
         if self._unsent is not None:
             frame, self._unsent = self._unsent, None
             return frame
-        if not self.ready:
+        if not self.ready or self.is_dormant:
             return None
         if self.former is None or not self.send_queue.has_queued_message:
             return self.send_queue.next_batch(self.credit, now)
@@ -239,7 +252,7 @@ class ClientLink:
     @property
     def has_frame(self) -> bool:
         """Whether a frame can be sent now."""
-        return self._unsent is not None or (self.ready and self.send_queue.ready(self.credit))
+        return self._unsent is not None or (self.ready and self.send_queue.ready(self.credit) and not self.is_dormant)
 
     def begin(self, endpoint: str, epoch: int, hello: bytes, deadline_at: float) -> None:
         """Reset the link for a new socket, whose first frame is `hello`."""
@@ -264,7 +277,7 @@ class ClientLink:
 
     def end(self) -> None:
         """Reset the link after its socket has closed."""
-        self.dialled = self.ready = False
+        self.dialled = self.ready = self.is_dormant = False
         self._unsent = None
         self.allowances.clear()
 
@@ -280,7 +293,10 @@ class ConnectionListener:
         return False
 
     def on_lost(self, error: Error, now: float) -> None:
-        """Handle the loss of the connection, and of every message in flight on it."""
+        """Handle the loss of the connection, and of every message in flight on it. A dormant link is lost later."""
+
+    def on_resumed(self) -> None:
+        """Handle a dormant link that works again."""
 
     def on_envelope(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
         """Handle an envelope that has arrived after the handshake."""
@@ -353,6 +369,8 @@ class ClientConnection:
         # In `LEAVING`: the end of the grace period for outstanding replies.
         self._leaves_at = 0.0
         self._loss_reason = ""
+        self._keeps_events = False  # in `LEAVING`: whether only `coordination` has broken
+        self._is_returning = False  # whether this dial is the last chance of the dormant link's node
         self._is_draining_sockets = False
 
     # -- commands
@@ -414,6 +432,7 @@ class ClientConnection:
         for name, link in list(self.links.items()):
             if link.ready:
                 former.links[name] = link
+                link.is_dormant = False
                 self.links[name] = successor = ClientLink(name)
                 successor.former, successor.fences = link.former, link.fences
                 successor.has_streams = link.has_streams
@@ -472,6 +491,9 @@ class ClientConnection:
         if attachments and envelopes and envelopes[0].kind == Kind.CHUNK:
             envelopes = reassembled(envelopes, attachments)
         self.received += len(envelopes)
+        if link.is_dormant and self.phase is Phase.READY:
+            link.is_dormant = False
+            self._listener.on_resumed()
         for received in envelopes:
             if link.ready and received.kind not in _CONNECTION_KINDS:
                 self._listener.on_envelope(link, received, now)
@@ -501,8 +523,10 @@ class ClientConnection:
         `error` gives a more specific reason for a failed handshake, such as a rejected key.
         """
         link = self.links[channel]
-        if link.ready:
-            self._leave(f"the connection to {self.endpoint} was lost", now)
+        if link.is_dormant:
+            self._end_dormant(now)
+        elif link.ready:
+            self._leave(f"the connection to {self.endpoint} was lost", now, keeps_events=channel == "coordination")
         elif link.dialled:
             if error is not None:
                 self._refused(link, error, now)
@@ -513,6 +537,8 @@ class ClientConnection:
         """Act on the loss of the connection, now that the driver has read all received messages."""
         if self._is_draining_sockets:
             self._is_draining_sockets = False
+            events = self.links["events"]
+            events.is_dormant = self._keeps_events and self._reconnect and events.ready and events.has_receivers
             self._lose(self._loss_reason, now)
 
     def on_resolved(self, channel: str, hosts: Sequence[str], now: float) -> None:
@@ -550,6 +576,8 @@ class ClientConnection:
         for link in self.links.values():
             if link.dialled and not link.ready and now >= link.deadline_at:
                 self._attempt_failed(link, _timed_out(link), now)
+            elif link.is_dormant and self.phase is Phase.READY and now >= link.deadline_at:
+                self._end_dormant(now)
 
     def next_deadline(self) -> float | None:
         """Return the time of the next timer for `tick`, or None."""
@@ -558,6 +586,8 @@ class ClientConnection:
         if self.phase is _LEAVING:
             return self._leaves_at
         times = [link.deadline_at for link in self.links.values() if link.dialled and not link.ready]
+        if (events := self.links["events"]).is_dormant and self.phase is Phase.READY:
+            times.append(events.deadline_at)
         return min(times) if times else None
 
     # -- rounds
@@ -629,6 +659,7 @@ class ClientConnection:
             hello["former"] = link.former
         frame = batch([envelope(Kind.HELLO, "", 0, 0, None, encode(hello))])
         link.begin(endpoint, self._epoch, frame, now + seconds)
+        link.dialled_at = now
         self._emit(OpenSocket(link.name, endpoint))
 
     def _refused(self, link: ClientLink, error: Error, now: float) -> None:
@@ -652,6 +683,8 @@ class ClientConnection:
         if link.name == "coordination":
             link.end()
             self._emit(CloseSocket(link.name, None))
+            if self._is_returning:
+                self._end_dormant(now)
             self._try_next(now)
         else:
             self._tear_down(error, now)
@@ -707,7 +740,14 @@ class ClientConnection:
         elif (identity := _identity(body)) is None:
             error = Unreachable(f"{where} sent a WELCOME without its endpoints", hint="is it an fdn node's base port?")
             self._attempt_failed(link, error, now)
+        elif self.links["events"].is_dormant and where != self._last_endpoint and not self._is_same_process(identity):
+            self._return(link, now)
         else:
+            if not self._is_same_process(identity):
+                self._end_dormant(now)
+            elif self.links["events"].is_dormant:
+                self._probe_dormant(now)
+            self._is_returning = False
             self.node = identity
             self.phase = Phase.READY
             self.connected += 1
@@ -728,6 +768,39 @@ class ClientConnection:
     def _announce(self, link: ClientLink, now: float) -> None:
         self._listener.on_ready(link.name, now)
         self.changed.fire()
+
+    # -- a dormant link
+
+    def _is_same_process(self, identity: Mapping[str, Any]) -> bool:
+        return _process_of(identity) == _process_of(self.node)
+
+    def _return(self, link: ClientLink, now: float) -> None:
+        """Try the dormant link's node, because another node's WELCOME shows that this host has its network."""
+        handshake_s = now - link.dialled_at
+        self._emit(CloseSocket(link.name, _BYE))
+        self._untried.insert(0, self.endpoint)
+        self.endpoint = self._last_endpoint
+        self._is_returning = True
+        self._dial(link, self.endpoint, now, max(_ATTEMPT_S_MIN, 2 * handshake_s))
+
+    def _probe_dormant(self, now: float) -> None:
+        """Request any frame on the dormant link, which a firewall may have dropped too."""
+        link = self.links["events"]
+        if not link.has_frame:
+            link.put_back(batch([envelope(Kind.CORE, _LINK_PROBE, 0, 0, None, encode((link.epoch, 0, 0)))]))
+        # After a cut, TCP retransmits within the time that the cut has lasted.
+        dormant_s = now - self._leaves_at
+        link.deadline_at = now + (dormant_s + SILENCE_S if dormant_s > _ATTEMPT_S_MIN else _PROBE_S)
+
+    def _end_dormant(self, now: float) -> None:
+        self._is_returning = False
+        link = self.links["events"]
+        if link.is_dormant and self.phase in (Phase.READY, Phase.LEAVING):
+            self._leave(self._loss_reason, now)
+        elif link.is_dormant:
+            self._break(link)
+            self._listener.on_lost(Unreachable(self._loss_reason), now)
+            self.changed.fire()
 
     # -- large messages
 
@@ -757,6 +830,9 @@ class ClientConnection:
     # -- loss of the connection
 
     def _on_bye(self, link: ClientLink, body: Any, now: float) -> None:
+        if link.is_dormant:
+            self._end_dormant(now)
+            return
         reason = str(body.get("reason", ""))[:300] if isinstance(body, dict) else ""
         if reason and body.get("code") == "denied":
             reason = f"the key is revoked or has expired ({reason})"
@@ -764,8 +840,9 @@ class ClientConnection:
         waits = link.name != "data" and self.links["data"].ready and self._listener.awaits_replies()
         self._leave(f"the node at {self.endpoint} {what}", now + _BYE_GRACE_S if waits else now)
 
-    def _leave(self, why: str, at: float) -> None:
+    def _leave(self, why: str, at: float, *, keeps_events: bool = False) -> None:
         """Enter LEAVING, and schedule the loss for the time `at` at the latest."""
+        self._keeps_events = keeps_events and self.phase is not Phase.LEAVING
         if self.phase is Phase.LEAVING:
             self._leaves_at = min(self._leaves_at, at)
         else:
@@ -787,13 +864,19 @@ class ClientConnection:
         self.changed.fire()
 
     def _tear_down(self, error: Error, now: float) -> None:
-        """Close all sockets without a BYE, and report the loss to the listener."""
+        """Break all links but a dormant one, and report the loss to the listener."""
         self.addresses.on_lost(self.endpoint)
         for link in self.links.values():
-            if link.ready and link.has_flows and link.send_queue.has_one_way:
-                link.former = link.former or (self.node["node"], link.epoch)
-        self._close_sockets(None)
+            if link.dialled and not link.is_dormant:
+                self._break(link)
         self._listener.on_lost(error, now)
+
+    def _break(self, link: ClientLink) -> None:
+        """Close a link's socket without a BYE."""
+        if link.ready and link.has_flows and link.send_queue.has_one_way:
+            link.former = link.former or (self.node["node"], link.epoch)
+        self._emit(CloseSocket(link.name, None))
+        link.end()
 
     def _close_sockets(self, bye_frame: bytes | None) -> None:
         for link in self.links.values():
@@ -842,6 +925,14 @@ def _identity(welcome: Mapping[str, Any]) -> dict[str, Any] | None:
         case {"endpoints": {"coordination": str(), "data": str(), "events": str()}}:
             return dict(identity)
     return None
+
+
+def _process_of(identity: Mapping[str, Any]) -> tuple[object, object]:
+    """Return a node's id and boot generation."""
+    match identity.get("incarnation"):
+        case [generation, _]:
+            return identity.get("node"), generation
+    return identity.get("node"), None
 
 
 def _refusal(endpoint: str, body: Mapping[str, Any]) -> Error:

@@ -633,10 +633,14 @@ class Core(CoreJobs, ConnectionListener):
         Unsent messages, subscriptions and services wait for the next connection. Without reconnection, they end too.
         """
         self._members_at = 0.0
-        self.on_links_lost(list(self.connection.links.values()), error, is_orderly=bool(self._move_reason))
+        lost = {name: link for name, link in self.connection.links.items() if not link.is_dormant}
+        self.on_links_lost(list(lost.values()), error, is_orderly=bool(self._move_reason))
         self._move_reason, self._must_move = "", False
         self.failover.reset()
-        for receiver in self.receivers():
+        for inbox in () if "events" in lost else self._inboxes.values():
+            for reader in inbox.readers:
+                reader.on_dormant()
+        for receiver in (it for it in self.receivers() if it.channel in lost):
             receiver.on_left()
             if receiver.is_draining and receiver.expects_messages:
                 name, kind = (receiver.pattern, "events") if isinstance(receiver, Inbox) else (receiver.name, "casts")
@@ -644,6 +648,12 @@ class Core(CoreJobs, ConnectionListener):
                 self.end_drain(receiver, now)
         if not self._reconnect:
             self._end_for_good(error)
+
+    def on_resumed(self) -> None:
+        """Let the subscriptions go on."""
+        for inbox in self._inboxes.values():
+            for reader in inbox.readers if inbox.confirmed else ():
+                reader.end_gap()
 
     def on_links_lost(self, links: list[ClientLink], error: Error, *, is_orderly: bool) -> None:
         """End the calls and jobs of a connection. Its unsent calls belong to the main connection afterwards.

@@ -317,9 +317,7 @@ class Inbox:
         """Handle the node's confirmation. `unaware` lists the members that have not confirmed."""
         self.confirmed = self._was_confirmed = True
         self.unaware = tuple(name for name in unaware if isinstance(name, str)) if isinstance(unaware, list) else ()
-        if self._is_in_gap:
-            self._is_in_gap = False
-            self.on_gap()
+        self.end_gap()
         self.signal.fire()
 
     def on_ended(self, error: Any) -> None:
@@ -343,6 +341,18 @@ class Inbox:
         was_confirmed, self.confirmed = self.confirmed, False
         if was_confirmed:
             self._mark_gap()
+
+    def on_dormant(self) -> None:
+        """Report a possible gap, because the node is silent. The events may still arrive."""
+        if self.confirmed and self.expects_messages and not self._is_in_gap:
+            self._is_in_gap = True
+            self.on_gap()
+
+    def end_gap(self) -> None:
+        """Report a gap once more, because events arrive again."""
+        if self._is_in_gap:
+            self._is_in_gap = False
+            self.on_gap()
 
     def on_leg_ended(self, *, has_gap: bool) -> None:
         """Note that the last event of a former node has arrived."""

@@ -12,7 +12,6 @@ import random
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Final
 
 import zmq
 
@@ -21,8 +20,6 @@ from fdn.transports.memory import MemoryListener, find_listener
 from fdn.transports.simulated_connections import Cable, NetworkHost
 
 __all__ = ("MemoryClientSocket", "cluster_wall", "loop_clock", "refuse_loop_thread", "seeded_rand")
-
-_SILENCE_S: Final = 5.0  # a cut lasting this long ends the connection, as a real client's heartbeats would
 
 
 @dataclasses.dataclass(slots=True)
@@ -44,9 +41,11 @@ class MemoryClientSocket:
         key: The client's public key, or None.
         blocks: Whether a blocking client uses the connection.
         client: The client's id.
+        silence_s: The length of a cut that ends the connection.
     """
 
-    def __init__(self, endpoint: str, key: bytes | None, blocks: bool, client: str) -> None:
+    def __init__(self, endpoint: str, key: bytes | None, blocks: bool, client: str, silence_s: float) -> None:
+        self._silence_s = silence_s
         self.socket = self
         self.endpoint = endpoint
         self.key = key
@@ -85,7 +84,7 @@ class MemoryClientSocket:
             network = listener.transport.network
             end = _ClientEnd(listener.transport.loop, network.clients.get(self._client) or NetworkHost())
             with network.lock:
-                self.cable = Cable(network, end, listener.transport, _SILENCE_S, self._on_broken)
+                self.cable = Cable(network, end, listener.transport, self._silence_s, self._on_broken)
                 self._listener, self._source = listener, network.new_source()
                 listener.links[self._source] = self
                 if self._blocks:

@@ -177,7 +177,7 @@ def test_subscriptions_and_services_are_made_again(world: World):
     assert (subscribe.kind, subscribe.to, subscribe.body) == (Kind.SUBSCRIBE, "a.>", {"queue": "q", "timeout_ms": 100})
     world.hear("events", (Kind.REPLY, "", box.number, 0, None, ["n3"]))
     service = serve(world, version="2", capabilities={"gpu", "cpu"})
-    world.lose("coordination")
+    world.lose("events")
     assert not box.confirmed
     assert not service.confirmed
     world.hear("coordination", welcome())
