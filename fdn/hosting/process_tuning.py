@@ -23,6 +23,7 @@ __all__ = ("START_MODULES", "SWITCH_INTERVAL_S", "settle_process", "trim_heaps")
 # With their imports, these are the modules that every node loads during its start.
 START_MODULES: Final = (
     "fdn.assembly.kernel",
+    "fdn.assembly.receiver_reports",
     "fdn.events.receiver_counts",
     "fdn.registry.announcer",
     "fdn.registry.balancing.load_balancer",
