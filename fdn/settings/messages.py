@@ -279,13 +279,16 @@ class DeliverySettings:
     buffer_bytes_max: int = within(16 * _MIB, 1 * _KIB, 4 * _GIB)
 
     # Copies that this node keeps between their ACK and their HANDLED. Past this limit the oldest copies for the slowest
-    # receiver are dropped, logged and counted; their messages are lost if that receiver dies.
+    # receiver are dropped, logged and counted; their messages are lost if that receiver dies. The node keeps as many
+    # further copies for silent and wedged members.
     unhandled_max: int = within(65536, 1, 10_000_000)
 
-    # Payload bytes of the copies that this node keeps between their ACK and their HANDLED.
+    # Payload bytes of the copies that this node keeps between their ACK and their HANDLED. The node keeps as many
+    # further bytes for silent and wedged members.
     unhandled_bytes_max: int = within(64 * _MIB, 1 * _KIB, 4 * _GIB)
 
-    # Seconds that an acknowledged, unhandled message waits for a new member when its group or service has none left.
+    # Seconds that a message is kept for a silent or wedged member. An acknowledged, unhandled message waits as long for
+    # a new member when its group or service has none left.
     member_wait_s: Seconds = duration(60.0, 0.0, 86_400.0)
 
     # Receivers that one copy goes to, one after the other, before it is given up. This limit stops a message that

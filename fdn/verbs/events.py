@@ -175,14 +175,16 @@ class NodeEventMethods(PoolOwner):
     async def flush(self, timeout: Duration | None = None) -> int:
         """Wait until every message sent with `delivery=` is acknowledged or abandoned.
 
+        It does not wait for the copies that the node keeps for a silent or wedged member.
+
         Afterwards, the sender may change the arrays and buffers that it has lent with `copy=False`.
 
         Args:
             timeout: The time limit. None uses `calls.timeout_s`.
 
         Returns:
-            The number of copies abandoned since the last flush, because a receiver died or a deadline passed.
-            `DeliveryGivenUp` facts give the details.
+            The number of copies abandoned since the last flush, because a receiver died, or stayed silent, or a
+            deadline passed. `DeliveryGivenUp` facts give the details.
 
         Raises:
             DeadlineExceeded: Receivers did not acknowledge in time. The error names them.
