@@ -47,7 +47,7 @@ class SharedInbox(Inbox):
         self.marked = first.backlog[-1][1] if first.backlog else 0
         self._passed = self._returned = 0  # the highest marks that a reader has passed, and that the node has got back
         self._reliable_mark = first._reliable_mark
-        self._answer = first.backlog.return_mark
+        self._return_mark = first.backlog.return_mark
         self._readers: dict[Inbox, None] = {}
         self._laggards: dict[Inbox, None] = {}  # the readers for which the marks wait
         self.add(first)
@@ -124,7 +124,7 @@ class SharedInbox(Inbox):
     # -- marks
 
     def on_mark(self, mark: int, answer: Callable[[int], object], *, is_reliable: bool) -> int:
-        self._answer = answer
+        self._return_mark = answer
         self.marked = mark
         if is_reliable:
             self._reliable_mark = mark
@@ -158,7 +158,7 @@ class SharedInbox(Inbox):
         self._passed = max(self._passed, mark)
         if self._passed > self._returned and not self._laggards:
             self._returned = self._passed
-            self._answer(self._passed)
+            self._return_mark(self._passed)
 
     def _forget_marks(self) -> None:
         self.marked = self._passed = self._returned = self._reliable_mark = 0

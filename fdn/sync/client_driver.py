@@ -27,10 +27,11 @@ from fdn.client.client_operations import FOREVER, Steps
 from fdn.client.client_sockets import ClientSockets
 from fdn.client.codec import Encoded, encode
 from fdn.client.connection import Phase
-from fdn.client.core import StartJob
+from fdn.client.core import StartJob, closed_meanwhile
 from fdn.client.driver import DROPPED_POLL_S
 from fdn.client.pending import Pending
 from fdn.client.signals import Wait
+from fdn.errors import Error
 from fdn.runner.slot_lending import holding_var, wait_in_slices
 from fdn.runner.thread_pool import WorkerThreads
 from fdn.scopes.child_exit import run_at_child_exit
@@ -73,6 +74,7 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
         self._closer = 0  # the interrupted thread that must close the client when its method ends
         self._main_thread = threading.main_thread().ident
         self._is_past_exit = False  # whether the client has dialled in an exit handler, so that none may close it
+        self._daemons_at_exit: set[int | None] = set()  # the program's threads that its exit has left running
         # It guards the core, and all attributes below. It is an `RLock` only because that knows its owner.
         self._lock: Any = threading.RLock()
         self._waiting: dict[object, int] = {}  # the thread of each wait
@@ -115,6 +117,11 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
         except StopIteration as done:
             result: T = done.value
             return result
+        except Error as error:
+            # The exit has closed the client under a daemon thread, which ends without a traceback.
+            if get_ident() in self._daemons_at_exit and error.message == closed_meanwhile().message:
+                raise SystemExit from None
+            raise
         finally:
             try:
                 if self._lock._is_owned():
@@ -374,7 +381,7 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
     def _on_dropped(self) -> None:
         def close() -> None:
             time.sleep(DROPPED_POLL_S)
-            while self._waiting or self._run_now(lambda: self._core.has_work):
+            while self._run_now(lambda: self._core.has_work or bool(self._waiting)):
                 time.sleep(DROPPED_POLL_S)
             self._close_now()
 
@@ -392,6 +399,8 @@ def _close_at_exit() -> None:
     for client in list(_open):
         if client._pid != os.getpid() or client._is_stalled(_EXIT_S):
             continue
+        daemons = (it for it in threading.enumerate() if it.daemon and not it.name.startswith("fdn-"))
+        client._daemons_at_exit = {it.ident for it in daemons}
         try:
             if waits and not client._in_memory:  # a node in memory may have ended with its loop
                 client._deferred.wait_all(client)

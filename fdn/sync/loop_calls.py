@@ -15,6 +15,7 @@ from typing import Any, Generic, TypeVar
 from fdn.errors import Error
 from fdn.metrics.thread_frames import current_frames
 from fdn.runner.virtual_time import hold_virtual_clock
+from fdn.scopes.background import start_task
 
 __all__ = ("LoopCall", "threads_in_logging")
 
@@ -60,7 +61,7 @@ class LoopCall(Generic[T]):
         self._ended.put(None)
 
     def _begin(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._task = loop.create_task(self._run())
+        self._task = start_task(self._run(), loop)
         self._task.add_done_callback(self._ended.put)
 
     async def _run(self) -> T:

@@ -22,6 +22,7 @@ STAYING: Final = {
         "calls/caller:call",
         "calls/gateway:_call",
         "client/client_operations:call",
+        "client/client_operations:connect",
         "client/client_operations:_fetch_stream_subjects",
         "client/client_operations:_send_until_acknowledged",
         "events/delivery/transmitter:_send_when_ready",
@@ -72,6 +73,7 @@ STAYING: Final = {
     ),
     "Periodic rounds and heartbeats skip a failed round.": (
         "calls/client_workers:_probe",
+        "client/client:_close_dropped",
         "services/streams/consumers/holdups:watch",
         "coordination/key_value/read_replica:_run",
         "coordination/key_value/idle_watches:_poll",

@@ -5,6 +5,8 @@ import gc
 import logging
 import os
 import queue
+import subprocess
+import sys
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 
@@ -123,6 +125,17 @@ def test_connect_stops_waiting_at_its_limit_or_at_a_lasting_refusal(node, code, 
 
     node.greet = lambda hello: [REFUSED, "", 0, 0, None, {"code": code, "reason": "because"}]
     asyncio.run(main())
+
+
+def test_a_bridge_waits_for_its_node(node):
+    refusals = [LEAVING] * 3
+    node.greet = lambda hello: refusals.pop() if refusals else node.mark_alive(hello)
+    words = ["bridge", "--join", node.endpoint, "--timeout", "40s", "--tunnel", "bind=0 call=x"]
+    with subprocess.Popen([sys.executable, "-m", "fdn", *words], stderr=subprocess.PIPE, text=True) as bridge:
+        try:
+            assert any("runs at" in line for line in bridge.stderr)
+        finally:
+            bridge.kill()
 
 
 @pytest.fixture

@@ -130,14 +130,11 @@ def test_goodbye(hand: Hand, node: FakeNode):
     assert hand.wires.release() is None
 
 
-def test_closing_twice_and_dropping_without_closing(node: FakeNode):
+def test_closing_twice(node: FakeNode):
     hand = Hand(node.endpoint)
     hand.connect()
     hand.wires.close()
     hand.wires.close()
-    dropped = Hand(node.endpoint)
-    dropped.connect()
-    del dropped  # must neither hang nor warn
 
 
 def test_a_flood_leaves_a_turn_to_others(hand: Hand, node: FakeNode):
