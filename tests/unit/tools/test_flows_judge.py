@@ -3,7 +3,7 @@
 import pytest
 
 from tools.soaks.flows.judge import BUDGET_MB, judge
-from tools.soaks.flows.plan import FAULTS, FIRST_HUB, KINDS, Flow, Peer, Plan, draw
+from tools.soaks.flows.plan import DELAYS, FAULTS, FIRST_HUB, KINDS, Flow, Peer, Plan, draw
 from tools.soaks.flows.record import MARK, Record
 
 CLIENT = Peer(name="sender", kind="client", hub=FIRST_HUB)
@@ -28,6 +28,7 @@ WHOLE = f"{SENT}; {got(0, 1, 2)}"
 ONE_LOST = f"{SENT}; {got(0, 2)}"
 FLOODED_CLIENT = {"role": "flood", "verb": "publish", "server": "client"}
 LONG_HANG = {"role": "flood", "fault": "hung_for_long"}
+ACKED = {"role": "acked", "fault": "cut"}
 LOST = {"lost_in_silence": 1}
 
 
@@ -45,6 +46,11 @@ LOST = {"lost_in_silence": 1}
         (WHOLE, {"held_up": {"f": 1}}, {"held_up_by_others": 1}),
         (WHOLE, {"growth_mb": {"hub1": BUDGET_MB + 1, "hub2": BUDGET_MB}}, {"over_budget": 1}),
         (ONE_LOST, {}, LOST),
+        (f"{SENT}; {got(0, 2, missed=1)}; counted 1", ACKED, {"lost_while_alive": 1}),
+        (f"{SENT}; {got(0, 1, 0, 1, 2)}", ACKED, {}),
+        (f"{SENT}; {got(1, 0, 2)}", ACKED, {"reordered": 1}),
+        ("failed f 0 late; done f", ACKED, {"broken": 1}),
+        ("failed f 0 late; done f", {"role": "paced", "fault": "competing"}, {"failed_while_progressing": 1}),
         (f"{ONE_LOST}; counted 1", {}, LOST),
         (f"{ONE_LOST}; counted 1", {"role": "flood"}, {}),
         (f"{SENT}; {got(0)}; counted 1", {"role": "flood"}, LOST),
@@ -82,6 +88,6 @@ def test_twenty_seeds_draw_every_sender_receiver_path_and_fault():
     assert plans[7] == draw(7)
 
 
-def test_72_seeds_give_every_sender_every_fault():
-    pairs = {(plan.peers[0].kind, plan.fault) for plan in map(draw, range(72))}
-    assert len(pairs) == len(KINDS) * len(set(FAULTS))
+def test_120_seeds_give_every_sender_every_fault():
+    pairs = {(plan.peers[0].kind, plan.fault) for plan in map(draw, range(120)) if plan.fault not in DELAYS}
+    assert len(pairs) == len(KINDS) * len(set(FAULTS) - set(DELAYS))

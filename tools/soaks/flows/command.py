@@ -1,7 +1,7 @@
 """`soak flows`: real senders and receivers of every kind, judged by the first five guarantees for a message.
 
-Each seed starts five processes. It sends calls, casts, events and streamed items of 10 B, 100 KB and 6 MB from refilled
-buffers, and causes one fault. The counters come from the processes' own record:
+Each seed starts five to seven processes. It sends calls, casts, events and streamed items of 10 B, 100 KB and 6 MB from
+refilled buffers, and causes one fault. The counters come from the processes' own record:
 
   reordered          messages that began after a later message of their task, or twice
   held_up_by_others  flows between healthy ends that stood still for 20 s, while another receiver was in trouble
@@ -9,6 +9,10 @@ buffers, and causes one fault. The counters come from the processes' own record:
   changed_bytes      messages and replies with other bytes than at their send
   over_budget        processes that grew by more than 512 MB under a flood of 900 MB
   lost_in_silence    accepted messages that no count covers, aborts that looked like ends, and unreported hung handlers
+  lost_while_alive   at-least-once events for a blocked, paused, cut-off or busy receiver, and casts for a working one,
+                     that never arrived
+  failed_while_progressing
+                     sends that raised while their receiver kept finishing handlers
   broken             errors that no fault explains, and seeds that could not run
 """
 

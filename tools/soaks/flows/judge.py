@@ -4,7 +4,7 @@ import collections
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from tools.soaks.flows.plan import FIRST_HUB, MEMBERS, SIZES, Flow, Plan
+from tools.soaks.flows.plan import FIRST_HUB, MEMBERS, OVERLOADS, SIZES, Flow, Plan
 from tools.soaks.flows.record import FlowRecord, Record
 
 __all__ = ("BUDGET_MB", "COUNTERS", "Finding", "coverage", "is_named", "judge")
@@ -12,7 +12,7 @@ __all__ = ("BUDGET_MB", "COUNTERS", "Finding", "coverage", "is_named", "judge")
 # `broken` counts what fits no guarantee: an error without a fault, or a seed that could not run.
 COUNTERS: Final = (
     *("reordered", "held_up_by_others", "leaked_context", "changed_bytes", "over_budget", "lost_in_silence"),
-    "broken",
+    *("lost_while_alive", "failed_while_progressing", "broken"),
 )
 BUDGET_MB: Final = 512  # of growth in one process; more than all default limits on a message's path together
 _KIND_OF_VERB: Final = {"cast": "cast", "publish": "event", "upload": "request_item", "download": "reply_item"}
@@ -31,7 +31,8 @@ def judge(plan: Plan, record: Record) -> list[Finding]:
     findings = [Finding("broken", 1, error) for error in record.errors]
     for flow in plan.flows:
         seen = record.flows[flow.name]
-        for counter, amount, text in (*_messages(flow, seen), *_progress(flow, record), *_stream_end(flow, seen)):
+        of_flow = (*_messages(flow, seen), *_progress(plan, flow, record), *_stream_end(flow, seen))
+        for counter, amount, text in of_flow:
             findings.append(Finding(counter, amount, f"{flow}: {text}"))
     kinds = {peer.name: peer.kind for peer in plan.peers}
     for name, growth_mb in record.growth_mb.items():
@@ -70,7 +71,8 @@ def _messages(flow: Flow, seen: FlowRecord) -> Iterator[Finding]:
     """Order, snapshot and context."""
     late: list[tuple[int, int]] = []
     highest = -1
-    for number in seen.got:
+    # An at-least-once message may come again, and a queue group's redeliveries have no order.
+    for number in () if flow.has_group else dict.fromkeys(seen.got) if flow.role == "acked" else seen.got:
         if flow.steps[number] == "t" and number < highest:
             continue  # the call had timed out before the caller sent the later messages
         if number <= highest:
@@ -88,11 +90,11 @@ def _messages(flow: Flow, seen: FlowRecord) -> Iterator[Finding]:
         yield Finding("leaked_context", len(seen.leaked), text)
 
 
-def _progress(flow: Flow, record: Record) -> Iterator[Finding]:
+def _progress(plan: Plan, flow: Flow, record: Record) -> Iterator[Finding]:
     """Isolation, and the errors that no fault explains."""
     seen = record.flows[flow.name]
     errors = [(number, error) for number, error in seen.failed.items() if flow.steps[number] != "t"]
-    must_succeed = flow.role in ("steady", "after") and "!" not in flow.steps
+    must_succeed = flow.role in ("steady", "after", "acked", "paced") and "!" not in flow.steps
     if flow.name in record.held_up:
         text = f"stood still at {record.held_up[flow.name]} of {len(flow.steps)} messages while the fault lasted"
         yield Finding("held_up_by_others", 1, text)
@@ -101,7 +103,8 @@ def _progress(flow: Flow, record: Record) -> Iterator[Finding]:
     elif not seen.is_done:
         yield Finding("broken", 1, f"the caller still waits after the fault, behind {len(seen.sent)} messages")
     elif must_succeed and errors:
-        yield Finding("broken", len(errors), f"{_step(flow, errors[0][0])} failed: {errors[0][1]}")
+        counter = "failed_while_progressing" if plan.fault in OVERLOADS else "broken"
+        yield Finding(counter, len(errors), f"{_step(flow, errors[0][0])} failed: {errors[0][1]}")
     elif must_succeed and flow.is_stream and seen.end != "whole":
         yield Finding("broken", 1, f"the stream broke off after {len(seen.got)} items")
 
@@ -117,6 +120,10 @@ def _losses(plan: Plan, record: Record) -> Iterator[Finding]:
     for flow in plan.flows:
         seen = record.flows[flow.name]
         missing = seen.missing()
+        if missing and flow.role in ("acked", "paced"):  # no count or report excuses these
+            text = f"{flow}: {len(missing)} accepted messages never arrived, first {_step(flow, missing[0])}"
+            yield Finding("lost_while_alive", len(missing), text)
+            continue
         silent = len(missing) - seen.missed
         if flow.is_stream or silent <= 0 or _may_lose(plan, flow, record):
             continue

@@ -1,5 +1,6 @@
-"""A Python process of `soak flows`: `peer.py KIND NAME PATH [ENDPOINT...]`.
+"""A Python process of `soak flows`: `peer.py KIND NAME PATH TIMES ADDRESS [ENDPOINT...]`.
 
+TIMES is `default` for fdn's default timeouts, or `patient` for ones that outlast every fault.
 It imports only fdn's public names, so it runs on an earlier commit too. `record.py` lists the lines that it writes.
 It reads these commands, as `peer.mjs` and `peer.c` do. Only a member knows the last five.
 
@@ -43,6 +44,9 @@ _MARK: Final = 1_000_000
 _TIMEOUT_S: Final = 120.0
 _IMPATIENT_S: Final = 0.003
 _PAUSE_S: Final = 0.2  # of a slow handler
+_HOPS: Final = 4  # of a message through a cycle
+_HOP_S: Final = 0.003
+_BLOCKS_AT: Final = 10  # the number of the first message whose handler blocks
 _POLL_S: Final = 0.02
 
 _tenant: contextvars.ContextVar[str | None] = contextvars.ContextVar("tenant", default=None)
@@ -101,7 +105,7 @@ class _Buffer:
 class _Flow:
     """Both ends of one flow. `mode` is the handler's kind at the server, and the flow's role at the caller."""
 
-    def __init__(self, name: str, verb: str, buffer: str, mode: str, pace_ms: str, steps: str) -> None:
+    def __init__(self, name: str, verb: str, buffer: str, mode: str, pace_ms: str, steps: str = "") -> None:
         self.name = name
         self.verb = verb
         self.is_stream = verb in ("upload", "download")
@@ -135,13 +139,15 @@ class _Flow:
                 await asyncio.sleep(self.pace_s)
 
     def note(self, message: dict[str, Any], *, is_clean: bool = True, missed: int = 0) -> None:
-        _write("got", self.name, message["number"], _is_intact(message), int(is_clean), missed)
+        _write("got", message.get("flow", self.name), message["number"], _is_intact(message), int(is_clean), missed)
 
     def begin(self, message: Any) -> dict[str, Any] | None:
         """Note a cast, call or event, and return the reply of a call."""
         payload = getattr(message, "payload", message)
         self.note(payload, is_clean=_tenant.get() is None, missed=getattr(message, "missed", 0))
         _tenant.set(self.name)
+        while self.mode == "blocking" and payload["number"] >= _BLOCKS_AT and not _is_over():
+            time.sleep(_PAUSE_S)
         return self.buffer.message(payload["number"], payload["size"]) if payload.get("is_call") else None
 
     def handle(self, message: Any) -> Any:
@@ -188,23 +194,27 @@ class _Flow:
 class _Peer:
     """Carries out the commands on one node or client."""
 
-    def __init__(self, kind: str, name: str, path: str, *endpoints: str) -> None:
+    def __init__(self, kind: str, name: str, path: str, times: str, address: str, *endpoints: str) -> None:
         self._blocks = kind.startswith("sync_")
         self._is_member = kind.endswith("node")
         self._tasks: set[asyncio.Task[None]] = set()
         module: Any = fdn.sync if self._blocks else fdn
+        timeout_s = _TIMEOUT_S if times == "patient" else CallSettings().timeout_s
         if self._is_member:
             self._fdn = module.Node(
                 name=name,
-                bind="tcp://127.0.0.1:0",
+                bind=f"tcp://{address}:0",
                 join=list(endpoints),
                 stateless=bool(endpoints),
-                preset="wan",  # a frozen member stays a member, so only isolation can let the other flows pass
+                insecure=True,  # a cut has addresses beyond loopback, in namespaces of its own
+                # With `wan`, a frozen member stays a member, so only isolation can let the other flows pass.
+                preset="wan" if times == "patient" else "lan",
                 shared=SharedSettings(enabled=path == "shared_memory"),
-                calls=CallSettings(timeout_s=_TIMEOUT_S),
+                calls=CallSettings(timeout_s=timeout_s),
             )
         else:
-            self._fdn = module.Client(*endpoints, timeout=_TIMEOUT_S, direct=kind.endswith("direct"))
+            options = {"timeout": timeout_s} if times == "patient" else {}
+            self._fdn = module.Client(*endpoints, direct=kind.endswith("direct"), **options)
 
     async def run(self) -> None:
         if self._blocks:
@@ -239,8 +249,11 @@ class _Peer:
         is_plain = self._blocks or flow.mode == "plain"
         handler: Callable[..., Any] = flow.handle if is_plain else flow.async_handle
         options: dict[str, Any] = {"threads": 1} if is_plain and self._is_member else {}
+        if flow.mode == "cycle":
+            handler = self._cycle_handler(flow)
         if flow.verb == "publish":
             options = {} if self._blocks else options
+            options |= {"queue": "workers"} if flow.name.endswith("_group") else {}
             await _result(self._fdn.subscribe(flow.name, handler, timeout=_TIMEOUT_S, **options))
             return
         if flow.is_stream:
@@ -251,6 +264,24 @@ class _Peer:
         elif flow.verb == "download":
             handler = flow.download if is_plain else flow.async_items
         await _result(self._fdn.serve(flow.name, handler, concurrency=1, **options))
+
+    def _cycle_handler(self, flow: _Flow) -> Callable[[Any], Any]:
+        twin = flow.name.removesuffix("_back") if flow.name.endswith("_back") else f"{flow.name}_back"
+
+        async def async_hop(message: Any) -> None:
+            await self._pause(_HOP_S)
+            if (hops := message.get("hops", 0)) == _HOPS:
+                flow.note(message)
+                return
+            try:
+                await _result(self._fdn.cast(twin, message | {"hops": hops + 1}))
+            except fdn.Error as error:
+                _write("failed", message["flow"], message["number"], repr(error))
+
+        def hop(message: Any) -> None:
+            next(async_hop(message).__await__(), None)
+
+        return hop if self._blocks else async_hop
 
     async def _send(self, *words: str) -> None:
         flow = _Flow(*words)
@@ -281,7 +312,9 @@ class _Peer:
                 reply = await _result(self._fdn.call(flow.name, message | {"is_call": True}, timeout=timeout_s))
                 _write("reply", flow.name, number, _is_intact(reply) & (reply["number"] == number))
             else:
-                await _result(getattr(self._fdn, flow.verb)(flow.name, message))
+                send = getattr(self._fdn, flow.verb)
+                options = {"delivery": "at_least_once"} if flow.mode == "acked" else {}
+                await _result(send(flow.name.partition("~")[0], message | {"flow": flow.name}, **options))
         except fdn.Error as error:
             flow.buffer.spoil()
             _write("failed", flow.name, number, repr(error))

@@ -1,18 +1,22 @@
 """What one seed of `soak flows` does: its processes, its flows and its fault. Pure.
 
 Two members, the hubs, only carry messages. A sender has flows to a troubled and to a healthy receiver.
-The sender's kind and the fault follow from the seed in turn, so 72 consecutive seeds hold each of their pairs.
+The sender's kind and the fault follow from the seed in turn, so 120 consecutive seeds hold each of their pairs.
+
+A delay is a fault in which every process lives. Its seeds have a member and a client on each side, all in Python.
 """
 
 import random
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import dataclass, replace
+from typing import Any, Final
 
 __all__ = (
+    "DELAYS",
     "FAULTS",
     "FIRST_HUB",
     "KINDS",
     "MEMBERS",
+    "OVERLOADS",
     "SECOND_HUB",
     "SIZES",
     "TROUBLED",
@@ -25,9 +29,12 @@ __all__ = (
 MEMBERS: Final = ("node", "sync_node")
 _CLIENTS: Final = ("client", "sync_client", "typescript", "c")
 KINDS: Final = (*MEMBERS, *_CLIENTS, "direct", "sync_direct")
+OVERLOADS: Final = ("competing", "cycle", "busy")  # the delays in which each receiver makes progress
+DELAYS: Final = {"blocked": 25.0, "cut": 10.0, "paused": 15.0} | dict.fromkeys(OVERLOADS, 15.0)  # with their seconds
 FAULTS: Final = (
     *("opening", "hung", "frozen_node", "slow", "saturated"),
     *("hung_for_long", "killed_node", "frozen", "stopped_node"),
+    *DELAYS,
 )
 # The bytes of a step. The peer programs know the same letters.
 SIZES: Final = {"s": 10, "m": 100_000, "l": 6_000_000, "t": 6_000_000}
@@ -44,6 +51,7 @@ _FLOOD_BYTES: Final = 900_000_000  # well above the judge's budget
 _C_FLOOD_BYTES: Final = 150_000_000  # a C program has one thread, so a send that waits would hold up its other flows
 _FLOOD_STEPS_MAX: Final = 30_000
 _PACE_MS: Final = 10
+_ACKED_PACE_MS: Final = 50
 # The first calls open a direct connection in the background. The later calls could then overtake the casts.
 _DIRECT_STEPS: Final = "S" * 60 + "lSSmSSsSS"
 
@@ -59,16 +67,18 @@ class Peer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Flow:
-    """The messages of one task for one target. The service or subject has the flow's name.
+    """The messages of one task for one target. The service or subject has the flow's name, up to a `~`.
 
     Attributes:
         role: `steady` must pass whatever the fault. `flood` goes to the troubled receiver. `moving` crosses the
-            faulty node. `after` begins when the fault is over.
+            faulty node. `after` begins when the fault is over. A delay meets the at-least-once flows `acked`, and the
+            at-most-once flows `paced`.
         verb: `cast`, `publish`, `upload` or `download`.
         steps: One letter of `SIZES` for each message. Among casts, a capital is a call, and `t` is a call that times
             out. In a stream, `!` raises an error.
         buffer: The type of the one buffer that a Python program refills for each message.
-        handler: `async` or `plain`, where the receiver has both. `slow` and `hung` last until the fault is over.
+        handler: `async` or `plain`, where the receiver has both. `slow`, `hung` and `blocking` last until the fault is
+            over. `cycle` passes each message to and fro between the flow and its twin, whose name ends in `_back`.
         pace_ms: The pause after each message.
     """
 
@@ -86,6 +96,16 @@ class Flow:
     def is_stream(self) -> bool:
         """Whether the messages are the items of one call."""
         return self.verb in ("upload", "download")
+
+    @property
+    def has_own_target(self) -> bool:
+        """Whether the flow's server offers its name. Otherwise the flow competes with another one."""
+        return "~" not in self.name
+
+    @property
+    def has_group(self) -> bool:
+        """Whether the subscription belongs to a queue group."""
+        return self.name.endswith("_group")
 
     def __str__(self) -> str:
         ends = (f"{it.name} ({it.kind}{'' if it.kind in MEMBERS else f' at {it.hub}'})" for it in self._ends())
@@ -115,6 +135,8 @@ def draw(seed: int) -> Plan:
     """Return the plan of a seed."""
     rng = random.Random(seed)
     fault = FAULTS[seed % len(FAULTS)]
+    if fault in DELAYS:
+        return _draw_delay(seed, fault, rng)
     hubs = (FIRST_HUB, SECOND_HUB)
     receivers = (*MEMBERS, *_CLIENTS)
     sender = Peer(name=_SENDER, kind=KINDS[seed % len(KINDS)], hub=FIRST_HUB)
@@ -153,6 +175,39 @@ def draw(seed: int) -> Plan:
     )
 
 
+def _draw_delay(seed: int, fault: str, rng: random.Random) -> Plan:
+    """Return a plan in which a member and a client send to a delayed member, and to delayed clients."""
+    clients = ("client", "sync_client")
+    member = Peer(name=_SENDER, kind=rng.choice(MEMBERS))
+    senders = (member, Peer(name=f"{_SENDER}_client", kind=rng.choice(clients), hub=FIRST_HUB))
+    receivers = [
+        Peer(name=TROUBLED, kind="node" if fault == "blocked" else rng.choice(MEMBERS)),
+        Peer(name=f"{TROUBLED}_client", kind=rng.choice(clients), hub=rng.choice((FIRST_HUB, SECOND_HUB))),
+    ]
+    if fault == "cut":  # this client keeps its connection, and the other one loses it
+        receivers.append(Peer(name=f"{TROUBLED}_own_client", kind=rng.choice(clients), hub=TROUBLED))
+    flows = _Flows(rng)
+    for receiver in receivers:
+        if fault == "competing":
+            flows.add("paced", "cast", member, receiver, "m" * 600, "slow")
+            flows.add_twin("~2", caller=senders[1])
+        elif fault == "cycle":
+            flows.add("paced", "cast", rng.choice(senders), receiver, "m" * 800, "cycle")
+            flows.add_twin("_back", server=Peer(name=SECOND_HUB, kind="node"), steps="")
+        elif fault == "busy":
+            flows.add("acked", "publish", member, receiver, "s" * 10_000, "slow")
+            flows.add_twin("_group", caller=rng.choice(senders))
+        else:
+            handler = "blocking" if fault == "blocked" else "async"
+            for sender in senders:
+                flows.add("acked", "publish", sender, receiver, "s" * 5000, handler, pace_ms=_ACKED_PACE_MS)
+                flows.add_twin("_group")
+    for verb in ("cast", "publish"):
+        flows.add("after", verb, member, receivers[0], "sms")
+    path = "tcp" if fault == "cut" else rng.choice(("shared_memory", "tcp"))
+    return Plan(seed=seed, fault=fault, path=path, opening_s=0, peers=(*senders, *receivers), flows=tuple(flows.drawn))
+
+
 class _Flows:
     """Draws the flows of one plan."""
 
@@ -160,7 +215,9 @@ class _Flows:
         self.drawn: list[Flow] = []
         self._rng = rng
 
-    def add(self, role: str, verb: str, caller: Peer, server: Peer, steps: str, handler: str = "") -> None:
+    def add(
+        self, role: str, verb: str, caller: Peer, server: Peer, steps: str, handler: str = "", *, pace_ms: int = 0
+    ) -> None:
         flow = Flow(
             name=f"{role}_{len(self.drawn):02}",
             role=role,
@@ -170,9 +227,13 @@ class _Flows:
             steps=steps,
             buffer=self._rng.choice(_BUFFERS),
             handler=handler or self._rng.choice(("async", "plain")),
-            pace_ms=_PACE_MS if role == "moving" else 0,
+            pace_ms=_PACE_MS if role == "moving" else pace_ms,
         )
         self.drawn.append(flow)
+
+    def add_twin(self, suffix: str, **changes: Any) -> None:
+        """Add a changed copy of the last flow."""
+        self.drawn.append(replace(self.drawn[-1], name=self.drawn[-1].name + suffix, **changes))
 
     def add_each_verb(self, role: str, caller: Peer, server: Peer) -> None:
         for verb in _VERBS:

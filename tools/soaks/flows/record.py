@@ -59,7 +59,7 @@ class FlowRecord:
         """Whether the caller has ended, and each message has arrived or was reported as dropped."""
         if flow.is_stream:  # an aborted upload may never begin its handler
             return self.is_done and (bool(self.end) or not self.got)
-        return self.is_done and len(self.missing()) <= self.missed
+        return self.is_done and len(self.missing()) <= (0 if flow.role == "acked" else self.missed)
 
 
 @dataclass(slots=True)

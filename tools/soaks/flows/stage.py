@@ -15,8 +15,9 @@ from typing import Final
 
 from fdn.hosting.processes.launcher import launch
 from tools.clients import typescript_build
+from tools.soaks.flows.hosts import THIS_HOST, TwoHosts
 from tools.soaks.flows.judge import is_named
-from tools.soaks.flows.plan import FIRST_HUB, MEMBERS, SECOND_HUB, TROUBLED, Flow, Peer, Plan
+from tools.soaks.flows.plan import DELAYS, FIRST_HUB, MEMBERS, SECOND_HUB, TROUBLED, Flow, Peer, Plan
 from tools.soaks.flows.record import Record
 
 __all__ = ("Programs", "build", "perform")
@@ -28,6 +29,7 @@ _STALL_S: Final = 20.0  # without any progress, after which a flow counts as hel
 _FORMER_NODE_S: Final = 2.5  # two probes of a serving client
 _FULL_S: Final = 1.5  # without any progress, after which a flood has filled every queue
 _LATE_S: Final = 3.0  # for a message that a probe has overtaken
+_RETURN_S: Final = 5.0  # of further traffic, while the receivers rejoin or reconnect
 _PROBLEM_S: Final = 60.0  # for a problem to name a hung handler
 _ASK_S: Final = 2.0  # between two requests for the list of problems
 
@@ -58,7 +60,7 @@ async def perform(plan: Plan, programs: Programs, folder: Path) -> Record:
         stage = _Stage(plan, programs, folder, stack)
         try:
             await stage.run()
-        except _StuckError as error:
+        except (_StuckError, OSError) as error:
             stage.record.errors.append(str(error))
         return stage.record
 
@@ -106,16 +108,21 @@ class _Stage:
         self._stack = stack
         self._processes: dict[str, _Process] = {}
         self._members: list[str] = []
+        self._hosts: TwoHosts | None = None
 
     async def run(self) -> None:
         plan = self._plan
+        self._hosts = TwoHosts(self._stack) if plan.fault == "cut" else None
         await self._start(Peer(name=SECOND_HUB, kind="node"))
         await self._start(Peer(name=FIRST_HUB, kind="node"), *(it for it in plan.peers if it.kind in MEMBERS))
         await self._start(*(it for it in plan.peers if it.kind not in MEMBERS))
-        for flow in plan.flows:
+        offered = [flow for flow in plan.flows if flow.has_own_target]
+        for flow in offered:
             await self._ask([flow.server.name], "offer", *_words(flow, flow.handler), waits=False)
-        await self._find(plan.flows)
-        if plan.of_role("flood"):
+        await self._find(offered)
+        if plan.fault in DELAYS:
+            await self._delay()
+        elif plan.of_role("flood"):
             await self._block_a_receiver()
         elif plan.of_role("moving"):
             await self._break_a_node()
@@ -123,6 +130,8 @@ class _Stage:
             await self._disturb()
         (self._folder / "over").touch()
         await self._drain(plan.of_role("steady", "flood", "moving"))
+        delayed = plan.of_role("acked", "paced")
+        await self._watch(delayed, lambda: self._are_complete(delayed), _STALL_S)
         await self._recover()
         await self._ask(self._members, "count")
         self.record.growth_mb = {name: it.peak_mb() - it.start_mb for name, it in self._processes.items()}
@@ -143,6 +152,24 @@ class _Stage:
                 await asyncio.sleep(self._plan.opening_s)
                 self._signal(signal.SIGCONT, SECOND_HUB, TROUBLED)
             await self._watch(flows, lambda: self._are_complete(flows), _STALL_S)
+
+    async def _delay(self) -> None:
+        """Send while the receivers are overloaded, blocked, paused or cut off. Their handlers cause the first two."""
+        fault = self._plan.fault
+        flows = self._plan.of_role("acked", "paced")
+        paused = {flow.server.name for flow in flows if fault == "paused"}
+        await self._send(flows)
+        if paused or self._hosts:
+            await self._until("the flows begin", lambda: all(len(self.record.flows[it.name].got) > 10 for it in flows))
+        self._signal(signal.SIGSTOP, *paused)
+        if self._hosts:
+            self._hosts.cut()
+        await asyncio.sleep(DELAYS[fault])
+        self._signal(signal.SIGCONT, *paused)
+        if self._hosts:
+            self._hosts.heal()
+        if paused or self._hosts:
+            await asyncio.sleep(_RETURN_S)
 
     async def _block_a_receiver(self) -> None:
         """Fill every queue before a slow, hung or frozen receiver, and then use the other receivers."""
@@ -218,13 +245,13 @@ class _Stage:
         known = self.record.endpoints
         for peer in peers:
             endpoints = [known[hub] for hub in dict.fromkeys((peer.hub, SECOND_HUB)) if hub in known]
-            command = self._programs.get(peer.kind) or [
-                *self._programs["python"],
-                peer.kind,
-                peer.name,
-                self._plan.path,
-            ]
-            self._processes[peer.name] = _Process(peer.name, [*command, *endpoints], self._folder, self._stack)
+            host = THIS_HOST
+            if self._hosts:
+                host = self._hosts.far if peer.name.startswith(TROUBLED) else self._hosts.near
+            times = "default" if self._plan.fault in DELAYS else "patient"
+            python = [*self._programs["python"], peer.kind, peer.name, self._plan.path, times, host.address]
+            command = [*host.prefix, *self._programs.get(peer.kind, python), *endpoints]
+            self._processes[peer.name] = _Process(peer.name, command, self._folder, self._stack)
             self._members += [peer.name] * (peer.kind in MEMBERS)
         await self._until("the peers start", lambda: all(peer.name in known for peer in peers))
         for peer in peers:
