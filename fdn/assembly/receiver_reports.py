@@ -1,6 +1,6 @@
 """Collects a node's reports on its receivers, and connects its senders to its wait-for graph.
 
-`fdn.messages.progress` describes a report. A member's flow ends at a service or subscription of this node. A client's
+`fdn.values.progress` describes a report. A member's flow ends at a service or subscription of this node. A client's
 flow ends at this node's gateway, so its report is that of the receivers for which the gateway waits.
 """
 
@@ -19,12 +19,12 @@ from fdn.events.local_waits import name_of
 from fdn.events.pubsub import Events
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.holdup_watch import HoldupWatch
-from fdn.messages.progress import NO_REPORT, NORMAL, REPORTS, WAITS, Hop, Report, shortest
 from fdn.messages.wait_graph import WaitGraph
 from fdn.runtime.data.data_plane import DataPlane, Origin, Ticket
 from fdn.runtime.data.flow_accounts import ReceiverKey
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope
+from fdn.values.progress import NO_REPORT, NORMAL, REPORTS, WAITS, Hop, Report, shortest
 
 __all__ = ("ReceiverReports",)
 

@@ -96,7 +96,7 @@ class ClientOperations:
         sender: Returns an identity of the current task or thread.
 
     Attributes:
-        patience_s: The time for which a cast or event waits after its receiver's last progress. 0 fixes its timeout.
+        progress_timeout_s: How long a cast or event waits after its receiver's last progress. 0 fixes its timeout.
     """
 
     def __init__(
@@ -120,7 +120,7 @@ class ClientOperations:
         self._checked_headers: Mapping[str, str] = {}
         self.core = core
         self.timeout_s = timeout_s
-        self.patience_s = 0.0
+        self.progress_timeout_s = 0.0
         self._clock = clock
         self.closed = False  # true from the user's `close` until an operation dials again
         # by owner, the operations that `ClientStops.confirm_goodbye` runs before the client disconnects
@@ -145,9 +145,9 @@ class ClientOperations:
 
         return FlowWaits(self.core, self._clock, self._sender)
 
-    def _patience_s(self) -> float:
-        """Return `patience_s`, or 0 if the running code has a deadline."""
-        return 0.0 if has_deadline() else self.patience_s
+    def _progress_timeout_s(self) -> float:
+        """Return `progress_timeout_s`, or 0 if the running code has a deadline."""
+        return 0.0 if has_deadline() else self.progress_timeout_s
 
     def _warn(self, kind: Any, place: str, detail: str) -> None:
         """Log a warning. Passing this method as a callback does not yet import the warning log."""
@@ -497,7 +497,7 @@ class ClientOperations:
         yield from self._wait_unfenced("events", subject)
         deadline_at = self._deadline_at(None)
         yield from self._wait_sendable("events", deadline_at, subject, is_one_way=True)
-        if self._patience_s():  # the wait for the receiver leaves the acknowledgement its time
+        if self._progress_timeout_s():  # the wait for the receiver leaves the acknowledgement its time
             deadline_at = self._deadline_at(None)
         # The last argument, `redelivers`, requests at-least-once delivery. The result is None if no stream stores the
         # subject.
@@ -633,7 +633,7 @@ class ClientOperations:
                     yield Wait(pending.signal, min(deadline_at, self._clock() + _USUAL_ACK_S))
                 if redelivers and not pending.over:
                     link = self.core.link_of(pending)
-                    yield from self._flow_waits.for_acknowledgement(link, pending, self._patience_s())
+                    yield from self._flow_waits.for_acknowledgement(link, pending, self._progress_timeout_s())
                     deadline_at = pending.deadline_at
                 receipt = yield from self.wait_for_reply(pending)
                 # After a retry, "duplicate" is unknown: the stream may have the id from this call's first attempt.
@@ -870,8 +870,8 @@ class ClientOperations:
             if not (receiver := allowances.blocker(target, self._clock())):
                 allowances.spend(target)
                 return link
-            patience_s = self._patience_s() if is_one_way else 0.0
-            deadline_at = yield from self._flow_waits.for_allowance(link, receiver, deadline_at, patience_s)
+            progress_timeout_s = self._progress_timeout_s() if is_one_way else 0.0
+            deadline_at = yield from self._flow_waits.for_allowance(link, receiver, deadline_at, progress_timeout_s)
             self._check_open()
 
     def _wait_writable(self, channel: str, deadline_at: float) -> Steps[ClientLink]:

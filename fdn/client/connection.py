@@ -45,7 +45,7 @@ from fdn.values.dtypes import FEATURE as DTYPES
 if TYPE_CHECKING:
     from fdn.client.fence import Fence
     from fdn.client.serving import ClientJob
-    from fdn.messages.progress import Reports
+    from fdn.messages.received_reports import Reports
 
 __all__ = (
     "ATTEMPT_S_MAX",
@@ -91,7 +91,7 @@ _NO_CREDIT: Final = ConnectionCredit((0, 1), 0)
 _FLOWS: Final = "flows"  # the feature of flow control for each receiver; see `Allowances`
 # The `to` of the CORE envelope in which the node reports full receivers.
 _ALLOWANCES: Final = "fdn.flows"
-_PROGRESS: Final = "progress"  # the feature of reports on full receivers; see `fdn.messages.progress`
+_PROGRESS: Final = "progress"  # the feature of reports on full receivers; see `fdn.values.progress`
 _REPORTS: Final = "fdn.progress"
 _BYE_GRACE_S: Final = 0.25  # after a BYE, the time in which outstanding replies may still arrive
 _STALL_HINT: Final = (
@@ -234,7 +234,7 @@ class ClientLink:
     def reports(self) -> "Reports":
         """The node's reports on the receivers for which this client's messages wait."""
         if self._reports is None:
-            from fdn.messages.progress import Reports  # imported late, because most clients never wait
+            from fdn.messages.received_reports import Reports  # imported late, because most clients never wait
 
             self._reports = Reports(are_patterns=self.name == "events")
         return self._reports

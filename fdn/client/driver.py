@@ -87,7 +87,7 @@ class Driver:
         direct: bool = False,
     ) -> None:
         # `is` tells an omitted `cluster` or `timeout` from the same value passed explicitly.
-        is_patient = timeout is _DEFAULT_TIMEOUT_S
+        is_default_timeout = timeout is _DEFAULT_TIMEOUT_S
         may_be_default = bool(seeds) and cluster is DEFAULT_CLUSTER
         has_seeds, seeds = bool(seeds), seeds_of(seeds, os.environ)
         timeout = to_seconds("timeout", timeout, required=True)
@@ -123,7 +123,7 @@ class Driver:
         self._operations = ClientOperations(
             self._core, self._clock, rand, timeout, self._is_strict, self._warnings_off, self._sender_id
         )
-        self._operations.patience_s = timeout if is_patient else 0.0
+        self._operations.progress_timeout_s = timeout if is_default_timeout else 0.0
         self._is_direct = direct
         self._reference: ClientReference[Any] = ClientReference(self)
         self._set_up()

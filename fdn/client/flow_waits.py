@@ -1,7 +1,7 @@
 """A client's waits for a full receiver. The client imports this module when it first has to wait for one.
 
 The node's reports extend the default timeout of a cast or event. A waiting handler names itself to the node, which
-finds the cycles. See `fdn.messages.progress`.
+finds the cycles. See `fdn.values.progress`.
 """
 
 import math
@@ -18,7 +18,7 @@ from fdn.client.serving import own_service_var
 from fdn.client.signals import Signal, Wait
 from fdn.errors import DeadlineExceeded
 from fdn.events.handler_options import own_subscription_var
-from fdn.messages.progress import RECHECKS, WAITS, cycle_error, is_exhausted
+from fdn.values.progress import RECHECKS, WAITS, cycle_error, is_exhausted
 
 __all__ = ("FlowWaits",)
 
@@ -40,12 +40,12 @@ class FlowWaits:
         self._interval_ends_at = 0.0
 
     def for_allowance(
-        self, link: ClientLink, receiver: str, deadline_at: float, patience_s: float
+        self, link: ClientLink, receiver: str, deadline_at: float, progress_timeout_s: float
     ) -> Generator[Wait, None, float]:
         """Wait until a receiver may take a message again. Return the deadline for the rest of the sender's wait.
 
         Args:
-            patience_s: The time for which the sender waits after the receiver's last progress. 0 fixes the deadline.
+            progress_timeout_s: How long the sender waits after the receiver's last progress. 0 fixes the deadline.
         """
         allowances = link.allowances
         handlers = self._own_handlers()
@@ -56,8 +56,8 @@ class FlowWaits:
                 now = self._clock()
                 cycle = link.reports.of(receiver, now).cycle_of(handlers)
                 is_woken = not allowances.is_waiting(receiver, wake) or now >= allowances.expires_at
-                if patience_s and (is_woken or not is_exhausted(cycle)):
-                    deadline_at = max(deadline_at, link.reports.progress_at((receiver,)) + patience_s)
+                if progress_timeout_s and (is_woken or not is_exhausted(cycle)):
+                    deadline_at = max(deadline_at, link.reports.progress_at((receiver,)) + progress_timeout_s)
                 if is_woken:
                     return deadline_at
                 self._name(link, handlers, receiver)
@@ -71,13 +71,15 @@ class FlowWaits:
         finally:
             allowances.stop_waiting(receiver, wake)
 
-    def for_acknowledgement(self, link: ClientLink, event: Pending, patience_s: float) -> Generator[Wait, None, None]:
+    def for_acknowledgement(
+        self, link: ClientLink, event: Pending, progress_timeout_s: float
+    ) -> Generator[Wait, None, None]:
         """Wait until the node has answered an event, or until the event's deadline, which progress extends."""
         handlers = self._own_handlers()
         while not event.over:
-            if patience_s:
+            if progress_timeout_s:
                 progress_at = link.reports.progress_at(link.reports.receivers_of(event.target))
-                event.deadline_at = max(event.deadline_at, progress_at + patience_s)
+                event.deadline_at = max(event.deadline_at, progress_at + progress_timeout_s)
             if (now := self._clock()) >= event.deadline_at:
                 return
             self._name(link, handlers, event.target)

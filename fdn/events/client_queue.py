@@ -16,9 +16,9 @@ from typing import Final
 
 from fdn.calls.client_window import ClientWindow
 from fdn.events.queue import Delivery, Dropped, EventQueue, OverflowPolicy
-from fdn.messages.progress import EXHAUSTED
 from fdn.runtime.data.data_plane import NoTicket, Ticket
 from fdn.settings import Settings
+from fdn.values.progress import EXHAUSTED
 
 __all__ = ("ClientEventQueue",)
 

@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from fdn.events.subscriptions import Subscription
-from fdn.messages.progress import EXHAUSTED, NORMAL, RECHECKS, Hop, Path, Report, cycle_error, is_exhausted
 from fdn.messages.send_deadline import extended, wait_until
 from fdn.messages.wait_graph import WaitGraph
+from fdn.values.progress import EXHAUSTED, NORMAL, RECHECKS, Hop, Path, Report, cycle_error, is_exhausted
 
 __all__ = ("LocalWaits", "name_of")
 

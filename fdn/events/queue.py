@@ -22,9 +22,9 @@ import msgspec
 
 from fdn.messages.conflation import LATEST, Series, series_of
 from fdn.messages.delivery_receipt import Receipt
-from fdn.messages.progress import EXHAUSTED, NORMAL, OVERFULL
 from fdn.runtime.data.data_plane import NoTicket, Ticket
 from fdn.transports.wire.envelope import Envelope
+from fdn.values.progress import EXHAUSTED, NORMAL, OVERFULL
 
 __all__ = ("Delivery", "Dropped", "EventQueue", "Gap", "OverflowPolicy")
 
@@ -169,7 +169,7 @@ class EventQueue:
 
     @property
     def level(self) -> int:
-        """The level of the backlog: see `fdn.messages.progress`."""
+        """The level of the backlog: see `fdn.values.progress`."""
         used = max((self.count - self._events_max) / _RESERVE_EVENTS, (self.size - self._bytes_max) / _RESERVE_BYTES)
         if used >= 1:
             return EXHAUSTED

@@ -1,20 +1,19 @@
 """A member's allowances from all nodes on one channel, and the wait for an allowance.
 
 An allowance is the number of further messages that a full receiver accepts; see `fdn.messages.allowances`. The
-nodes' reports extend a wait, and show a handler its cycle; see `fdn.messages.progress`.
+nodes' reports extend a wait, and show a handler its cycle; see `fdn.values.progress`.
 """
 
 import asyncio
 import contextlib
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from fdn.errors import DeadlineExceeded, Overloaded
 from fdn.messages.allowances import Allowances
-from fdn.messages.progress import NO_REPORT, RECHECKS, Path, Report, Reports, cycle_error, is_exhausted
 from fdn.messages.route_directory import Route
 from fdn.messages.send_deadline import extended, wait_until
 from fdn.messages.wait_graph import WaitGraph
@@ -22,6 +21,10 @@ from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.diagnostics.facts import Fact, LinkCongested, LinkRelieved
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope
+from fdn.values.progress import NO_REPORT, RECHECKS, Path, Report, cycle_error, is_exhausted
+
+if TYPE_CHECKING:
+    from fdn.messages.received_reports import Reports
 
 __all__ = ("NodeAllowances",)
 
@@ -83,6 +86,8 @@ class NodeAllowances:
         """Replace the reports from one node."""
         now = self._loop.time()
         if node not in self._reports:
+            from fdn.messages.received_reports import Reports  # imported late, because most nodes never wait
+
             self._reports = {other: it for other, it in self._reports.items() if not it.is_obsolete(now)}
             self._reports[node] = Reports(are_patterns=self._of_events)
         self._reports[node].put(notice, now)

@@ -51,6 +51,7 @@ async def wait_until(woken: asyncio.Event, due_at: float) -> None:
 async def timeout_at(deadline_at: Callable[[], float]) -> AsyncIterator[None]:
     """Act as `asyncio.timeout_at`, for a deadline that may move. The waiting task keeps its place in any line."""
     loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
 
     def check(due_at: float) -> None:
         nonlocal timer

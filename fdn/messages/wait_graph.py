@@ -13,8 +13,8 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Final
 
 from fdn.messages.holdups import LASTING_S
-from fdn.messages.progress import Hop, Path, Report, shortest
 from fdn.scopes.background import cancel
+from fdn.values.progress import Hop, Path, Report, shortest
 
 __all__ = ("WaitGraph", "client_var")
 

@@ -12,8 +12,8 @@ import math
 from collections.abc import Callable, Hashable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from fdn.messages.progress import EXHAUSTED, NORMAL, OVERFULL, Report
 from fdn.transports.channel import Channel
+from fdn.values.progress import EXHAUSTED, NORMAL, OVERFULL, Report
 
 if TYPE_CHECKING:
     from fdn.runtime.data.flow_credit import FlowCredit, FlowTicket

@@ -26,7 +26,6 @@ from typing import Final
 
 import msgspec
 
-from fdn.messages.progress import NO_REPORT, REPORTS, Report
 from fdn.runtime.data.flow_accounts import FULL, TICK_S, FlowAccount, FlowReceiver, FlowSender, FlowShare, ReceiverKey
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import cancel
@@ -34,6 +33,7 @@ from fdn.settings import DataSettings, Settings
 from fdn.transports.limits import Limits
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import run_length
+from fdn.values.progress import NO_REPORT, REPORTS, Report
 
 __all__ = ("ALLOWANCES", "CAPACITY", "FLOWS", "PROGRESS", "BatchCredit", "FlowCredit", "FlowTicket")
 

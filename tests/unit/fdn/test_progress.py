@@ -8,9 +8,10 @@ import pytest
 
 import fdn
 from fdn.client import connection
-from fdn.messages.progress import NO_REPORT, Reports
+from fdn.messages.received_reports import Reports
 from fdn.settings import CallSettings, DataSettings, DeliverySettings, EventSettings
 from fdn.testing import Cluster, until, virtual
+from fdn.values.progress import NO_REPORT
 
 DOCUMENT = bytes(500_000)
 SMALL_WINDOW = DataSettings(client_window_bytes=2_000_000)

@@ -4,12 +4,10 @@ A report says whether the receiver makes progress, and for which other receivers
 or event extends its default timeout by the first. From the second, `fdn.messages.wait_graph` finds cycles.
 """
 
-import math
 from collections.abc import Collection, Iterable
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from fdn.errors import Overloaded
-from fdn.messages.subject_matching import PatternTrie, is_pattern
 from fdn.values.backoff import Backoff
 
 __all__ = (
@@ -23,7 +21,6 @@ __all__ = (
     "Hop",
     "Path",
     "Report",
-    "Reports",
     "cycle_error",
     "is_exhausted",
     "shortest",
@@ -36,8 +33,6 @@ RECHECKS: Final = Backoff(0.01, 0.5)  # how often a waiting handler looks for it
 NORMAL: Final = 0
 OVERFULL: Final = 1
 EXHAUSTED: Final = 2
-_VALID_S: Final = 2.5  # a node repeats its reports each second
-_KEPT_S: Final = 10.0  # longer than a default timeout, which runs from the last progress
 _PATHS_MAX: Final = 32
 _HOPS_MAX: Final = 17
 
@@ -84,57 +79,6 @@ class Report(NamedTuple):
 NO_REPORT: Final = Report(makes_progress=False)
 
 
-class Reports:
-    """The reports from one node on one channel.
-
-    Args:
-        are_patterns: Whether receivers are named by subject patterns, and not by exact targets.
-    """
-
-    def __init__(self, *, are_patterns: bool) -> None:
-        self._are_patterns = are_patterns
-        self._patterns: PatternTrie[str] = PatternTrie()
-        self._reports: dict[str, Report] = {}
-        self._progress_at: dict[str, float] = {}
-        self._heard_at = -math.inf
-
-    def put(self, notice: Any, now: float) -> None:
-        """Replace all reports by those in the plain values of a notice. Ignore an unreadable notice."""
-        try:
-            self._reports = {str(receiver): _read(*fields[:3]) for receiver, fields in notice.items()}
-        except (AttributeError, LookupError, OverflowError, TypeError, ValueError):
-            return
-        self._heard_at = now
-        self._progress_at = {receiver: at for receiver, at in self._progress_at.items() if now < at + _KEPT_S}
-        self._progress_at |= {receiver: now for receiver, it in self._reports.items() if it.makes_progress}
-        self._patterns = PatternTrie()
-        for pattern in filter(is_pattern, self._reports | self._progress_at) if self._are_patterns else ():
-            self._patterns.add(pattern, pattern)
-
-    def is_obsolete(self, now: float) -> bool:
-        """Return whether the last notice is too old to affect any sender."""
-        return now >= self._heard_at + _KEPT_S
-
-    def of(self, receiver: str, now: float) -> Report:
-        """Return the current report on a receiver, or `NO_REPORT`."""
-        return self._reports.get(receiver, NO_REPORT) if now < self._heard_at + _VALID_S else NO_REPORT
-
-    def receivers_of(self, target: str) -> list[str]:
-        """Return the names under which the node may report the receivers of a target."""
-        return self._patterns.matching(target) or [target]
-
-    def progress_at(self, receivers: Iterable[str]) -> float:
-        """Return the last time at which one of the receivers was reported to make progress."""
-        return max(self._progress_at.get(receiver, -math.inf) for receiver in receivers)
-
-    def take_reserve(self, receiver: str) -> bool:
-        """Use one message of a receiver's reserve. Return False if none is left."""
-        makes_progress, paths, reserve = self._reports.get(receiver, NO_REPORT)
-        if reserve > 0:
-            self._reports[receiver] = Report(makes_progress, paths, reserve - 1)
-        return reserve > 0
-
-
 def shortest(paths: Iterable[Path]) -> tuple[Path, ...]:
     """Return the shortest distinct paths, within the limits of a report."""
     fitting = {path for path in paths if 0 < len(path) <= _HOPS_MAX}
@@ -152,8 +96,3 @@ def cycle_error(cycle: Path) -> Overloaded:
         f"a cycle of handlers has filled all its queues: {' -> '.join(hop.name for hop in cycle)}",
         hint="the handlers send more messages than they take: end the recursion, or keep the work in a durable stream",
     )
-
-
-def _read(makes_progress: Any, paths: Any, reserve: Any) -> Report:
-    hops = (tuple(Hop(str(name), int(level)) for name, level in path) for path in paths)
-    return Report(makes_progress is True, shortest(hops), int(reserve))
