@@ -139,7 +139,7 @@ def test_the_first_twenty_seeds_cover_every_choice():
     assert {getattr(plan, plan.who) for plan in plans if plan.who in ("sender", "receiver")} == set(KINDS)
     assert {plan.is_slow for plan in plans} == {plan.is_ipc for plan in plans if plan.sender == PLAIN} == {False, True}
     assert len({(flow.verb, flow.delivery) for flow in flows}) == 16  # ten verbs, of which three have three classes
-    assert {flow.role for flow in flows} == {"steady", "backlog", "large", "long_call"}
+    assert {flow.role for flow in flows} == {"steady", "backlog", "large", "long_call", "script"}
     assert {10, 25_000_000} <= {flow.size for flow in flows}
 
 

@@ -1,4 +1,4 @@
-"""A script of `soak stops` that publishes one event, and exits without `close`: `script.py SUBJECT NUMBER SIZE NODE`."""
+"""A script of `soak stops` that publishes one event, and exits unclosed: `script.py SUBJECT NUMBER SIZE NODE`."""
 
 import sys
 
