@@ -1,13 +1,14 @@
-"""Two hosts for `soak flows`: network namespaces with one link, which a seed can cut silently."""
+"""Hosts for `soak flows`: network namespaces whose links a seed can cut silently."""
 
 import contextlib
 import os
 import subprocess
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from fdn.hosting.processes.launcher import launch
 
-__all__ = ("THIS_HOST", "Host", "TwoHosts")
+__all__ = ("THIS_HOST", "Host", "Hosts")
 
 _IS_ROOT: Final = os.geteuid() == 0
 _UNUSED_MAC: Final = "02:00:00:00:00:01"
@@ -28,29 +29,34 @@ class Host(NamedTuple):
 THIS_HOST: Final = Host("127.0.0.1")
 
 
-class TwoHosts:
-    """The hosts `near` and `far`, which last as long as `stack`.
+class Hosts:
+    """The host `near`, and a host for each of `far_names` that has a link only to `near`. They last as long as `stack`.
 
     Raises:
         OSError: This user cannot make a network namespace.
     """
 
-    def __init__(self, stack: contextlib.ExitStack) -> None:
+    def __init__(self, far_names: Sequence[str], stack: contextlib.ExitStack) -> None:
         self.near = _new_host("10.77.0.1", ("unshare", *["--map-root-user"] * (not _IS_ROOT)), stack)
-        self.far = _new_host("10.77.0.2", (*self.near.prefix, "unshare"), stack)
-        self.near.run(f"ip link add wire type veth peer name wire netns {self.far.pid}")
-        for host in (self.near, self.far):
-            host.run(f"ip link set lo up; ip address add {host.address}/24 dev wire; ip link set wire up")
+        self.far: dict[str, Host] = {}
+        self._ends: list[tuple[Host, str, str]] = []  # each link's ends: the host, its device, and the peer's address
+        for number, name in enumerate(far_names, 2):
+            far = self.far[name] = _new_host(f"10.77.0.{number}", (*self.near.prefix, "unshare"), stack)
+            self.near.run(f"ip link add wire{number} type veth peer name wire netns {far.pid}")
+            self._ends += (self.near, f"wire{number}", far.address), (far, "wire", self.near.address)
+        for host, device, peer in self._ends:
+            host.run(f"ip address add {host.address} peer {peer} dev {device}")
+            host.run(f"ip link set lo up; ip link set {device} up")
 
     def cut(self) -> None:
         """Let all packets between the hosts vanish, as a rebooting switch does."""
-        for host, other in ((self.near, self.far), (self.far, self.near)):
-            host.run(f"ip neighbour replace {other.address} lladdr {_UNUSED_MAC} dev wire")
+        for host, device, peer in self._ends:
+            host.run(f"ip neighbour replace {peer} lladdr {_UNUSED_MAC} dev {device}")
 
     def heal(self) -> None:
         """End the cut."""
-        for host, other in ((self.near, self.far), (self.far, self.near)):
-            host.run(f"ip neighbour delete {other.address} dev wire")
+        for host, device, peer in self._ends:
+            host.run(f"ip neighbour delete {peer} dev {device}")
 
 
 def _new_host(address: str, unshare: tuple[str, ...], stack: contextlib.ExitStack) -> Host:

@@ -184,7 +184,7 @@ def _draw_delay(seed: int, fault: str, rng: random.Random) -> Plan:
         Peer(name=TROUBLED, kind="node" if fault == "blocked" else rng.choice(MEMBERS)),
         Peer(name=f"{TROUBLED}_client", kind=rng.choice(clients), hub=rng.choice((FIRST_HUB, SECOND_HUB))),
     ]
-    if fault == "cut":  # this client keeps its connection, and the other one loses it
+    if fault == "cut":  # this client shares the member's host; the other client is alone on a host
         receivers.append(Peer(name=f"{TROUBLED}_own_client", kind=rng.choice(clients), hub=TROUBLED))
     flows = _Flows(rng)
     for receiver in receivers:

@@ -15,7 +15,7 @@ from typing import Final
 
 from fdn.hosting.processes.launcher import launch
 from tools.clients import typescript_build
-from tools.soaks.flows.hosts import THIS_HOST, TwoHosts
+from tools.soaks.flows.hosts import THIS_HOST, Hosts
 from tools.soaks.flows.judge import is_named
 from tools.soaks.flows.plan import DELAYS, FIRST_HUB, MEMBERS, SECOND_HUB, TROUBLED, Flow, Peer, Plan
 from tools.soaks.flows.record import Record
@@ -108,11 +108,12 @@ class _Stage:
         self._stack = stack
         self._processes: dict[str, _Process] = {}
         self._members: list[str] = []
-        self._hosts: TwoHosts | None = None
+        self._hosts: Hosts | None = None
 
     async def run(self) -> None:
         plan = self._plan
-        self._hosts = TwoHosts(self._stack) if plan.fault == "cut" else None
+        far_names = [it.name for it in plan.peers if it.name.startswith(TROUBLED) and it.hub != TROUBLED]
+        self._hosts = Hosts(far_names, self._stack) if plan.fault == "cut" else None
         await self._start(Peer(name=SECOND_HUB, kind="node"))
         await self._start(Peer(name=FIRST_HUB, kind="node"), *(it for it in plan.peers if it.kind in MEMBERS))
         await self._start(*(it for it in plan.peers if it.kind not in MEMBERS))
@@ -247,7 +248,7 @@ class _Stage:
             endpoints = [known[hub] for hub in dict.fromkeys((peer.hub, SECOND_HUB)) if hub in known]
             host = THIS_HOST
             if self._hosts:
-                host = self._hosts.far if peer.name.startswith(TROUBLED) else self._hosts.near
+                host = self._hosts.far.get(peer.name) or self._hosts.far.get(peer.hub, self._hosts.near)
             times = "default" if self._plan.fault in DELAYS else "patient"
             python = [*self._programs["python"], peer.kind, peer.name, self._plan.path, times, host.address]
             command = [*host.prefix, *self._programs.get(peer.kind, python), *endpoints]
