@@ -149,7 +149,7 @@ class ClientHandover:
         loop = asyncio.get_running_loop()
         began_at = loop.time()
         number = self._caller.next_id()
-        reply = self._replies[number] = loop.create_future()
+        self._replies[number] = loop.create_future()
 
         async def send() -> None:
             link = self._links.link(lost.node, channel)
@@ -162,7 +162,7 @@ class ClientHandover:
 
         try:
             await with_retries(send, _FORMER_NODE_TIMEOUT_S, when=is_silent)
-            return await reply
+            return await self._replies[number]
         except Error:
             return 0
         finally:

@@ -143,4 +143,4 @@ class OvertakenMessages:
                 del self._overtaken[session]
 
         session.filter = drop
-        waiting = self._tasks.spawn(wait_for_reply())
+        waiting: asyncio.Task[None] = self._tasks.spawn(wait_for_reply())
