@@ -581,7 +581,7 @@ class Node(
         if pool is not None:
             pooled = self._pools.pooled(name, target, pool)
             target, concurrency = pooled.make_stub(), pool.size if concurrency is None else concurrency
-        bound = inject(target, self._injected)
+        bound = inject(target, self._injected, builds=False)
         self._dispatcher.add(
             Service(
                 name,

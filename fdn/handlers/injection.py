@@ -41,22 +41,24 @@ class NodeInjectables(Mapping[type, object]):
         return len(node_classes())
 
 
-def inject(target: Any, injectables: Mapping[type, object]) -> Any:
+def inject(target: Any, injectables: Mapping[type, object], *, builds: bool = True) -> Any:
     """Return `target` with its annotated dependencies injected.
 
-    A class whose `__init__` has injectable parameters becomes a `Construction`. A function with such parameters is
+    A class whose `__init__` has injectable parameters is instantiated. A function with such parameters is
     bound, and loses them from its signature. Any other target is returned unchanged. Injection happens once, so it
     costs nothing per message.
 
     Args:
         target: A class, a function or an instance.
         injectables: The injectable values by type.
+        builds: False returns such a class as a `Construction`, so that its service chooses the constructor's thread.
 
     Raises:
         ConfigError: The `__init__` of a class needs an argument that cannot be injected.
     """
     if inspect.isclass(target):
-        return _construction(target, injectables)
+        found = _construction(target, injectables)
+        return target(**found.arguments) if builds and found is not target else found
     return _bind(target, injectables) if inspect.isroutine(target) else target
 
 
