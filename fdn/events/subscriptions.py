@@ -80,7 +80,6 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
         parent_id: The span that published it, 16 hex digits, or empty.
         trace_flags: The W3C trace flags of the publisher.
         tracestate: The W3C `tracestate` header of the publisher, or empty.
-        missed: The number of at-most-once events that publishers have dropped while this node was blocked.
     """
 
     subject: str
@@ -94,7 +93,6 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
     parent_id: str = ""
     trace_flags: int = 0
     tracestate: str = ""
-    missed: int = 0
 
     @property
     def traceparent(self) -> str:
@@ -110,6 +108,17 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
     def node_name(self) -> str:
         """The name of the publisher's node."""
         return self.origin.rpartition("-")[0]
+
+    @property
+    def missed(self) -> int:
+        """The number of earlier at-most-once events that publishers have dropped while this node was blocked."""
+        return 0
+
+
+class _EventAfterGap(Event[T], frozen=True):
+    """An event with a count of missed events. A field of `Event` would shift the fields of `DurableEvent`."""
+
+    missed: int = 0
 
 
 def missed_of(meta: Mapping[int, Any] | None) -> int:
@@ -493,7 +502,7 @@ class Subscription(Generic[I_co]):
         headers = unpack_headers(envelope.meta.get(_HEADERS)) or _NO_HEADERS
         attempt = attempt_of(envelope.meta)
         clusters = clusters_of(envelope.meta) if _CLUSTERS in envelope.meta else ()
-        return Event(
+        event = Event(
             envelope.to,
             payload,
             delivery.origin,
@@ -505,8 +514,10 @@ class Subscription(Generic[I_co]):
             parent_id.hex(),
             flags,
             state,
-            missed_of(envelope.meta) if _MISSED in envelope.meta else 0,
         )
+        if _MISSED in envelope.meta:
+            return _EventAfterGap(**msgspec.structs.asdict(event), missed=missed_of(envelope.meta))
+        return event
 
     def _put_observed(self, delivery: Delivery, ticket: Ticket) -> None:
         assert self._observer is not None

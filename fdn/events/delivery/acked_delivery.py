@@ -531,7 +531,7 @@ class AckedDelivery:
 
     def _kept_copies(self, route: SubjectRoute, message: Message) -> list[tuple[Destination, str]]:
         """Return the copies for absent members: for plain subscribers, and for each group without another member."""
-        copies = []
+        copies: list[tuple[Destination, str]] = []
         for group, nodes in route.absent.items():
             if not group:
                 copies += [((node, _EVENTS), group) for node in nodes]
