@@ -190,15 +190,17 @@ def test_a_push_casts_and_a_malformed_message_is_counted(link, logged):
     assert bridge.socket.drops.count == 1
 
 
-def test_casts_that_overflow_at_a_slow_rep_are_counted(link, logged, client):
-    bridge = link("rep serve=stuck")
-    bridge.program()
+def test_a_burst_of_casts_waits_for_a_slow_rep(link, logged, client):
+    replier = link("rep serve=stuck body=json").program()
     logged("offers stuck")
+    for number in range(1200):
+        client.cast("stuck", number)
+    client.ping("data")
+    numbers = []
     for _ in range(1200):
-        client.cast("stuck")
-    logged("too many requests wait")
-    bridge.close()
-    assert bridge.socket.drops.count
+        numbers.append(replier.recv_json())
+        replier.send_json(None)
+    assert sorted(numbers) == list(range(1200))
 
 
 def test_raw_events_arrive_once_and_byte_for_byte(link, logged):

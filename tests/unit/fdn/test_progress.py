@@ -249,6 +249,35 @@ async def test_a_cycle_works_through_a_burst_of_an_outside_sender(verb, places, 
         assert not errors
 
 
+@pytest.mark.parametrize(("verb", "places"), [("cast", "n0 n1"), ("publish", "n0 n1"), ("publish", "n2 n2")])
+@virtual
+async def test_an_outside_sender_cannot_fill_the_reserve_of_a_cycle(verb, places):
+    accepted, is_over = [], asyncio.Event()
+
+    def step(sender, following):
+        async def handle(message):
+            if not is_over.is_set():
+                await asyncio.sleep(0.01 if following == "pong" else 0.03)
+                await getattr(sender, verb)(following, message)
+
+        return handle
+
+    async def feed():
+        while not is_over.is_set():
+            accepted.append(await getattr(cluster[2], verb)("ping", DOCUMENT))
+
+    async with Cluster(3) as cluster:
+        for place, name, following in zip(places.split(), ("ping", "pong"), ("pong", "ping"), strict=True):
+            await attach(receiver := peer(cluster, place), verb, name, step(receiver, following))
+        feeding = asyncio.create_task(feed())
+        await asyncio.sleep(20)
+        before = len(accepted)
+        await asyncio.sleep(10)
+        assert len(accepted) == before < 300
+        is_over.set()
+        await feeding
+
+
 @pytest.mark.parametrize("place", ["n0", "c0"])
 @virtual
 async def test_a_reader_may_publish_to_its_own_full_subscription(place):
