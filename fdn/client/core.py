@@ -769,9 +769,9 @@ class Core(CoreJobs, ConnectionListener):
             count, dropped = len(received.body), inbox.put_run(received)
         else:
             return
-        if dropped:  # a full queue causes no read pause, so that a stuck reader does not slow the other readers
+        if dropped:
             self.drops.report("event", inbox.pattern, _TOO_SLOW, dropped)
-        elif inbox.needs_pause:
+        if inbox.needs_pause:
             self._on_backlogged(count, now)
 
     def _on_backlog_request(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:

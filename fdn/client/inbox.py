@@ -421,8 +421,11 @@ class Inbox:
 
     @property
     def needs_pause(self) -> bool:
-        """Whether the client should read its sockets more slowly, so that a reader catches up."""
-        return 2 * len(self._waiting) >= self.capacity
+        """Whether the client should read its sockets more slowly, so that a reader catches up.
+
+        A full queue causes no pause, so that a stuck reader does not slow the other readers.
+        """
+        return self.capacity <= 2 * len(self._waiting) < 2 * self.capacity
 
     def take_if_any(self) -> ClientEvent | None:
         """Take the oldest event. Return None if there is none, or if the previous event is still unreported."""

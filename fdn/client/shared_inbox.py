@@ -66,7 +66,7 @@ class SharedInbox(Inbox):
 
     @property
     def needs_pause(self) -> bool:
-        return any(it.is_backlogged for it in self._receiving())
+        return any(it.needs_pause for it in self._receiving())
 
     @property
     def owes_mark(self) -> bool:

@@ -136,3 +136,24 @@ async def test_all_readers_move_without_a_gap_and_learn_of_a_crash():
         await client.publish("room")
         assert [(await it.next(5)).missed for it in readers] == [-1, -1]
         assert set(gaps) == {0, 1}
+
+
+@virtual
+async def test_a_burst_waits_for_a_busy_reader_beside_a_stuck_one(monkeypatch):
+    async def handle(event):
+        got.append(event.payload)
+        if not len(got) % 100:
+            await asyncio.sleep(0.002)
+
+    monkeypatch.setattr("fdn.client.inbox._WAITING_MAX", 1024)
+    async with Cluster(1) as cluster, cluster.client() as client:
+        got = []
+        stuck = await client.subscribe("room")
+        await client.subscribe("room", handle)
+        for number in range(4000):
+            await cluster[0].publish("room", number)
+            if not number % 100:
+                await asyncio.sleep(0.0005)
+        await asyncio.sleep(5)
+        assert stuck.dropped
+        assert got == list(range(4000))
