@@ -84,6 +84,7 @@ class DeferredSends:
         self.senders: set[int] = set()
         self.thread = 0
         self._bytes = 0
+        self._stalled: _Message | None = None  # the last message for which a logging handler has stopped waiting
         self._log = log
         self._drops = DropLog(functools.partial(log.add, logger, is_sendable=False), lambda seconds: None)
         self._own = threading.local()  # `last` is the thread's newest message
@@ -108,7 +109,8 @@ class DeferredSends:
         is_nested = thread in self.senders or thread == self.thread
         if is_nested and needs_result:
             return send(payload)
-        is_awaited = needs_result or not (obstacle or is_nested or self._log.current)
+        is_stalled = is_logging and self._stalled is not None and self._stalled.send is not None
+        is_awaited = needs_result or not (obstacle or is_nested or is_stalled or self._log.current)
         try:
             self.senders.add(thread)
             if is_awaited and not is_logging and not self.has_own():
@@ -174,6 +176,7 @@ class DeferredSends:
                 message.ended.get(timeout=POLL_S)
             except queue.Empty:
                 if holds_logging_lock() and owner._is_stalled():
+                    self._stalled = message
                     return
                 self._worker.start(self._send_all)  # the caller may have interrupted `_put`
 
