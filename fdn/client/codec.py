@@ -43,6 +43,7 @@ _TARGET_LENGTH_MAX: Final = 1024
 _DEPTH_MAX: Final = 768
 # Nested arrays of one element, which make msgpack reach its own limit at `_DEPTH_MAX` levels of a value.
 _DEPTH_PADDING: Final = b"\x91" * (1024 - _DEPTH_MAX)
+_REUSE_BYTES_MAX: Final = 64 * 1024  # a packer keeps the buffer of its largest value
 _SHORT_BYTES_MAX: Final = 256  # the size limit of MessagePack's bin 8
 # The bin 8 header for each size.
 _SHORT_HEADS: Final = [b"\xc4%c" % size for size in range(_SHORT_BYTES_MAX)]
@@ -130,7 +131,7 @@ def encode(value: Any) -> bytes:
     Raises:
         BadRequest: MessagePack cannot represent the value.
     """
-    if type(value) is bytes and len(value) < _SHORT_BYTES_MAX:  # creating a packer would cost more than the encoding
+    if type(value) is bytes and len(value) < _SHORT_BYTES_MAX:  # faster than a packer
         return _SHORT_HEADS[len(value)] + value
     try:
         try:
@@ -404,15 +405,26 @@ class _NotPlain(Exception):
     """Aborts msgpack's packing of a value that needs the node's encoder."""
 
 
+# Creating a packer costs more than packing a small value. A caller removes the packer from this list while it packs,
+# because another thread or a signal handler may encode meanwhile.
+_idle_packer: Final[list[Any]] = []
+
+
 def _packed(value: Any) -> bytes:
     try:
-        packed: bytes = msgpack.packb(value, default=_plain, datetime=True, strict_types=True)
+        packer = _idle_packer.pop()
+    except IndexError:
+        packer = msgpack.Packer(default=_plain, datetime=True, strict_types=True)
+    try:
+        packed: bytes = packer.pack(value)
     except _NotPlain:
         if type(value) is Encoded:
             return bytes(value)
         from fdn.messages.encoding import encode_inline  # loads msgspec, which a script with plain values never needs
 
         return encode_inline(value)
+    if len(packed) < _REUSE_BYTES_MAX and not _idle_packer:
+        _idle_packer.append(packer)
     return packed
 
 

@@ -165,3 +165,15 @@ def test_strided_views_and_subclasses_are_sent_as_the_values_that_they_show():
         (Octets(b"a"), b"a"),
     ):
         assert msgpack.unpackb(encode(value)) == shown
+
+
+def test_an_encoding_may_interrupt_another_or_follow_a_failed_one():
+    class Interrupting(dict):
+        def items(self):
+            return [("inner", encode([2]))]
+
+    encode(0)
+    assert msgpack.unpackb(encode([1, Interrupting()])) == [1, {"inner": msgpack.packb([2])}]
+    with pytest.raises(BadRequest):
+        encode([1, 2**64])
+    assert encode(3) == msgpack.packb(3)
