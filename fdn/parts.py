@@ -77,6 +77,7 @@ class PartOf(NamedTuple):
 
     Attributes:
         name: The part's key in stats, drain reports and the gossiped record.
+        transient_bytes_max: Further bytes that the part may gossip until a change has taken effect.
         module: The part's subclass of `fdn.runtime.parts.part.Part`, as `module:Class`.
         plane: The loop that the part runs on: "data" is the user's loop, "control" is the control plane's.
         needed: Gets the `fdn.assembly.kernel.Kernel`, and returns whether the part starts with the node.
@@ -139,6 +140,7 @@ class PartOf(NamedTuple):
     history: tuple[str, ...] = ()
     backup: str = ""
     no_backup: str = ""
+    transient_bytes_max: int = 0
 
 
 def resolve(reference: str) -> Any:
@@ -270,6 +272,7 @@ PARTS: Final = [
         settings=("streams", "fdn.services.log.settings:StreamingSettings"),
         requests=Requests("fdn.stream.", "fdn.services.streams.requests"),
         record_bytes_max=33,
+        transient_bytes_max=4096,
         handle={"streams": "fdn.services.streams.api:StreamAdmin"},
         rows="streams",
         stores=("streams.*",),

@@ -182,6 +182,10 @@ class TransferScheduler:
         """The time at which pacing allows the next chunk; 0.0 without pacing."""
         return self._resumes_at
 
+    def pause_until(self, at: float) -> None:
+        """Send no chunk before the time `at`."""
+        self._resumes_at = max(self._resumes_at, at)
+
     def on_small(self, size: int) -> None:
         """Count a batch of small messages that has left."""
         self._small_bytes_due -= size
@@ -273,13 +277,18 @@ class TransferScheduler:
         return late
 
     def next_chunk(
-        self, now: float, departed: int, takes_whole: Callable[[int], bool] = lambda size: False
+        self,
+        now: float,
+        departed: int,
+        takes_whole: Callable[[int], bool] = lambda size: False,
+        bytes_max: int = _NO_LIMIT,
     ) -> TransferChunk | None:
         """Return the next message, which the caller must then send; None while nothing may leave.
 
         Args:
             departed: The number of sealed batches of small messages that have left.
             takes_whole: Returns whether the connection will stage a message of this size in shared memory.
+            bytes_max: Lowers `chunk_bytes` for this chunk.
         """
         if self._aborted:
             # an end without a body aborts its transfer
@@ -301,7 +310,7 @@ class TransferScheduler:
             self._active.remove(transfer)
             end, failure = self._end(transfer, now)
             return TransferChunk(join_batch((end,)), (), transfer, failure)
-        size, length = len(transfer.parts[transfer.part]), self._limits.chunk_bytes
+        size, length = len(transfer.parts[transfer.part]), min(self._limits.chunk_bytes, bytes_max)
         # a part that goes through shared memory leaves as one chunk
         if not transfer.offset and length < size and not self._s_per_byte and takes_whole(size + META_BYTES_MAX):
             length = size

@@ -238,6 +238,11 @@ class SendQueue(SendQueueDrain):
                 return
 
     @property
+    def round_trip_s(self) -> float:
+        """See `Connection.round_trip_s`."""
+        return 0.0
+
+    @property
     def is_transmitting(self) -> bool:
         """See `Connection.is_transmitting`."""
         return False

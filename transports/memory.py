@@ -238,6 +238,11 @@ class MemoryConnection(SendQueue):
         return 1.0 if self._listener is not None and self.cable.is_cut else 0.0
 
     @property
+    def round_trip_s(self) -> float:
+        """See `Connection.round_trip_s`."""
+        return 0.0 if self._listener is None else 2 * self.cable.up.delay_s
+
+    @property
     def is_host_silent(self) -> bool:
         """See `Connection.is_host_silent`."""
         network, ours = self._transport.network, self._transport

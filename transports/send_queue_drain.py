@@ -31,6 +31,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from fdn.transports.batch_intake import Intake
 from fdn.transports.buffer_ownership import can_change, owned
+from fdn.transports.chunk_window import ChunkWindow
 from fdn.transports.chunked_transfers import TransferScheduler
 from fdn.transports.compression import FrameCompressor
 from fdn.transports.credit import SendWindow
@@ -389,14 +390,14 @@ class SendQueueDrain(abc.ABC):
 
     def _is_drained(self) -> bool:
         """Return whether nothing is queued that could leave without a further grant of credit."""
-        if self._exempt or self._bulk_ready():
+        if self._exempt or self._bulk_ready(within_s=math.inf):
             return False
         return not (self._open.envelopes or self._sealed or self._ranked) or not self._window.open
 
-    def _bulk_ready(self) -> bool:
-        """Return whether a chunk could leave now."""
+    def _bulk_ready(self, within_s: float = 0.0) -> bool:
+        """Return whether a chunk could leave now, or after a pause of at most `within_s`."""
         bulk = self._bulk
-        return bulk is not None and self._window.open_for_bulk and bulk.ready(self._now(), self._n_departed)
+        return bulk is not None and self._window.open_for_bulk and bulk.ready(self._now() + within_s, self._n_departed)
 
     def _resume(self) -> None:
         """Resume sending, because the network accepts frames again."""
@@ -551,8 +552,8 @@ class SendQueueDrain(abc.ABC):
             self._settle_departures()
         if self.full:
             self._clear_full()
-        if self._bulk is not None and self._bulk_timer is None and self._bulk.resumes_at > self._now():
-            self._bulk_timer = self._loop.call_at(self._bulk.resumes_at, self._on_pace)
+        if self._bulk is not None:
+            self._await_pace(self._bulk)
         if self._linger_until is not None and self._writable and self._is_drained():
             self._shut_down()
 
@@ -638,8 +639,12 @@ class SendQueueDrain(abc.ABC):
                 late.on_expired(late.envelope)
         if not self._window.open_for_bulk:
             return False
+        window = self._sample_path(now) if now >= bulk.resumes_at else None
+        if window is not None and not window.chunk_bytes:
+            bulk.pause_until(now + window.poll_s)
         was_full = bulk.full
-        chunk = bulk.next_chunk(now, self._n_departed, self._takes_whole)
+        bytes_max = self._limits.chunk_bytes if window is None else window.chunk_bytes
+        chunk = bulk.next_chunk(now, self._n_departed, self._takes_whole, bytes_max)
         if chunk is None:
             return False
         if chunk.failure:
@@ -647,6 +652,8 @@ class SendQueueDrain(abc.ABC):
             logger.error("a large message cannot be sent: %s; dropped", chunk.failure)
         size = len(chunk.frame) + sum(map(len, chunk.attachments))
         self._writable = self._write(chunk.frame, chunk.attachments)
+        if window is not None:
+            window.on_sent(size)
         self._window.spend(chunk.envelopes, size if len(chunk.attachments) < self._halved_from else group_credit(size))
         self._messages_sent += chunk.envelopes
         self._bytes_sent += size
@@ -660,8 +667,18 @@ class SendQueueDrain(abc.ABC):
             self._wake()
         return True
 
+    def _sample_path(self, now: float) -> ChunkWindow | None:
+        """Return the current window for chunks, or None if only the peer's credit limits them."""
+        return None
+
+    def _await_pace(self, bulk: TransferScheduler) -> None:
+        if self._bulk_timer is None and bulk.resumes_at > self._now():
+            self._bulk_timer = self._loop.call_at(bulk.resumes_at, self._on_pace)
+
     def _on_pace(self) -> None:
         self._bulk_timer = None
+        if self._bulk is not None:
+            self._await_pace(self._bulk)  # a timer may fire early, and the pause may have grown
         if self._writable:
             self._continue_sending()
 

@@ -128,6 +128,7 @@ class _Direction:
         # the deliveries that have arrived during a cut, or behind one that has
         self._held: list[_Delivery] = []
         self._is_dropped = False
+        self.delay_s = 0.0  # the moving average of the frames' delays
 
     @property
     def is_cut(self) -> bool:
@@ -165,6 +166,7 @@ class _Direction:
         delay_s = network.delay_s
         if network.latency_s is not None and sender and receiver:
             delay_s += network.latency_s(sender, receiver)
+        self.delay_s = (self.delay_s + delay_s) / 2 if self.delay_s else delay_s
         if not delay_s and not self._in_flight:
             _schedule(self._receiver, None, delivery[0], *delivery[1])
             return

@@ -242,6 +242,10 @@ class Connection(Protocol):
         """TCP's current delay between retransmissions of unacknowledged packets; 0 if none are known to be lost."""
 
     @property
+    def round_trip_s(self) -> float:
+        """The network's round trip, without the delays of either process; 0 if unknown. Any thread may read it."""
+
+    @property
     def is_host_silent(self) -> bool:
         """Whether TCP waits in vain for the peer's host: the dial has no response yet, or packets are retransmitted.
 

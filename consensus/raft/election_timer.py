@@ -65,6 +65,10 @@ class ElectionTimer:
         self.deadline = 0.0
         self.restart(now)
 
+    def retime(self, settings: RaftSettings) -> None:
+        """Use other timeouts for all later deadlines."""
+        self._settings = settings
+
     def has_recent_leader(self, now: float) -> bool:
         """Return whether a leader was heard within the election timeout, or is quiescent. Then no vote is granted."""
         return self.is_quiescent or now - self.heard_at < self._settings.election_timeout_s

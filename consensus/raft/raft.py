@@ -121,6 +121,7 @@ class Raft:
     """
 
     def __init__(self, me: NodeId, durable: Durable, settings: RaftSettings, rng: random.Random, now: float) -> None:
+        self._configured = settings
         self._state = RaftState(me, durable, settings, rng, now)
         self._timer = ElectionTimer(settings, rng, now)
         if self._state.configuration.voters == (me,):
@@ -209,6 +210,16 @@ class Raft:
     def extend_timeouts(self, extra_s: float) -> None:
         """Add `extra_s` to the timeouts for an election, or a silent leader, majority or disk. Leases do not change."""
         self._state.extra_timeout_s = extra_s
+
+    def follow_round_trip(self, round_trip_s: float) -> RaftSettings:
+        """Adapt the timeouts to the longest round trip to a voter, and return the settings in force.
+
+        Members may differ in their timeouts. A lease rests only on `lease_s`, which each heartbeat carries.
+        """
+        settings = self._state.settings = self._configured.for_round_trip(round_trip_s)
+        self._timer.retime(settings)
+        self._forwarded.timeout_s = settings.election_timeout_s
+        return settings
 
     def next_deadline(self) -> float | None:
         """Return when `Tick` is due, or None if no timer is running."""

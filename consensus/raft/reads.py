@@ -118,11 +118,12 @@ class ForwardedReads:
     """Reads at a follower, which wait for the leader's read index.
 
     Attributes:
+        timeout_s: The time limit of the next `ReadIndex`.
         deadline: When the `ReadIndex` in flight times out.
     """
 
     def __init__(self, timeout_s: float, rng: random.Random) -> None:
-        self._timeout_s = timeout_s
+        self.timeout_s = timeout_s
         # Start at random, so that a reply from before a restart matches no request after it.
         self._context = rng.getrandbits(48)
         # Request numbers: the reads that the `ReadIndex` in flight serves, and those that wait for the next one.
@@ -145,7 +146,7 @@ class ForwardedReads:
         self._in_flight, self._waiting = self._waiting, []
         lease, self._lease = self._lease, True
         self._context += 1
-        self.deadline = now + self._timeout_s
+        self.deadline = now + self.timeout_s
         return self._context, lease
 
     def on_reply(self, context: int) -> list[int]:

@@ -5,6 +5,8 @@ import math
 
 __all__ = ("RaftSettings",)
 
+_ELECTION_ROUND_TRIPS = 4  # the shortest election timeout: a reply still arrives after one lost packet
+
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RaftSettings:
@@ -114,6 +116,18 @@ class RaftSettings:
             )
         if self.clock_drift_max >= 1:
             raise ValueError(f"clock_drift_max is {self.clock_drift_max}; it is a share and must be below 1")
+
+    def for_round_trip(self, round_trip_s: float) -> "RaftSettings":
+        """Return these settings with timeouts that suit a round trip. No time gets shorter, and no lease changes."""
+        timeout_s = _ELECTION_ROUND_TRIPS * round_trip_s
+        if timeout_s <= self.election_timeout_s:
+            return self
+        return dataclasses.replace(
+            self,
+            election_timeout_s=timeout_s,
+            stagger_s=max(self.stagger_s, round_trip_s),
+            snapshot_chunk_timeout_s=max(self.snapshot_chunk_timeout_s, 2 * timeout_s),
+        )
 
 
 _MAY_BE_ZERO = frozenset(

@@ -329,6 +329,8 @@ class Assembly:
         )
         links = self._data.links
         links.is_starved = self._control.is_starved
+        links.on_dial = functools.partial(self._host.post, self._control.dial_back.on_dial)
+        self._control.dial_back.open_link = functools.partial(InlinePlane(self._loop).post, links.open)
         links.on_reached = lambda node, relays: self._host.post(self._control.routes.on_reached, node, relays)
         links.on_undeliverable = lambda node, relays: self._host.post(
             self._control.routes.on_undeliverable, node, relays

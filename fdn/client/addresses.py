@@ -8,10 +8,11 @@ from typing import Any, Final
 
 from fdn.values.backoff import Backoff
 
-__all__ = ("SeedAddresses", "host_name", "usable_endpoint")
+__all__ = ("SeedAddresses", "host_name", "is_remote", "usable_endpoint", "usual_endpoint")
 
 _REMEMBERED_MAX: Final = 16
 _BACKOFF: Final = Backoff(0.05, 2.0, jitter=1.0)
+_PORT_OFFSETS: Final = {"data": 2, "events": 3}
 
 
 class SeedAddresses:
@@ -106,6 +107,17 @@ def host_name(endpoint: str) -> str:
     host, _, port = endpoint.removeprefix("tcp://").partition(":")
     is_name = not host.replace(".", "").isdigit() and not set(host) & set("[*;")
     return host if endpoint.startswith("tcp://") and port.isdigit() and is_name else ""
+
+
+def is_remote(endpoint: str) -> bool:
+    """Return whether an endpoint may be on another machine."""
+    return endpoint.startswith("tcp://") and not endpoint.startswith(("tcp://127.", "tcp://localhost:", "tcp://[::1]"))
+
+
+def usual_endpoint(base: str, channel: str) -> str:
+    """Return where a remote node with this base address usually has `data` or `events`; else an empty string."""
+    host, _, port = base.rpartition(":")
+    return f"{host}:{int(port) + _PORT_OFFSETS[channel]}" if is_remote(base) and port.isdecimal() else ""
 
 
 def usable_endpoint(member: Any) -> str:

@@ -15,13 +15,12 @@ from typing import TYPE_CHECKING, Final, cast
 
 import zmq
 
-from fdn.client.addresses import host_name
+from fdn.client.addresses import host_name, is_remote
 from fdn.client.connection import (
     PROBE,
     SILENCE_S,
     UNACKNOWLEDGED_S,
     ClientConnection,
-    ClientLink,
     CloseSocket,
     DrainSockets,
     LogNotice,
@@ -58,6 +57,8 @@ _LOST: Final = zmq.EVENT_CLOSED | zmq.EVENT_DISCONNECTED
 _MONITOR_EVENT: Final = struct.Struct("=Hi")  # the first frame of a monitor's message: the event and its value
 _STALE_S: Final = 0.25  # less than a stopping node waits for a silent client
 _HEARTBEAT_MS: Final = 1000
+_ROUND_TRIP_US: Final = struct.Struct("=68xI")  # tcpi_rtt
+_KEYS_AT_ONCE: Final = 8  # node keys that are tried in parallel; each wrong one would cost four round trips
 _KEEPALIVE_S: Final = 5
 # The open contexts and sockets. The collector must not finalize them with a dropped client, which still says goodbye.
 _in_use: set[object] = set()
@@ -91,6 +92,7 @@ class _ChannelSocket:
         self.endpoint = endpoint
         self.key: bytes | None = None  # the public key that the node must have in this attempt
         self.other_keys: list[bytes] = []  # the authorised node keys that are still untried
+        self.rivals: list[_ChannelSocket] = []  # unwatched sockets that try the next node keys meanwhile
         self.first_frame: bytes | None = None  # the first sent frame, the HELLO, which is sent again for each key
         if keys is not None:
             self.socket.curve_publickey, self.socket.curve_secretkey = keys.public, keys.secret
@@ -136,11 +138,18 @@ class _ChannelSocket:
 
     def acknowledged_bytes(self) -> int:
         """Return the bytes that the node's kernel has acknowledged, or 0 where this kernel does not tell."""
+        return self._tcp_info(_BYTES_ACKED)
+
+    def round_trip_s(self) -> float:
+        """Return TCP's round trip to the node, or 0 where this kernel does not tell."""
+        return self._tcp_info(_ROUND_TRIP_US) / 1e6
+
+    def _tcp_info(self, field: struct.Struct) -> int:
         with contextlib.suppress(OSError, AttributeError, struct.error), self._tcp_connection() as connection:
             import socket
 
-            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED.size)
-            return int(_BYTES_ACKED.unpack(info)[0])
+            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, field.size)
+            return int(field.unpack(info)[0])
         return 0
 
     def discard_unsent(self) -> None:
@@ -170,7 +179,12 @@ class _ChannelSocket:
         finally:
             connection.detach()  # libzmq still owns the descriptor, so Python must not close it
 
+    def close_rivals(self) -> None:
+        while self.rivals:
+            self.rivals.pop().close()
+
     def close(self, linger_ms: int = 0) -> None:
+        self.close_rivals()
         self.socket.disable_monitor()
         self.monitor.close(0)
         self.socket.close(linger_ms)
@@ -323,14 +337,15 @@ class ClientSockets:
         link = self._links[name]
         while not channel_socket.socket.closed and channel_socket.has_monitor_event:
             if (event := channel_socket.next_monitor_event()) == zmq.EVENT_CONNECTED:
-                link.accepted = True
+                round_trip_s = channel_socket.round_trip_s() if is_remote(channel_socket.endpoint) else 0.0
+                link.on_accepted(round_trip_s, self._clock())
             elif (
                 channel_socket.key is not None
                 and not link.ready
                 and event == zmq.EVENT_DISCONNECTED
-                and channel_socket.other_keys
+                and (channel_socket.other_keys or channel_socket.rivals)
             ):
-                self._try_next_key(channel_socket, link)
+                self._try_next_key(channel_socket, name)
                 self._unread.add(name)
                 return
             else:
@@ -357,12 +372,29 @@ class ClientSockets:
         if channel_socket.events() & (_POLLIN | _POLLOUT if channel_socket.is_full else _POLLIN):
             self._unread.add(name)
 
-    def _try_next_key(self, channel_socket: _ChannelSocket, link: ClientLink) -> None:
+    def _try_next_key(self, channel_socket: _ChannelSocket, name: str) -> None:
         """Retry with the next node key. A node hangs up when dialled with a key that it does not hold."""
-        channel_socket.socket.disconnect(channel_socket.endpoint)
-        channel_socket.connect()
+        if channel_socket.rivals:
+            successor = channel_socket.rivals.pop(0)
+            successor.rivals, channel_socket.rivals = channel_socket.rivals, []
+            successor.other_keys = channel_socket.other_keys
+            self._close_socket(name, None, 0)
+            self._register(name, successor)
+            self._dial_rivals(successor, name)
+        else:
+            channel_socket.socket.disconnect(channel_socket.endpoint)
+            channel_socket.connect()
         if channel_socket.first_frame is not None:
-            link.put_back(channel_socket.first_frame)
+            self._links[name].put_back(channel_socket.first_frame)
+
+    def _dial_rivals(self, channel_socket: _ChannelSocket, name: str) -> None:
+        """Begin ZeroMQ's handshake with the next node keys too. A rival sends no HELLO before its turn."""
+        while channel_socket.other_keys and len(channel_socket.rivals) + 1 < _KEYS_AT_ONCE:
+            context = channel_socket.socket.context
+            rival = _ChannelSocket(context, self._links[name].name, channel_socket.endpoint, self._keys)
+            channel_socket.rivals.append(rival)
+            rival.other_keys = [channel_socket.other_keys.pop(0)]
+            rival.connect()
 
     def _receive_all(self, channel_socket: _ChannelSocket, name: str) -> None:
         """Read all received messages of a socket. This precedes the report of its loss, so that no reply is missed."""
@@ -371,6 +403,8 @@ class ClientSockets:
 
     def _receive_one(self, channel_socket: _ChannelSocket, name: str) -> None:
         frame, *attachments = channel_socket.receive()
+        if channel_socket.rivals:
+            channel_socket.close_rivals()
         self._connections[name].on_frame(self._links[name].name, frame, self._clock(), attachments)
         self._run_effects()
 
@@ -463,6 +497,11 @@ class ClientSockets:
             channel_socket.close()
             self._connections[channel].on_invalid_address(self._links[channel].name, str(error), self._clock())
             return
+        self._register(channel, channel_socket)
+        if is_remote(endpoint) and not self._connections[channel].links["coordination"].ready:
+            self._dial_rivals(channel_socket, channel)
+
+    def _register(self, channel: str, channel_socket: _ChannelSocket) -> None:
         self._open[channel] = channel_socket
         self._unread.add(channel)
         for descriptor in channel_socket.descriptors:

@@ -31,7 +31,7 @@ import enum
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from fdn.client.addresses import SeedAddresses, host_name
+from fdn.client.addresses import SeedAddresses, host_name, usual_endpoint
 from fdn.client.attachment_decoding import FEATURE
 from fdn.client.chunks import BULK, Frames, reassembled
 from fdn.client.chunks import FEATURE as CHUNKS
@@ -83,6 +83,8 @@ _ATTEMPT_S_MIN: Final = 0.5
 ATTEMPT_S_MAX: Final = 30.0  # per address, so that a silent address yields to the next one even without a timeout
 # The least time that one IP address of a host name gets.
 _ADDRESS_S_MIN: Final = 0.25
+_HANDSHAKE_ROUND_TRIPS: Final = 8  # a handshake with keys needs five after TCP's own
+_FAR_S: Final = 0.1  # from this round trip on, the distance may explain a timeout
 _BYE: Final = batch([envelope(Kind.BYE, "", 0, 0, None, encode({"reason": "closed"}))])
 _BYE_MOVED: Final = batch([envelope(Kind.BYE, "", 0, 0, None, encode({"reason": "closed", "code": "moved"}))])
 MOVED: Final = "fdn.moved"  # the `to` of the CORE that names a lost connection, and of the node's answer
@@ -98,6 +100,7 @@ _STALL_HINT: Final = (
     "a slow `def` or a blocking client may be blocking the node's event loop, or its process is stopped; "
     "`fdn debug stacks` shows what it runs"
 )
+_FAR_HINT: Final = "give `timeout` seven round trips for a first request; if it has them, the node is stalled"
 _SILENCE_HINT: Final = "is the node running, and the address right?"
 SILENCE_S: Final = 5  # after which the heartbeats end a `coordination` connection
 UNACKNOWLEDGED_S: Final = 20  # after which the kernel ends a `data` or `events` connection
@@ -180,6 +183,9 @@ class ClientLink:
         has_streams: Whether the node may store some subjects in durable streams.
         resolving: Whether the driver is looking up the endpoint's host name.
         accepted: Whether the endpoint has accepted the TCP connection.
+        round_trip_s: The round trip of TCP's handshake; 0 if it is unknown.
+        is_early: Whether the link dials its usual port beside `coordination`, before the node has named its endpoint.
+        early_reply: The node's reply to such a dial, while `coordination` is not ready.
         host: The IP address of the host name that was dialled last.
         untried: The remaining IP addresses of the host name.
         refusal: The error from a node at an earlier IP address of the host name.
@@ -208,6 +214,9 @@ class ClientLink:
         self.deadline_at = 0.0
         self.dialled_at = 0.0
         self.resolving = self.accepted = False
+        self.round_trip_s = 0.0
+        self.is_early = False
+        self.early_reply: ReceivedEnvelope | None = None
         self.host = ""
         self.untried: list[str] = []
         self.refusal: Error | None = None
@@ -267,9 +276,17 @@ class ClientLink:
         self.host, self._unsent = self.untried.pop(0), self._hello
         return f"tcp://{self.host}:{self.endpoint.rpartition(':')[2]}"
 
+    def on_accepted(self, round_trip_s: float, now: float) -> None:
+        """Record that TCP has connected, and give the handshake with a far node the time that it needs."""
+        self.accepted = True
+        if round_trip_s:
+            self.round_trip_s = round_trip_s
+            self.deadline_at = max(self.deadline_at, now + _HANDSHAKE_ROUND_TRIPS * round_trip_s)
+
     def on_welcome(self, granted: tuple[int, int]) -> None:
         """Mark the link as ready, with the initial credit of the node's WELCOME."""
         self.ready = True
+        self.is_early = False
         self.has_receivers = False
         if self.is_former_named or not self.has_handover:
             self.former = None
@@ -277,8 +294,9 @@ class ClientLink:
 
     def end(self) -> None:
         """Reset the link after its socket has closed."""
-        self.dialled = self.ready = self.is_dormant = False
-        self._unsent = None
+        self.dialled = self.ready = self.is_dormant = self.is_early = False
+        self.round_trip_s = 0.0
+        self._unsent = self.early_reply = None
         self.allowances.clear()
 
 
@@ -358,6 +376,7 @@ class ClientConnection:
         # The endpoints that this round has not dialled yet. Each gets `_attempt_s` seconds.
         self._untried: list[str] = []
         self._attempt_s = timeout_s
+        self._early_channels: list[str] = []  # the channels that callers wait for during the first connection
         self._failures: list[Error] = []
         self._denial: Error | None = None  # the previous round's `Denied`; it explains a round that has no outcome yet
         # why `data` or `events` has failed; it outlives a reconnect to the same node
@@ -387,6 +406,9 @@ class ClientConnection:
             self._begin_round(now)
         elif self.phase is Phase.READY and not link.dialled:
             self._dial(link, self.node["endpoints"][channel], now, self.timeout_s)
+        if not self.connected and channel != "coordination" and channel not in self._early_channels:
+            self._early_channels.append(channel)
+            self._dial_early(now)
         return link
 
     def failure(self) -> Error:
@@ -612,6 +634,7 @@ class ClientConnection:
         if self._untried:
             self.endpoint = self._untried.pop(0)
             self._dial(self.links["coordination"], self.endpoint, now, self._attempt_s)
+            self._dial_early(now)
         elif not self.fallback_cluster:
             self._round_failed(now)
         elif self._cluster == self._configured_cluster and any(
@@ -662,6 +685,30 @@ class ClientConnection:
         link.dialled_at = now
         self._emit(OpenSocket(link.name, endpoint))
 
+    def _dial_early(self, now: float) -> None:
+        """Open the wanted channels in parallel with `coordination`, which saves the first call a whole handshake."""
+        for channel in self._early_channels:
+            link = self.links[channel]
+            if not link.dialled and (endpoint := usual_endpoint(self.endpoint, channel)):
+                self._dial(link, endpoint, now, self.timeout_s)
+                link.is_early = True
+
+    def _adopt_early(self, now: float) -> None:
+        """Go on with the early links that have reached the port that the node names, and redial the others."""
+        channels, self._early_channels = self._early_channels, []
+        for link in (self.links[it] for it in channels if self.links[it].is_early):
+            port = self.node["endpoints"][link.name].rpartition(":")[2]
+            if not link.accepted or not link.endpoint.endswith(f":{port}"):
+                self._end_early(link, now)
+            elif link.early_reply is not None:
+                self._on_handshake_reply(link, link.early_reply, now)
+
+    def _end_early(self, link: ClientLink, now: float) -> None:
+        """Give up an early dial. Its endpoint was a guess, so its failure proves nothing."""
+        self._break(link)
+        if self.phase is Phase.READY:
+            self.ensure_channel(link.name, now)
+
     def _refused(self, link: ClientLink, error: Error, now: float) -> None:
         """Handle a node's refusal. Callers that wait for the connection get it as an exception."""
         self._emit(LogNotice(error.message, is_warning=False))
@@ -673,6 +720,11 @@ class ClientConnection:
 
         A failure of `data` or `events` ends the whole connection.
         """
+        if link.is_early:
+            self._end_early(link, now)
+            return
+        for early in (it for it in self.links.values() if it.is_early and link.name == "coordination"):
+            self._end_early(early, now)
         if link.untried:
             self._emit(CloseSocket(link.name, None))
             self._emit(OpenSocket(link.name, link.next_address(now)))
@@ -697,7 +749,11 @@ class ClientConnection:
 
     def _explained(self, link: ClientLink, error: Error) -> Error:
         """If an unreachable address came from a node and not from the user, add that fact to the error."""
-        if not isinstance(error, Unreachable) or error.hint == _STALL_HINT or self.addresses.is_seed(link.endpoint):
+        if (
+            not isinstance(error, Unreachable)
+            or error.hint in (_STALL_HINT, _FAR_HINT)
+            or self.addresses.is_seed(link.endpoint)
+        ):
             return error
         return _advertised(
             error, self._last_endpoint, "a member" if link.name == "coordination" else f"its {link.name} channel"
@@ -707,6 +763,12 @@ class ClientConnection:
 
     def _on_handshake_reply(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
         """Handle the node's reply to a HELLO: a WELCOME, or a refusal."""
+        if link.is_early and self.phase is Phase.DIALLING:
+            if link.early_reply is None:
+                link.early_reply = received
+            else:  # the node has ended the session, or has sent something that this link cannot handle yet
+                self._end_early(link, now)
+            return
         where, body = link.endpoint, received.body if isinstance(received.body, dict) else {}
         link.has_handover = isinstance(features := body.get("features"), list) and _HANDOVER in features
         if received.kind == Kind.REFUSED:
@@ -764,6 +826,7 @@ class ClientConnection:
             if self.connected > 1:
                 self._emit(LogNotice(f"connected to {where}", is_warning=False))
             self._announce(link, now)
+            self._adopt_early(now)
 
     def _announce(self, link: ClientLink, now: float) -> None:
         self._listener.on_ready(link.name, now)
@@ -901,6 +964,9 @@ def _advertised(error: Error, by: str, what: str) -> Unreachable:
 
 
 def _timed_out(link: ClientLink) -> Unreachable:
+    if link.round_trip_s >= _FAR_S:
+        message = f"the handshake with {link.endpoint} is unfinished: a round trip takes {link.round_trip_s:.2f} s"
+        return Unreachable(message, hint=_FAR_HINT)
     if link.accepted:
         message = f"no node answers at {link.endpoint}: it accepts the connection, but is stalled"
         return Unreachable(message, hint=_STALL_HINT)

@@ -49,6 +49,7 @@ class MemoryClientSocket:
         self.socket = self
         self.endpoint = endpoint
         self.key = key
+        self.rivals = ()
         self.other_keys: list[bytes] = []
         self.first_frame: bytes | None = None
         self.is_full = self.closed = False

@@ -45,6 +45,7 @@ _RECENT_ACKS = 5
 _CONGESTION_FACTOR = 16  # on a saturated machine, the slowest replies take many times the median
 _CONGESTION_INTERVALS = 30.0  # longest extension for congestion
 _SHARING_MAX = 16  # most watched peers for shared probes; each input scans all their turns
+_RECENT_SAMPLES = 4
 _RTT_GAIN = 1 / 8  # RFC 6298
 
 
@@ -140,6 +141,7 @@ class Prober:
         self._position = 0
         self._watched: dict[NodeId, float | None] = {}  # peer -> smoothed round trip in seconds
         self._rtt_min_s: dict[NodeId, float] = {}
+        self._recent_rtts_s: dict[NodeId, tuple[float, ...]] = {}
         # The neighbours of each watched peer, if its Acks name them.
         self._linked: dict[NodeId, tuple[NodeId, ...]] = {}
         # the probes in flight, by sequence number; -1 in a look-up stands for "no probe"
@@ -196,6 +198,7 @@ class Prober:
             del self._watched[peer]
             self._linked.pop(peer, None)
             self._rtt_min_s.pop(peer, None)
+            self._recent_rtts_s.pop(peer, None)
             if self._shared_at is not None:
                 del self._shared_at[peer]
 
@@ -222,6 +225,15 @@ class Prober:
     def least_rtt_s(self, peer: NodeId) -> float | None:
         """Shortest round trip of direct probes, seconds. It excludes the time that busy processes wait for a core."""
         return self._rtt_min_s.get(peer)
+
+    def steady_rtt_s(self, peer: NodeId) -> float:
+        """Return the shortest of the latest round trips, which no single pause raises; 0 while there are too few."""
+        samples = self._recent_rtts_s.get(peer, ())
+        return min(samples) if len(samples) == _RECENT_SAMPLES else 0.0
+
+    def is_probing(self, peer: NodeId) -> bool:
+        """Return whether a probe of the peer waits for its Ack."""
+        return peer in self._probed
 
     def congestion_s(self) -> float:
         """Return the extra seconds for every probe. They are 0 unless most recent replies were slow."""
@@ -463,6 +475,7 @@ class Prober:
         if peer not in self._watched:
             return
         self._rtt_min_s[peer] = min(sample_s, self._rtt_min_s.get(peer, sample_s))
+        self._recent_rtts_s[peer] = (*self._recent_rtts_s.get(peer, ()), sample_s)[-_RECENT_SAMPLES:]
         smoothed = self._watched.get(peer)
         self._watched[peer] = sample_s if smoothed is None else smoothed + _RTT_GAIN * (sample_s - smoothed)
 

@@ -214,6 +214,14 @@ class Swim:
         """Return the smoothed round trip of direct probes in seconds; None before the first."""
         return self._prober.rtt_s(peer)
 
+    def steady_rtt_s(self, peer: NodeId) -> float:
+        """Return the shortest of the latest round trips to a peer; 0 while there are too few."""
+        return self._prober.steady_rtt_s(peer)
+
+    def is_probing(self, peer: NodeId) -> bool:
+        """Return whether a probe of the peer waits for its Ack."""
+        return self._prober.is_probing(peer)
+
     def least_rtt_s(self, peer: NodeId) -> float | None:
         """Return the shortest round trip of direct probes in seconds; None before the first."""
         return self._prober.least_rtt_s(peer)

@@ -147,7 +147,8 @@ class Refused(msgspec.Struct, frozen=True, omit_defaults=True):
     """The reply to a rejected HELLO. It gives the reason and names both sides.
 
     `name`, `cluster_id` and `restored_at` are the listener's, and are set only if the cluster ids differ. `endpoint`
-    comes with `ID_TAKEN`: the address at which the node id is in use.
+    comes with `ID_TAKEN`: the address at which the node id is in use. `silent` comes with `NAME_TAKEN`: the name's
+    holder has not answered a probe, so the name may soon be free.
     """
 
     code: str
@@ -157,6 +158,7 @@ class Refused(msgspec.Struct, frozen=True, omit_defaults=True):
     cluster_id: str = ""
     endpoint: str = ""
     restored_at: int = 0
+    silent: bool = False
 
 
 class Bye(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -20,6 +20,7 @@ import zmq
 from fdn.transports.batch_intake import Intake
 from fdn.transports.buffer_ownership import owned
 from fdn.transports.channel import Channel
+from fdn.transports.chunk_window import ChunkWindow
 from fdn.transports.connection_send_queue import SendQueue
 from fdn.transports.detours import DETOUR_BYTES_MIN, StagingBudget, is_large
 from fdn.transports.endpoint import Endpoint
@@ -37,6 +38,7 @@ from fdn.transports.zmq.monitor import Monitor
 from fdn.transports.zmq.reactor import Reactor, SocketPump
 from fdn.transports.zmq.sockets import make_socket, milliseconds, read_message, send_frame, send_message
 from fdn.transports.zmq.tcp_backoff import backoff_s, bound_backoff, unacknowledged_bytes
+from fdn.transports.zmq.tcp_path import tcp_path
 from fdn.transports.zmq.unread_limit import ConnectionTally, Traffic, received_bytes, shut_down_connection
 
 __all__ = ("ZmqConnection",)
@@ -99,6 +101,9 @@ class ZmqConnection(SendQueue):
         self._state = _State.DIALLING
         # the TCP socket inside libzmq; -1 until TCP is connected
         self._descriptor = -1
+        self._first_round_trip_s = 0.0  # of TCP's handshake
+        self._is_remote = not endpoint.is_loopback
+        self._chunk_window: ChunkWindow | None = None
         self._port = 0  # the local port
         # counts received and read bytes, for the limit on unread data
         self._tally = ConnectionTally(keys is not None, reactor.loop.time())
@@ -140,6 +145,17 @@ class ZmqConnection(SendQueue):
     def endpoint(self) -> str:
         """See `Connection.endpoint`."""
         return str(self._endpoint)
+
+    @property
+    def descriptor(self) -> int:
+        """The TCP socket inside libzmq; -1 until TCP is connected."""
+        return self._descriptor
+
+    @property
+    def round_trip_s(self) -> float:
+        """See `Connection.round_trip_s`."""
+        path = tcp_path(self._descriptor) if self._is_remote and self._state is _State.CONNECTED else None
+        return self._first_round_trip_s if path is None else path.round_trip_s
 
     @property
     def backoff_s(self) -> float:
@@ -230,6 +246,17 @@ class ZmqConnection(SendQueue):
         area = self._detour.area if self._detour else None
         # this also reserves the space for the next staged message
         return area is not None and not self._held and area.try_reserve(size)
+
+    def _sample_path(self, now: float) -> ChunkWindow | None:
+        area = self._detour.area if self._detour else None
+        if not self._is_remote or (area is not None and area.is_accepted) or not (path := tcp_path(self._descriptor)):
+            return None
+        stripes = self._detour.descriptors if isinstance(self._detour, StripeOutlet) else ()
+        acknowledged = sum(it.acknowledged_bytes for it in (path, *map(tcp_path, stripes)) if it is not None)
+        unacknowledged = sum(map(unacknowledged_bytes, (self._descriptor, *stripes)))
+        window = self._chunk_window = self._chunk_window or ChunkWindow()
+        window.on_sample(now, path.round_trip_s_min, acknowledged, unacknowledged)
+        return window
 
     def _is_staging(self) -> bool:
         area = self._detour.area if self._detour else None
@@ -334,6 +361,8 @@ class ZmqConnection(SendQueue):
             case _State.DIALLING if event == zmq.EVENT_CONNECTED:
                 self._state = _State.GREETING
                 self._descriptor = value
+                if self._is_remote and (path := tcp_path(value)):
+                    self._first_round_trip_s = path.round_trip_s
                 bound_backoff(value, self._endpoint.port, milliseconds(self._limits.heartbeat_stalled_s))
                 # a connection that was closed meanwhile has only its linger timer
                 if self._linger_until is None:

@@ -33,6 +33,9 @@ class Stripe(Protocol):
     @property
     def is_transmitting(self) -> bool: ...
 
+    @property
+    def descriptor(self) -> int: ...
+
     def try_write(self, frame: bytes, attachments: Sequence[Buffer] = ()) -> bool: ...
 
     def close(self, linger_s: float = 0.0) -> None: ...
@@ -120,6 +123,11 @@ class StripeOutlet:
     def is_transmitting(self) -> bool:
         """Whether a stripe in use has bytes that the peer's host has not acknowledged."""
         return any(self._stripes[number].is_transmitting for number in self._turns if number)
+
+    @property
+    def descriptors(self) -> list[int]:
+        """The TCP sockets of the stripes in use."""
+        return [self._stripes[number].descriptor for number in self._turns if number]
 
     def divert(self, frame: bytes, attachments: Sequence[Buffer]) -> bytes | None:
         """Return the frame that replaces the message, or None if the main connection must carry it."""

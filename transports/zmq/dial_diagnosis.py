@@ -12,14 +12,18 @@ import socket as sockets
 from fdn.transports.endpoint import Endpoint
 from fdn.transports.resolver import addresses_of
 from fdn.transports.transport import EventKind
+from fdn.transports.zmq.tcp_backoff import backoff_s, unacknowledged_bytes
 
-__all__ = ("lacks_keys", "probe", "resolve")
+__all__ = ("drops_large_packets", "lacks_keys", "probe", "resolve")
 
 # The machine responded, and has no such listener: the process is gone. ENOENT is an ipc path without a file.
 _REFUSED = frozenset({errno.ECONNREFUSED, errno.ECONNRESET, errno.ENOENT})
 # RFC 23/ZMTP: a peer that has our signature and major version sends its whole greeting, which names its mechanism.
 _SIGNATURE = b"\xff" + bytes(8) + b"\x7f\x03"
 _MECHANISM = slice(12, 17)
+# RFC 26/CurveZMQ: a greeting, and a HELLO of 200 bytes for a key that no listener has. The listener hangs up quietly.
+_WRONG_KEY = (_SIGNATURE + b"\x00CURVE").ljust(64, b"\0") + b"\x04\xc8" + b"\x05HELLO\x01".ljust(200, b"\0")
+_LARGE_BYTES = 10_000  # above a jumbo frame, and within TCP's first window
 
 
 async def probe(endpoint: Endpoint) -> tuple[EventKind, str]:
@@ -50,6 +54,37 @@ async def lacks_keys(endpoint: Endpoint) -> bool:
         while len(greeting) < _MECHANISM.stop and (more := await loop.sock_recv(plain, 64)):
             greeting += more
     return greeting[_MECHANISM] == b"NULL\0"
+
+
+async def drops_large_packets(endpoint: Endpoint, timeout_s: float) -> bool:
+    """Return whether the path to a listener is an MTU black hole: it passes small packets, and drops full ones."""
+    try:
+        target = (await resolve(endpoint))[0] if endpoint.is_name else endpoint
+        is_large_lost = await _is_lost(target, _WRONG_KEY.ljust(_LARGE_BYTES, b"\0"), timeout_s)
+        return is_large_lost and not await _is_lost(target, _WRONG_KEY, timeout_s)
+    except OSError:
+        return False
+
+
+async def _is_lost(endpoint: Endpoint, data: bytes, timeout_s: float) -> bool:
+    """Send on a new connection, and return whether TCP retransmits all of it in vain. A busy process loses nothing.
+
+    Raises:
+        OSError: No connection was made in time.
+    """
+    (family, address), loop = _address_of(endpoint), asyncio.get_running_loop()
+    with sockets.socket(family, sockets.SOCK_STREAM | sockets.SOCK_NONBLOCK) as plain:
+        await asyncio.wait_for(loop.sock_connect(plain, address), timeout_s)
+        sent = plain.send(data)
+        try:
+            async with asyncio.timeout(timeout_s):
+                while await loop.sock_recv(plain, 1024):
+                    pass
+        except TimeoutError:
+            return unacknowledged_bytes(plain.fileno()) >= sent and backoff_s(plain.fileno()) > 0
+        except ConnectionError:
+            pass  # the listener has hung up before it has read the padding
+    return False
 
 
 def _address_of(endpoint: Endpoint) -> tuple[int, str | tuple[str, int]]:

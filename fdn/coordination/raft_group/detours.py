@@ -175,7 +175,7 @@ class Detours:
             _log.info("consensus messages to %s go directly", self._control.name_of(peer))
 
     def _tick_later(self) -> None:
-        tick_s = self._consensus.settings.consensus.election_timeout_s
+        tick_s = self._control.stretched(self._consensus.settings.consensus.election_timeout_s, self._silent_ticks)
         # In a huge cluster, the probes of all members without a log would swamp a leader that is merely busy.
         is_slow = self._control.is_starved() or self._is_one_of_many_requesters()
         self._timer = self._loop.call_later(tick_s * (_STARVED_FACTOR if is_slow else 1), self._tick)

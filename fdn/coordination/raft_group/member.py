@@ -206,7 +206,7 @@ class ConsensusMember:
         self._probes = VoterProbes(
             lambda node, timeout_s: self._control.ping(node, Channel.COORDINATION, timeout_s),
             loop,
-            2 * own.election_timeout_s,
+            lambda: 2 * self._control.stretched(own.election_timeout_s, self._known_voters()),
         )
         self.requester.on_overdue = lambda: self._probes.probe(self._known_voters())
         self._read_replica = KvReadReplica(
@@ -249,7 +249,7 @@ class ConsensusMember:
         group = self.group
         if group is not None and group.is_leader and len(group.status().configuration.voters) > 1:
             with contextlib.suppress(Error):  # without a transfer, the other voters hold an election
-                await group.transfer(None, _TRANSFER_TIMEOUT_S)
+                await group.transfer(None, self._control.stretched(_TRANSFER_TIMEOUT_S, self._known_voters()))
 
     def give_up_voter(self, node: str) -> None:
         """End the wait of `consensus.dead_after_s` for a dead member."""
@@ -639,6 +639,7 @@ class ConsensusMember:
             changes_max=self._settings.consensus.log_entries // 10,
             boottime=self._boottime,
             grace_s=lambda: self._consensus.starved_grace_s if self._control.saves_work() else 0.0,
+            round_trip_s=lambda: self._control.round_trip_s(self._known_voters()),
             on_changed=self._on_changed,
             on_applied=self._on_applied,
             on_members=self._update_status_soon,

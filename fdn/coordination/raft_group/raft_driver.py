@@ -90,6 +90,7 @@ _log = logging.getLogger("fdn.coordination.group")
 _LATE_S: Final = 0.02  # a timer that fires this much too late means that the loop was blocked
 # A larger jump between the clocks means that the machine slept or was paused. A lease allows for more drift than this.
 _JUMP_S: Final = 0.005
+_MEASURE_EVERY_S: Final = 0.25  # the shortest time between two readings of the round trip
 _CLOCK_READS: Final = 3  # this thread may be preempted between reading the two clocks
 
 
@@ -111,6 +112,7 @@ class RaftDriver:
         on_applied: Called when the state machine has changed.
         on_members: Called when a change of members was committed.
         grace_s: Returns the extra time on Raft's timeouts, for a machine that is short of CPU.
+        round_trip_s: Returns the longest round trip to a voter.
         new_stamp: Returns the data that identifies a new leadership.
 
     Attributes:
@@ -144,9 +146,12 @@ class RaftDriver:
         on_applied: Callable[[], None] = lambda: None,
         on_members: Callable[[], None] = lambda: None,
         grace_s: Callable[[], float] = float,
+        round_trip_s: Callable[[], float] = float,
         new_stamp: Callable[[], bytes] = bytes,
     ) -> None:
         self._grace_s = grace_s
+        self._round_trip_s = round_trip_s
+        self._measured_at = -math.inf
         self._loop = loop
         self._on_changed = on_changed
         self._on_applied = on_applied
@@ -458,6 +463,11 @@ class RaftDriver:
         return max(0.0, self._loop.time() - self._raft.disk_silent_since)
 
     @property
+    def election_timeout_s(self) -> float:
+        """The election timeout in force, which follows the round trip."""
+        return self._settings.election_timeout_s
+
+    @property
     def term(self) -> int:
         """The current term."""
         return self._raft.term
@@ -676,6 +686,9 @@ class RaftDriver:
             self._requests += 1
             self._expiring[self._requests] = expired
             self._feed(Propose((Proposal(self._requests, encode_command(ExpireSessions(expired))),)))
+        if now >= self._measured_at + _MEASURE_EVERY_S:
+            self._measured_at = now
+            self._settings = self._raft.follow_round_trip(self._round_trip_s())
         self._raft.extend_timeouts(self._grace_s())
         due = self._raft.next_deadline()
         if due is not None and due <= now:

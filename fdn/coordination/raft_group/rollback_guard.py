@@ -245,9 +245,9 @@ class RollbackGuard:
                 [self.summary(), *self._replies.values()]
             )
             return
-        now, settings = self._loop.time(), self._consensus.settings.consensus
+        now = self._loop.time()
         if contact:
-            self._waits_until = min(self._waits_until, now + _GRACE_ELECTIONS * settings.election_timeout_s)
+            self._waits_until = min(self._waits_until, now + _GRACE_ELECTIONS * self._group.election_timeout_s)
         silent = [node for node in self._other_replicas(contact) if node not in self._replies]
         ahead = self._ahead()
         if now >= self._waits_until or (self._replies and not silent and not ahead):
@@ -286,7 +286,7 @@ class RollbackGuard:
         now = self._loop.time()
         if self._lead[:2] != (theirs.node, theirs.term):
             self._lead = (theirs.node, theirs.term, now)
-        grace_s = _GRACE_ELECTIONS * self._consensus.settings.consensus.election_timeout_s
+        grace_s = _GRACE_ELECTIONS * self._group.election_timeout_s
         return now - self._lead[2] > grace_s + self._consensus.starved_grace_s
 
     def _send_summary_first(self, peer: str) -> None:

@@ -28,7 +28,7 @@ from fdn.coordination.requests.requester import OnReply, Requester, SentCommand
 from fdn.errors import Error, Unreachable
 from fdn.runtime.control.control_links import DIRECT_FEATURE, DIRECT_LANE
 from fdn.runtime.data.data_links import DataLinks
-from fdn.runtime.links.link import Link
+from fdn.runtime.links.link import REPLY_ROUND_TRIPS, Link
 from fdn.runtime.loops.plane_thread import PlaneHost
 from fdn.transports.channel import Channel
 from fdn.transports.transport import Batch, ConnectionEvent
@@ -191,7 +191,8 @@ class DirectCommands:
     def _check(self) -> None:
         """Abandon the link if a reply is late, or close it if it is idle."""
         now = self._now()
-        if any(now - each.sent_at > _LATE_S for each in list(self._sent.values())):
+        late_s = max(_LATE_S, 0.0 if self._link is None else REPLY_ROUND_TRIPS * self._link.round_trip_s)
+        if any(now - each.sent_at > late_s for each in list(self._sent.values())):
             self._fall_back()
         elif now - self._used_at > _IDLE_S:
             self._close_link(0.0)

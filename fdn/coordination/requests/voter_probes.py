@@ -17,11 +17,14 @@ class VoterProbes:
 
     Args:
         ping: Returns when the node has replied within the given seconds, and raises `Error` otherwise.
-        timeout_s: Seconds after which a voter counts as silent.
+        timeout_s: Returns the seconds after which a voter counts as silent.
     """
 
     def __init__(
-        self, ping: Callable[[str, float], Awaitable[None]], loop: asyncio.AbstractEventLoop, timeout_s: float
+        self,
+        ping: Callable[[str, float], Awaitable[None]],
+        loop: asyncio.AbstractEventLoop,
+        timeout_s: Callable[[], float],
     ) -> None:
         self._ping = ping
         self._loop = loop
@@ -47,12 +50,12 @@ class VoterProbes:
     async def _run(self) -> None:
         while self._wanted:
             voters, self._wanted = self._wanted, ()
-            await asyncio.gather(asyncio.sleep(self._timeout_s), *map(self._ping_one, voters))
+            await asyncio.gather(asyncio.sleep(self._timeout_s()), *map(self._ping_one, voters))
         self._silent.clear()
 
     async def _ping_one(self, node: str) -> None:
         try:
-            await self._ping(node, self._timeout_s)
+            await self._ping(node, self._timeout_s())
         except Error:
             self._silent.add(node)
         else:

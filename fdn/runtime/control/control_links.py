@@ -394,6 +394,11 @@ class ControlLinks:
         link = self._links.get((node, Channel.GOSSIP))
         return 0.0 if link is None else link.handshake_s
 
+    def round_trip_s(self, node: str) -> float:
+        """Return the network's round trip to that node; 0 without a link. Any thread may call it."""
+        link = self._links.get((node, Channel.GOSSIP)) or self._links.get((node, Channel.COORDINATION))
+        return 0.0 if link is None else link.round_trip_s
+
     def is_host_silent(self, node: str) -> bool:
         """Whether TCP gets no response from that node's host. Send on `gossip` first: no link means a failed dial."""
         link = self._links.get((node, Channel.GOSSIP))

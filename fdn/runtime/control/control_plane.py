@@ -17,7 +17,7 @@ import functools
 import logging
 import math
 import random
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, assert_never
 
 import msgspec
@@ -31,8 +31,9 @@ from fdn.runtime.control.member_sender import MemberSender
 from fdn.runtime.data.route_driver import RELAY, RELAY_FEATURE, RouteDriver
 from fdn.runtime.diagnostics import facts
 from fdn.runtime.diagnostics.stall_watch import LoopStall
+from fdn.runtime.links.dial_back import DIAL_BACK, DIAL_BACK_FEATURE, DialBack
 from fdn.runtime.links.greeter import Greeter
-from fdn.runtime.links.link import Link
+from fdn.runtime.links.link import REPLY_ROUND_TRIPS, ROUND_TRIP_S_MAX, Link
 from fdn.runtime.links.sessions import HANDOVER, Session
 from fdn.runtime.loops.core_pump import CorePump, DrivenCore
 from fdn.runtime.membership.advisor_driver import AdvisorDriver
@@ -88,7 +89,7 @@ _STOPPING = Envelope(Kind.CORE, "fdn.draining", body=msgspec.Raw(msgspec.msgpack
 
 def features(settings: Settings) -> tuple[str, ...]:
     """Return the optional protocol features that this plane announces in HELLO and WELCOME."""
-    always = (BULK_FEATURE, OVERLAY_FEATURE, DIRECT_FEATURE, HANDOVER)
+    always = (BULK_FEATURE, OVERLAY_FEATURE, DIRECT_FEATURE, DIAL_BACK_FEATURE, HANDOVER)
     return (*always, RELAY_FEATURE) if settings.relay.enabled else always
 
 
@@ -158,6 +159,16 @@ class ControlPlane:
         )
         make_link = functools.partial(Link, transport=transport, settings=settings.links, loop=loop, rng=rng)
         self.duplicates = DuplicateWatch(greeter, loop, make_link)
+        self.dial_back = DialBack(
+            identity.node,
+            self.links,
+            loop,
+            transport=transport,
+            is_remote=not settings.bind_address.base.is_loopback,
+            endpoints_of=self._endpoints_of,
+            name_of=self.name_of,
+            round_trip_s=lambda node: self.round_trip_s([node]),
+        )
         self.requests = ControlRequests(identity.node, loop, rng.getrandbits(63), self._send_envelope)
         self.bulk = ControlBulk(self.links, loop, rng.getrandbits(63), self._on_bulk, endpoint_of=self._gossip_endpoint)
         self.overlays: OverlayDriver | None = None
@@ -235,7 +246,7 @@ class ControlPlane:
             SWIM: pump.drive(self._swim, self._on_swim, on_late=self._on_late),
             RECORDS: pump.drive(self._records, self._on_records, self._set_records_slack),
         }
-        self._joiner.start(self._rng)
+        self._joiner.start(self._rng, identity.endpoints)
         self.routes.start(node, self._settings.relay, self._rng, self._is_cluster_slow)
         self._broadcaster = Broadcaster(
             node, identity.incarnation[0], pump, self.send_core, self._on_broadcast, self._repair
@@ -365,6 +376,7 @@ class ControlPlane:
         self.bulk.close()
         self.duplicates.close()
         self.links.close(goodbye)
+        await self.dial_back.close()
         await self._transport.close()
 
     # -- queries and requests
@@ -379,6 +391,20 @@ class ControlPlane:
         alive = (it for it in self._view.members.values() if it.status == "alive")
         measured = ((it.name, self._swim.rtt_s(NodeId(it.node))) for it in alive)
         return {name: rtt_s for name, rtt_s in measured if rtt_s is not None}, self._ack_timeout_s
+
+    def round_trip_s(self, nodes: Iterable[str]) -> float:
+        """Return the longest round trip to these members; 0 if none is known. Any thread may call it.
+
+        TCP knows a round trip from its first packet on. Only the probes see beyond a proxy.
+        """
+        if (detector := self._swim) is None:
+            return 0.0
+        measured = (max(self.links.round_trip_s(node), detector.steady_rtt_s(NodeId(node))) for node in nodes)
+        return min(max(measured, default=0.0), ROUND_TRIP_S_MAX)
+
+    def stretched(self, wait_s: float, nodes: Iterable[str]) -> float:
+        """Return the time to wait for replies of these members: `wait_s`, or more if they are far away."""
+        return max(wait_s, REPLY_ROUND_TRIPS * self.round_trip_s(nodes))
 
     @property
     def last_view(self) -> View:
@@ -481,7 +507,16 @@ class ControlPlane:
                 SWIM, swim.LinkEvidence(NodeId(them.node), swim.EvidenceKind.CLOSED, "its id dials from elsewhere")
             )
             return refused
-        return name_refusal(hello, (self._swim.me, *self._claims.values(), *self._swim.waiting.values()))
+        claims = (self._swim.me, *self._claims.values(), *self._swim.waiting.values())
+        return name_refusal(hello, claims, self._probe_name_holder)
+
+    def _probe_name_holder(self, node: NodeId) -> bool:
+        """Probe a member whose name another node wants. Return whether an earlier probe is still unanswered."""
+        assert self._swim is not None
+        is_silent = self._swim.is_probing(node)
+        if node in self._claims and not is_silent:
+            self._feed(SWIM, swim.LinkEvidence(node, swim.EvidenceKind.CLOSED, "another node wants its name"))
+        return is_silent
 
     def on_beat(self) -> None:
         """Record that the user's loop has replied to a heartbeat."""
@@ -501,6 +536,7 @@ class ControlPlane:
     def on_handshake(self, identity: Identity, inbound: bool, is_newcomer: bool = False) -> None:
         if inbound:
             self.requests.on_dialled_by(identity.node)
+            self._joiner.on_dialled_by(identity.node)
         if identity.endpoints and not lives_elsewhere(identity, self._claims.get(NodeId(identity.node))):
             if self._swim is not None and self._records is not None and self._joiner.is_newcomer:
                 self._swim.is_joining = True
@@ -532,6 +568,7 @@ class ControlPlane:
         self._joiner.on_seed(endpoint, outcome)
 
     def on_link_up(self, node: str, channel: Channel) -> None:
+        self.dial_back.on_link_up()
         if self.overlays is not None and self.links.keeps(node, channel) and self.links.are_open(node):
             self.overlays.on_link(node, is_up=True)
         if channel is Channel.GOSSIP and is_live(self._claims.get(NodeId(node))):
@@ -615,8 +652,14 @@ class ControlPlane:
         self.bulk.on_message(sender, body)
 
     def _gossip_endpoint(self, node: str) -> str:
+        return self._endpoints_of(node).get(Channel.GOSSIP.value, "")
+
+    def _endpoints_of(self, node: str) -> Mapping[str, str]:
+        """Return the endpoints of this node or of a live member, and none for any other node."""
+        if node == self._identity.node:
+            return self._identity.endpoints
         claim = self._claims.get(NodeId(node))
-        return claim.endpoints.get(Channel.GOSSIP.value, "") if claim is not None and is_live(claim) else ""
+        return claim.endpoints if claim is not None and is_live(claim) else {}
 
     def _on_bulk(self, sender: str, protocol: str, body: bytearray) -> None:
         """Dispatch a message that was reassembled from chunks."""
@@ -638,6 +681,8 @@ class ControlPlane:
             self.overlays.on_message(sender, switching.decode(body))
         elif protocol == BROADCAST and self._broadcaster is not None:
             self._broadcaster.on_message(sender, body)
+        elif protocol == DIAL_BACK and not self._closed:
+            self.dial_back.on_message(sender, body)
         elif not self._pass_to_layers(sender, protocol, body):
             self._unknown_kinds += 1
 

@@ -11,6 +11,7 @@ There are three special kinds of link. A *trial* tests whether a relayed member 
 """
 
 import asyncio
+import contextlib
 import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
@@ -81,6 +82,7 @@ class DataLinks:
         staging: The shared-memory budget for large messages to peers on this host.
         on_rerouted: Called with a node id when a stalled connection to it was replaced. Calls on that connection may be
             lost.
+        on_dial: Called with a node id and a channel when lane 0 begins to dial.
         on_reached: Called with (node, relays) when a member has reached us over relays; see `Relaying`.
         on_undeliverable: Called with (node, relays) when those relays fail to forward to a member.
     """
@@ -137,6 +139,7 @@ class DataLinks:
         # Called whenever a link has opened; `DataPlane` starts congestion control with it.
         self.on_opened: Callable[[], None] = lambda: None
         self.on_events_link_open: Callable[[str, Connection], None] = lambda node, connection: None
+        self.on_dial: Callable[[str, Channel], None] = lambda node, channel: None
         self.on_rerouted: Callable[[str], None] = lambda node: None
         self.is_starved: Callable[[], bool] = bool  # whether the machine lacks processors
         self.on_reached: Callable[[str, Relays], None] = lambda node, relays: None
@@ -231,6 +234,14 @@ class DataLinks:
                 hint="`fdn members` shows what this node sees",
             )
         return self.make(node, channel, endpoint)
+
+    def open(self, node: str, channel: Channel) -> None:
+        """Dial a member ahead of the first message to it."""
+        if self.is_member(node) and not self.closed:
+            with contextlib.suppress(Unreachable):
+                link = self.link(node, channel)
+                if not link.is_failing:  # two members whose dials fail must not prompt each other for ever
+                    link.open()
 
     def lanes(self, node: str, channel: Channel) -> Lanes:
         """Return the lanes to a member on one channel: at most `data.parallelism` or `events.parallelism` links.
@@ -345,6 +356,7 @@ class DataLinks:
         link.slow_dials_max = _SLOW_DIALS_MAX
         if not lane:
             self.first[node, channel] = link
+            link.on_dial = lambda: self.on_dial(node, channel)
         return link
 
     def _transport_to(self, node: str) -> Transport:

@@ -37,9 +37,13 @@ from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Bye, Refused, RefusedCode, Role, Welcome, common_version
 from fdn.values.backoff import Backoff
 
-__all__ = ("JOIN_STORM_TIMEOUT_FACTOR", "Link", "LinkOwner", "LinkState")
+__all__ = ("JOIN_STORM_TIMEOUT_FACTOR", "REPLY_ROUND_TRIPS", "ROUND_TRIP_S_MAX", "Link", "LinkOwner", "LinkState")
 
 JOIN_STORM_TIMEOUT_FACTOR = 8  # a factor on `links.handshake_timeout_s`, for a peer that may be busy with a join storm
+REPLY_ROUND_TRIPS = 4  # the shortest wait for a reply, which then still arrives after one lost packet
+ROUND_TRIP_S_MAX = 1.0  # a longer round trip is a fault of the network, and stretches no time further
+_HANDSHAKE_ROUND_TRIPS = 12  # twice the six of a handshake with keys
+_SEED_ROUND_TRIPS = 32  # a seed's key is unknown, and each wrong key costs four
 _log = logging.getLogger("fdn.runtime.link")
 _welcome_decoder = msgspec.msgpack.Decoder(Welcome)
 _refused_decoder = msgspec.msgpack.Decoder(Refused)
@@ -106,6 +110,7 @@ class Link:
         slow_dials: How many they have survived so far.
         timeout_factor: Returns the factor by which a handshake may exceed `links.handshake_timeout_s`.
         is_relayed: Returns whether the link leads over relays.
+        on_dial: Called at the start of each attempt.
         was_connected: Whether the newest attempt has reached a listener.
         last_loss: How the last attempt or connection has ended. None while the link is open, and after a REFUSED.
     """
@@ -143,6 +148,7 @@ class Link:
         self.timeout_factor: Callable[[], float] = lambda: 1
         # The default `bool`, called without an argument, returns False.
         self.is_relayed: Callable[[], bool] = bool
+        self.on_dial: Callable[[], None] = lambda: None
         self.was_connected = False
         self._ended_silent = False  # whether the newest attempt has ended without a response of the peer's host
         # The start of the newest attempt, and the handshake timeout that it has been granted so far.
@@ -186,6 +192,17 @@ class Link:
     def is_host_silent(self) -> bool:
         """See `Connection.is_host_silent`. Between two attempts, it describes the last one."""
         return self._ended_silent if self._dialled is None else self._dialled.is_host_silent
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether an attempt or a connection has failed since the link last opened."""
+        return self._attempts > 0
+
+    @property
+    def round_trip_s(self) -> float:
+        """See `Connection.round_trip_s`; at most `ROUND_TRIP_S_MAX`."""
+        connection = self._dialled
+        return 0.0 if connection is None else min(connection.round_trip_s, ROUND_TRIP_S_MAX)
 
     def open(self) -> None:
         """Dial if the link is idle. After a recent failure, the dial waits for the rest of the backoff."""
@@ -370,6 +387,7 @@ class Link:
             self._timer = self._loop.call_later(0, self._lost, EventKind.FAILED, str(error))
             return
         self._send_hello(self._dialled)
+        self.on_dial()
 
     def _send_hello(self, connection: Connection) -> None:
         """Send HELLO, and start the handshake timeout."""
@@ -469,9 +487,11 @@ class Link:
     def _on_handshake_timeout(self, epoch: int) -> None:
         if epoch == self._epoch and self.state in (LinkState.DIALING, LinkState.DRAINING):
             self._timer = None
-            more_s = self._settings.handshake_timeout_s * self.timeout_factor() - self._timeout_s
-            if more_s > 0 and self.was_connected:  # a join storm has begun, and a second dial would add to it
-                self._timeout_s += more_s
+            limit_s = self.round_trip_s * (_HANDSHAKE_ROUND_TRIPS if self.peer else _SEED_ROUND_TRIPS)
+            if self.was_connected:  # a join storm may have begun, and a second dial would add to it
+                limit_s = max(limit_s, self._settings.handshake_timeout_s * self.timeout_factor())
+            if (more_s := limit_s - self._timeout_s) > 0:
+                self._timeout_s = limit_s
                 self._timer = StallAwareTimeout(self._loop, more_s, lambda: self._on_handshake_timeout(epoch))
                 return
             former = self._dialled if self.state is LinkState.DRAINING else None

@@ -1,6 +1,7 @@
 """One attempt to join a cluster: the outcome for each seed, and whether the attempt is done."""
 
 import asyncio
+import math
 from collections.abc import Collection, Sequence
 
 from fdn.errors import ConfigError, Conflict, Denied, Error, Unreachable, VersionMismatch
@@ -12,7 +13,7 @@ from fdn.transports.keys import PEER_LACKS_KEYS
 from fdn.transports.transport import ConnectionEvent, EventKind
 from fdn.transports.wire.handshake import Identity, Refused, RefusedCode
 
-__all__ = ("VACANT", "JoinAttempt", "coordination_endpoint")
+__all__ = ("UNDIALLABLE_HINT", "VACANT", "JoinAttempt", "coordination_endpoint")
 
 VACANT = "-"  # in place of a node id: nothing listens at the address
 
@@ -20,6 +21,11 @@ VACANT = "-"  # in place of a node id: nothing listens at the address
 # our key may have just been authorised.
 _REFUSAL_GRACE_S = 2.0
 _TRANSIENT_REFUSALS = (RefusedCode.NAME_TAKEN, RefusedCode.DENIED)
+UNDIALLABLE_HINT = (
+    "set `advertise` to a host that the members reach, and open or forward its four ports; "
+    "behind NAT, use a client, which only dials out"
+)
+_NAME_HINT = "give this node another name, or stop the other one"
 _KEY_HINT = "issue a key with `fdn keys issue NAME`, and name it with key_file (--key-file)"
 
 
@@ -34,6 +40,7 @@ class JoinAttempt:
 
     Attributes:
         names_us: Whether one of the seeds is this node itself.
+        awaited_name_at: When a seed last replied that this node's name belongs to a silent member.
     """
 
     def __init__(self, seeds: Sequence[str], done: asyncio.Future[None], now: float, has_key: bool = True) -> None:
@@ -46,6 +53,8 @@ class JoinAttempt:
         self.names_us = False
         self.reached: set[str] = set()  # the ids of the seeds that completed a handshake
         self._started = now
+        self.awaited_name_at = -math.inf
+        self._name_refusers: set[str] = set()  # the seeds that have begun to probe the holder of this node's name
 
     def on_dial_outcome(
         self, endpoint: str, outcome: Identity | Refused | ConnectionEvent, me: str, now: float
@@ -68,6 +77,10 @@ class JoinAttempt:
                 self._outcome_texts[endpoint] = f"refused: {reason}"
                 may_retry = code in _TRANSIENT_REFUSALS and now - self._started < _REFUSAL_GRACE_S
                 may_retry = may_retry or code == RefusedCode.ID_TAKEN  # `DuplicateWatch` decides which process stops
+                if code == RefusedCode.NAME_TAKEN:
+                    may_retry = may_retry or outcome.silent or endpoint not in self._name_refusers
+                    self._name_refusers.add(endpoint)
+                    self.awaited_name_at = now if outcome.silent else self.awaited_name_at
                 # The seed's own `retry` flag does not extend the grace period of a transient refusal.
                 if not (may_retry or (retry and code not in _TRANSIENT_REFUSALS)):
                     self.done.set_exception(_refusal(endpoint, outcome, self._has_key))
@@ -114,10 +127,14 @@ class JoinAttempt:
         """Fail the attempt, because the node is stopping."""
         settle(self.done, Unreachable("this node was stopped while it joined"))
 
-    def failure(self, waited_s: float) -> Error:
-        """Return the error for an attempt that has timed out."""
+    def failure(self, waited_s: float, undialled: str = "") -> Error:
+        """Return the error for an attempt that has timed out. `undialled` says that no seed has dialled back."""
         if self.is_duplicate:
             return Conflict(f"this node cannot join: {self.summary}", hint=DUPLICATE_HINT)
+        if any(isinstance(it, Refused) and it.silent for it in self._outcomes.values()):
+            return Conflict(f"this node cannot join: {self.summary}", hint=_NAME_HINT)
+        if undialled:
+            return Unreachable(f"this node cannot join: {undialled}", hint=UNDIALLABLE_HINT)
         hung_up = any(isinstance(it, ConnectionEvent) and it.kind is EventKind.FAILED for it in self._outcomes.values())
         if hung_up and not self._has_key:
             return Unreachable(f"this node cannot join: {self.summary}", hint=_KEY_HINT)
@@ -139,7 +156,7 @@ def _refusal(endpoint: str, refused: Refused, has_key: bool) -> Error:
         case RefusedCode.NO_COMMON_VERSION:
             return VersionMismatch(message, hint="upgrade the older side")
         case RefusedCode.NAME_TAKEN:
-            return Conflict(message, hint="give this node another name, or stop the other one")
+            return Conflict(message, hint=_NAME_HINT)
         case RefusedCode.DENIED if not has_key:
             return Denied(message, hint=_KEY_HINT)
         case RefusedCode.DENIED if PEER_LACKS_KEYS in refused.reason:

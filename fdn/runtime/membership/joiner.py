@@ -24,13 +24,15 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from fdn.runtime.loops.core_pump import CorePump
-from fdn.runtime.membership.join_attempt import VACANT, JoinAttempt, coordination_endpoint
+from fdn.runtime.membership.join_attempt import UNDIALLABLE_HINT, VACANT, JoinAttempt, coordination_endpoint
 from fdn.runtime.membership.member_claims import is_live
+from fdn.scopes.background import cancel
 from fdn.settings import Settings
 from fdn.topologies import swim
 from fdn.topologies.identity import NodeId
 from fdn.topologies.partition_healer import HealerSettings, PartitionHealer, SeedReplied, SeedsAdded, SeedsFound
 from fdn.transports.channel import Channel
+from fdn.transports.endpoint import Endpoint
 from fdn.transports.transport import ConnectionEvent, EventKind
 from fdn.transports.wire.handshake import Identity, Refused
 from fdn.values.backoff import Backoff
@@ -39,6 +41,7 @@ __all__ = ("Joiner",)
 
 _log = logging.getLogger("fdn.runtime.control_plane")
 _SLOW_SEED_S_MAX = 300.0  # longer than a starved seed delays a batch of joiners
+_DIAL_BACK_S = 6.0  # after its handshake, a seed dials this node within this time
 _BACKOFF_S_MIN = 1.0
 _BACKOFF_S_MAX = 12.0
 
@@ -80,6 +83,9 @@ class Joiner:
         # Feeds an input to the healer. Before `start`, inputs are dropped.
         self._feed: Callable[[Any], None] = lambda message: None
         self._backoff_s = 0.0
+        self._endpoints: Mapping[str, str] = {}
+        self._was_dialled = False
+        self._dial_back_timer: asyncio.TimerHandle | None = None
         self._attempts: list[JoinAttempt] = []
         self._list_senders: set[NodeId] = set()  # live members that have sent their member list
         # None until discovery has reported; `looks` is true if any discovery source is configured
@@ -97,8 +103,9 @@ class Joiner:
         listed = (*map(coordination_endpoint, self._settings.join), *self._discovered)
         return {endpoint: self._node_at_seed.get(endpoint, "") for endpoint in listed}
 
-    def start(self, rng: random.Random) -> None:
-        """Start the healer."""
+    def start(self, rng: random.Random, endpoints: Mapping[str, str]) -> None:
+        """Start the healer. `endpoints` are the ones that this node advertises."""
+        self._endpoints = endpoints
         healer = PartitionHealer(self._node, (), Channel.COORDINATION.value, HealerSettings(), rng)
         self.driven = self._pump.drive(healer, lambda dial: self._on_dial(dial.endpoint, rng))
         self._feed = self.driven.feed
@@ -115,8 +122,28 @@ class Joiner:
 
     def close(self) -> None:
         """Fail the join attempts in progress."""
+        cancel(self._dial_back_timer)
         for attempt in self._attempts:
             attempt.give_up()
+
+    def on_dialled_by(self, node: str) -> None:
+        """Record that a node has reached this node's advertised address."""
+        if node != self._node:
+            self._was_dialled = True
+            cancel(self._dial_back_timer)
+
+    def _describe_undialled(self, seeds: str) -> str:
+        addresses = ", ".join(self._endpoints.values())
+        return f"no member has dialled this node, which advertises {addresses} ({seeds})"
+
+    def _warn_undialled(self, seed: str) -> None:
+        # A starved machine delays its own seeds too.
+        if not (self._is_seed_slow() and Endpoint.parse(seed).is_loopback):
+            _log.warning(
+                "%s; unless the seed is overloaded, %s",
+                self._describe_undialled(f"{seed} has answered"),
+                UNDIALLABLE_HINT,
+            )
 
     @property
     def is_newcomer(self) -> bool:
@@ -164,17 +191,19 @@ class Joiner:
         except TimeoutError:
             # A node that is one of its own seeds may start alone, unless its id is in use elsewhere.
             if not attempt.names_us or attempt.is_duplicate:
-                raise attempt.failure(self._settings.join_timeout_s) from None
+                is_undialled = attempt.reached and not self._was_dialled
+                undialled = self._describe_undialled(attempt.summary) if is_undialled else ""
+                raise attempt.failure(self._settings.join_timeout_s, undialled) from None
             _log.warning("alone for now: %s", attempt.summary)
         finally:
             self._attempts.remove(attempt)
 
     async def _wait(self, attempt: JoinAttempt) -> None:
-        """Wait `join_timeout_s`, and longer for a seed that has completed the handshake but is slow."""
+        """Wait `join_timeout_s`, and longer for a slow seed that has answered, or for a silent member's name."""
         began, timeout_s = self._loop.time(), self._settings.join_timeout_s
         try:
             await asyncio.wait([attempt.done], timeout=timeout_s)
-            while not attempt.done.done() and self._has_met_seed(attempt) and self._is_seed_slow():
+            while not attempt.done.done() and self._may_still_succeed(attempt):
                 if self._loop.time() - began >= _SLOW_SEED_S_MAX:
                     break
                 await asyncio.wait([attempt.done], timeout=1.0)
@@ -183,6 +212,11 @@ class Joiner:
             attempt.done.result()
         finally:
             attempt.done.cancel()
+
+    def _may_still_succeed(self, attempt: JoinAttempt) -> bool:
+        if self._loop.time() < attempt.awaited_name_at + _BACKOFF_S_MAX:
+            return True
+        return self._has_met_seed(attempt) and self._is_seed_slow()
 
     def _has_met_seed(self, attempt: JoinAttempt) -> bool:
         """Whether a seed has completed a handshake. A slow seed may read a HELLO too late, and only dial back."""
@@ -207,6 +241,8 @@ class Joiner:
         """Pass the outcome of a dial to the healer and to the join attempts."""
         if isinstance(outcome, Identity):
             self._feed(SeedReplied(endpoint, NodeId(outcome.node)))
+            if outcome.node != self._node and not self._was_dialled and self._dial_back_timer is None:
+                self._dial_back_timer = self._loop.call_later(_DIAL_BACK_S, self._warn_undialled, endpoint)
         # Only a node with the setting `expect`, which bootstraps together with others, records the node at each seed.
         if self._settings.expect and endpoint in (self.seeds() or map(coordination_endpoint, self._settings.join)):
             if isinstance(outcome, Identity):

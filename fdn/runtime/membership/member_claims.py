@@ -49,8 +49,11 @@ def is_restarted(change: swim.MemberChanged) -> bool:
     return before is not None and after is not None and before.incarnation[0] != after.incarnation[0]
 
 
-def name_refusal(hello: Hello, claims: Iterable[swim.MemberClaim]) -> Refused | None:
-    """Return the refusal for a node that dials under the name of another live member, or None."""
+def name_refusal(hello: Hello, claims: Iterable[swim.MemberClaim], probe: Callable[[NodeId], bool]) -> Refused | None:
+    """Return the refusal for a node that dials under the name of another live member, or None.
+
+    `probe` is called with that member, and returns whether it is silent.
+    """
     them = hello.identity
     if hello.role is not Role.NODE or hello.channel != Channel.COORDINATION.value:
         return None
@@ -61,6 +64,7 @@ def name_refusal(hello: Hello, claims: Iterable[swim.MemberClaim]) -> Refused | 
                 RefusedCode.NAME_TAKEN,
                 f"the name {them.name!r} belongs to a living node at {where} (id {claim.subject})",
                 retry=True,
+                silent=probe(claim.subject),
             )
     return None
 

@@ -161,10 +161,10 @@ class Part:
         """Gossip `data` as this part's bytes in the node's record. Empty bytes withdraw them.
 
         Raises:
-            Overloaded: `data` is longer than the declared `record_bytes_max`.
+            Overloaded: `data` is longer than the declared `record_bytes_max` and `transient_bytes_max` together.
         """
         name, limit = self.declared.name, self.declared.record_bytes_max
-        if len(data) > limit:
+        if len(data) > limit + self.declared.transient_bytes_max:
             raise Overloaded(
                 f"part {name} gossips {len(data)} bytes; its record_bytes_max is {limit}",
                 hint="gossip a digest, and fetch the data with a request",

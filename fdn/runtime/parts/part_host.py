@@ -157,7 +157,9 @@ class PartHost:
         kernel = self._kernel
         # Each plane also reports for one kernel component that is no part: the runner, or the cluster clock.
         found = list((kernel.runner if plane == "data" else kernel.clock).problems(kernel.identity.name))
-        found += problems_of_shortage(kernel.identity.name) if plane == "control" else ()
+        if plane == "control":
+            found += problems_of_shortage(kernel.identity.name)
+            found += kernel.control.dial_back.problems(kernel.identity.name)
         for name, part in self._started.items():
             if part.declared.plane == plane and name not in self._closed:
                 try:

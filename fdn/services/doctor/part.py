@@ -1,5 +1,6 @@
 """The node's side of `fdn doctor --all`: examines this machine, and gathers the findings of all members."""
 
+import asyncio
 import contextlib
 import hashlib
 import importlib
@@ -18,6 +19,7 @@ from fdn.runtime.diagnostics.log_ring import LOG_RING
 from fdn.runtime.membership.view import Member
 from fdn.runtime.parts.part import Part
 from fdn.services.doctor.bundle_redaction import journal_row, log_row
+from fdn.services.doctor.paths import black_holes
 from fdn.services.doctor.requests import ClusterCheckup, ExamineCluster, ExamineNode, KeyCheckup, NodeCheckup
 from fdn.services.metrics.process import process_readings
 from fdn.settings import Settings
@@ -27,6 +29,7 @@ from fdn.transports.offload import offload
 
 __all__ = ("DoctorPart",)
 
+_PATHS_S: Final = 2.0  # within the default timeout of `fdn doctor --all`
 _HISTORY_MAX: Final = 200  # log lines, and journal entries
 
 
@@ -40,7 +43,18 @@ class DoctorPart(Part):
         role = "stateless" if kernel.settings.stateless else raft_status.role if raft_status else ""
         found = await offload(_read_machine, kernel.settings)
         history = self._history() if request.with_history else {}
-        return msgspec.structs.replace(found, role=role, keys=self._keys(), history=history)
+        return msgspec.structs.replace(
+            found, role=role, keys=self._keys(), history=history, black_holes=await self._black_holes()
+        )
+
+    async def _black_holes(self) -> tuple[str, ...]:
+        members = self.kernel.control.last_view.members.values()
+        endpoints = [
+            it.endpoints.get("coordination", "") for it in members if it.neighbour and it.reachable and not it.me
+        ]
+        with contextlib.suppress(TimeoutError):
+            return tuple(await asyncio.wait_for(black_holes(endpoints), _PATHS_S))
+        return ()
 
     @responds_to(ExamineCluster)
     async def _examine_all(self, request: ExamineCluster) -> ClusterCheckup:

@@ -34,6 +34,7 @@ class NodeCheckup(msgspec.Struct, frozen=True):
         data_mode: The permission bits of `data_dir`; None without one.
         keys: None without keys.
         history: With `ExamineNode.with_history`: the `logs` and the `journal`.
+        black_holes: The members' endpoints that small packets of this node reach, and large ones do not.
     """
 
     versions: dict[str, str]
@@ -43,6 +44,7 @@ class NodeCheckup(msgspec.Struct, frozen=True):
     data_mode: int | None = None
     keys: KeyCheckup | None = None
     history: dict[str, list[dict[str, Any]]] = {}
+    black_holes: tuple[str, ...] = ()
 
 
 class ClusterCheckup(msgspec.Struct, frozen=True):

@@ -1,7 +1,8 @@
 """Brings a node's catalog up to date from other members, which works without a consensus majority.
 
 Members also pass on their *planned* streams, which their settings declare and which do not exist yet. Events of those
-streams wait.
+streams wait. A member gossips its plan, so that no publisher depends on a reply of that member. Only a very large plan,
+or that of an earlier release, must be fetched.
 """
 
 import asyncio
@@ -60,6 +61,14 @@ class CatalogCatchUp:
         """Return the subjects that other members are about to give a stream."""
         return {subject for plan in self._plans.values() for subject in plan.get(name, ())}
 
+    def learn_plan(self, digest: int, planned: _Planned) -> None:
+        """Record the planned streams that have this digest."""
+        known = self._plans.setdefault(digest, {})
+        if not planned.items() <= known.items():
+            known.update(planned)
+            for name in planned:
+                self._on_planned(name)
+
     def on_gossip(self, serials: Mapping[str, int], digests: Mapping[str, int]) -> None:
         """Record each other member's serial, and the digest of its planned streams if it has any."""
         self._serials, self._digests = serials, digests
@@ -105,9 +114,7 @@ class CatalogCatchUp:
                 _, records, _ = await self._fetch_page(node, records[-1].name)
             self._catalog.learn(records, serial)
             if digest is not None:
-                self._plans.setdefault(digest, {}).update(planned)
-                for name in planned:
-                    self._on_planned(name)
+                self.learn_plan(digest, planned)
 
     async def _fetch_page(self, node: str, after: str) -> tuple[int, list[LogMetadata], _Planned]:
         return msgspec.convert(

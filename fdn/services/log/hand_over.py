@@ -84,7 +84,8 @@ async def _progress(part: "LogsPart[Any]", metadata: LogMetadata) -> str:
     """Describe where a replica is moving, and how far the new replicas are behind."""
     names = sorted(map(part.name_of, metadata.moving_to))
     with contextlib.suppress(Error):
-        behind = (await part.send_to_leader(metadata.name, "info", None, timeout_s=_REQUEST_TIMEOUT_S))["behind"]
+        timeout_s = part.kernel.control.stretched(_REQUEST_TIMEOUT_S, [part.leader_of(metadata.name)])
+        behind = (await part.send_to_leader(metadata.name, "info", None, timeout_s=timeout_s))["behind"]
         names = [f"{name}, {behind[name]} batches behind" if behind.get(name) else name for name in names]
     return f"to {'; '.join(names)}"
 

@@ -84,6 +84,11 @@ class _StoreRecord(msgspec.Struct, array_like=True, frozen=True):
     fault: int = 0  # a `StoreFault`
     is_stuck: bool = False  # whether its user's loop hangs in a read
     peak: int = 0  # its longest recent write, as in `StoreWriteLatency`
+    plan: dict[str, tuple[str, ...]] = {}  # the subjects behind `planned`, by stream; empty if they do not fit
+
+    def encoded(self) -> bytes:
+        """Return the wire form, which omits an empty plan."""
+        return _encode(self if self.plan else msgspec.structs.astuple(self)[:-1])
 
 
 class LogsPart(Part, Generic[LeaderT]):
@@ -131,6 +136,7 @@ class LogsPart(Part, Generic[LeaderT]):
             self._send,
         )
         self.watchdog.is_starved = self._requests.is_starved = self._should_throttle
+        self.watchdog.round_trip_s = kernel.control.round_trip_s
         self._long_polls = LeaderLongPolls(self._loop)
         self._gossiped = 0  # the serial in this node's record
         # identifies this process in the ids of requests and of chunked messages
@@ -146,8 +152,9 @@ class LogsPart(Part, Generic[LeaderT]):
         self._catch_up = CatalogCatchUp(self.catalog, kernel.rng, self._fetch_catalog_page, self.route)
         # until consensus is read, the stored metadata may be of a discarded history
         self._has_unchecked_metadata = False
-        # gossiped as `_StoreRecord.planned`; only a subclass changes it
+        # gossiped in `_StoreRecord`; only a subclass changes them
         self._planned = 0
+        self._plan: dict[str, tuple[str, ...]] = {}
         self._serial_changed = asyncio.Event()
         self._has_logs = asyncio.Event()
         self._pulling: asyncio.Task[None] | None = None
@@ -358,6 +365,7 @@ class LogsPart(Part, Generic[LeaderT]):
         driver.on_trust_changed, driver.on_unanswered = self._gossip, self.watchdog.check_replicas
         driver.is_upgraded = lambda: self.kernel.identity.may_write("0.2.0")
         self.catalog.replica_names = driver.replicas
+        driver.stretched = self.kernel.control.stretched
         for metadata in (with_current_names(metadata, [driver.me]) for metadata in records):
             if driver.me in metadata.all_replicas:
                 driver.restore(metadata, *shapes[metadata.uid])
@@ -399,7 +407,9 @@ class LogsPart(Part, Generic[LeaderT]):
 
     async def _fetch_catalog_page(self, node: str, payload: Any) -> Any:
         return await self.kernel.host.run(
-            self.kernel.control.send_request(node, f"{self._protocol}.rows", payload, _PULL_S)
+            self.kernel.control.send_request(
+                node, f"{self._protocol}.rows", payload, self.kernel.control.stretched(_PULL_S, [node])
+            )
         )
 
     def _on_metadata(self, former: LogMetadata, metadata: LogMetadata) -> None:
@@ -454,6 +464,7 @@ class LogsPart(Part, Generic[LeaderT]):
             planned=self._planned,
             fault=store_fault(self._disk, driver),
             peak=driver.disk.latency.peak if driver else 0,
+            plan=self._plan,
         )
 
     def disk_processes(self) -> set[tuple[str, int]]:
@@ -485,13 +496,13 @@ class LogsPart(Part, Generic[LeaderT]):
                 record = msgspec.structs.replace(record, serial=self._gossiped)
             self._gossiped = record.serial
             # While there is no declaration, plan or fault, the record is empty.
-            self.publish_record(_encode(record) if record.serial or record.planned or record.fault else b"")
+            self.publish_record(record.encoded() if record.serial or record.planned or record.fault else b"")
             self._refresh_health()
 
     def _gossip_stuck(self) -> None:
         """Announce a hanging disk from the control plane's loop, while the user's loop is blocked."""
         record = msgspec.structs.replace(self._record(), is_full=True, fault=StoreFault.HANGING, is_stuck=True)
-        self.publish_record(_encode(record))
+        self.publish_record(record.encoded())
 
     def stuck_nodes(self, view: View) -> set[str]:
         """Return the ids of the other members whose user's loop hangs in a read of their store."""
@@ -528,6 +539,9 @@ class LogsPart(Part, Generic[LeaderT]):
             node: record.fault or StoreFault.FULL for node, record in records.items() if record.fault or record.is_full
         }
         others = {node: record for node, record in records.items() if node != self._node}
+        for record in others.values():
+            if record.plan:
+                self._catch_up.learn_plan(record.planned, record.plan)
         self._catch_up.on_gossip(
             {node: record.serial for node, record in others.items()},
             {node: record.planned for node, record in others.items() if record.planned},

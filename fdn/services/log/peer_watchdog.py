@@ -19,6 +19,7 @@ CHECK_LEADER: Final = "doubt"  # the request that makes a replica check its log'
 _PING: Final = LeaderRequest("", 0, "ping", NIL)
 _TICK_S: Final = 0.5
 _STARVED_TICK_S: Final = 5.0
+_DIAL_ROUND_TRIPS: Final = 16  # a first ping and its reply may each need a handshake
 _NOTIFY_AFTER_S: Final = 1.0
 
 
@@ -30,6 +31,7 @@ class LogPeerWatchdog:
         unresponsive: The silent nodes during whose silence another node has replied. They count as unfit. A node whose
             own port is blocked gets no reply at all, and therefore deposes no leader.
         is_starved: Returns whether the machine lacks CPU time. The ticks are then rarer.
+        round_trip_s: Returns the longest round trip to some nodes.
     """
 
     def __init__(
@@ -49,6 +51,7 @@ class LogPeerWatchdog:
         self._on_change = on_change
         # `bool()` returns False.
         self.is_starved: Callable[[], bool] = bool
+        self.round_trip_s: Callable[[list[str]], float] = lambda nodes: 0.0
         self.silent: set[str] = set()
         self.unresponsive: set[str] = set()
         self._silent_while_others_replied: set[str] = set()
@@ -104,7 +107,7 @@ class LogPeerWatchdog:
                 for metadata in map(self._metadata_of, sorted(self._waiting_logs.pop(node, ()))):
                     for other in sorted({node_of(replica) for replica in metadata.copies} - {node}):
                         self._send(other, LeaderRequest(metadata.name, 0, CHECK_LEADER, NIL))
-            if waited_s >= self._silent_after_s:
+            if waited_s >= max(self._silent_after_s, _DIAL_ROUND_TRIPS * self.round_trip_s([node])):
                 self.silent.add(node)
                 if node in self._silent_while_others_replied and node not in self.unresponsive:
                     self.unresponsive.add(node)

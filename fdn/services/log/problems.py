@@ -18,10 +18,13 @@ __all__ = (
     "describe_degradation",
     "describe_outage",
     "is_joining",
+    "is_only_own_view",
+    "own_view_problem",
     "slow_store_problems",
     "store_fault",
     "store_problems",
     "stream_problems",
+    "with_advice",
     "working_replicas",
 )
 
@@ -85,6 +88,38 @@ def describe_outage(part: "LogsPart[Any]", metadata: LogMetadata) -> str:
     return ""
 
 
+def is_only_own_view(part: "LogsPart[Any]", metadata: LogMetadata) -> bool:
+    """Return whether a log's replicas may work together, although this node gets no reply from some of them."""
+    me, health = part.kernel.identity.node, part.health
+    others = [it for it in metadata.copies if it in health.up and it not in health.full and node_of(it) != me]
+    if part.watchdog.silent.isdisjoint(map(node_of, others)) or not is_majority(others, metadata.copies):
+        return False
+    return me not in map(node_of, metadata.copies) or not is_majority(working_replicas(part, metadata), metadata.copies)
+
+
+def own_view_problem(part: "LogsPart[Any]") -> Problem:
+    """Return the problem that stands for all logs for which `is_only_own_view` is true."""
+    me = part.kernel.identity.name
+    silent = ", ".join(sorted(map(part.name_of, part.watchdog.silent)))
+    return Problem(
+        kind="port_unreachable",
+        subject=f"{part.NOUN}s@{me}",
+        sentence=f"{me} gets no reply about {part.NOUN}s from {silent}",
+        reason=f"that is only the view of {me}; check that the events ports are open in both directions",
+        look=f"fdn rtt --from {me}",
+        causes=(f"port_unreachable:{me}", *(f"node_unwell:{part.name_of(it)}" for it in sorted(part.watchdog.silent))),
+        node=me,
+        hold_s=_HOLD_S,
+    )
+
+
+def with_advice(part: "LogsPart[Any]", metadata: LogMetadata, reason: str, recovery: str = "") -> str:
+    """Add the command `recovery` to a problem's reason, unless the reason rests on this node's own pings."""
+    if not part.watchdog.silent.isdisjoint(map(node_of, metadata.copies)):
+        return f"{reason}; that is only the view of {part.kernel.identity.name}, whose own port may be closed"
+    return f"{reason}; if copies are gone for good, run `{recovery}`" if recovery else reason
+
+
 def is_joining(part: "LogsPart[Any]") -> bool:
     """Return whether this node has only just started, and so cannot know which replicas run."""
     return len(part.health.up) <= 1 and part.kernel.loop.time() - part.kernel.started_at < _HOLD_S
@@ -95,7 +130,7 @@ def absent_node_causes(part: "LogsPart[Any]", replicas: Sequence[str]) -> list[s
     down = [part.name_of(it) for it in replicas if it not in part.health.up and not _is_superseded(part, it)]
     silent = [part.name_of(it) for it in replicas if it in part.health.up and node_of(it) in part.watchdog.silent]
     lost = [f"{kind}:{name}" for kind in ("node_gone", "crash_loop") for name in down + silent]
-    return [*lost, *(f"node_unwell:{name}" for name in silent)]
+    return [*lost, *(f"{kind}:{name}" for kind in ("node_unwell", "port_unreachable") for name in silent)]
 
 
 def _is_superseded(part: "LogsPart[Any]", replica: str) -> bool:
@@ -151,6 +186,8 @@ def stream_problems(part: "LogsPart[Any]") -> Iterator[Problem]:
         part.health,
         {"critical": _STREAMS_MAX, "warning": _STREAMS_MAX},
     )
+    if part.watchdog.silent and any(is_only_own_view(part, it) for it in part.catalog.records.values()):
+        yield own_view_problem(part)
     for metadata in () if is_joining(part) else part.catalog.records.values():
         if (
             health.fit.issuperset(metadata.copies)
@@ -166,7 +203,7 @@ def stream_problems(part: "LogsPart[Any]") -> Iterator[Problem]:
         outage = describe_outage(part, metadata)
         working = len(working_replicas(part, metadata))
         wanted = max(len(metadata.copies), metadata.policy.copies)
-        if working == wanted:  # the store reports its own condition
+        if working == wanted or is_only_own_view(part, metadata):  # another problem reports the condition
             continue
         reports_left[level := "critical" if outage else "warning"] -= 1
         if reports_left[level] < 0:
@@ -182,9 +219,7 @@ def stream_problems(part: "LogsPart[Any]") -> Iterator[Problem]:
             sentence=f"Stream {metadata.name} has no working majority of its copies"
             if outage
             else f"Stream {metadata.name} has {working} of {wanted} copies in working order",
-            reason=f"{outage}; if copies are gone for good, run `fdn stream recover {metadata.name}`"
-            if outage
-            else reason,
+            reason=with_advice(part, metadata, outage or reason, outage and f"fdn stream recover {metadata.name}"),
             look=f"fdn stream info {metadata.name}",
             numbers={"working_copies": working, "wanted_copies": wanted},
             causes=tuple(causes),

@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from fdn.consensus.storage.rollback_mark import Trust
@@ -75,6 +75,7 @@ class ReplicaDriver(Generic[LeaderT]):
         on_leading: Called when a leader is ready for requests.
         on_trust_changed: Called when `trust` has changed.
         on_unanswered: Called with the name of a log whose follower does not reply to this node.
+        stretched: Adapts a time to the round trip to some nodes; see `ControlPlane.stretched`.
         is_upgraded: Returns whether no member will run an earlier version again.
         is_time_confirmed: Returns whether the time rests on more than this machine's clock.
         has_current_metadata: Whether this node's metadata is at least as new as any that it has ever stored.
@@ -107,6 +108,7 @@ class ReplicaDriver(Generic[LeaderT]):
         self.on_leading: Callable[[LeaderT], object] = lambda leader: None
         self.on_trust_changed: Callable[[], object] = lambda: None
         self.on_unanswered: Callable[[str], object] = lambda stream: None
+        self.stretched: Callable[[float, Iterable[str]], float] = lambda wait_s, nodes: wait_s
         self.is_upgraded: Callable[[], bool] = lambda: False
         self.is_time_confirmed: Callable[[], bool] = lambda: True
         self.trust = disk.store.trust
@@ -332,7 +334,9 @@ class ReplicaDriver(Generic[LeaderT]):
         """Tick each busy replica, and schedule a sweep of each log that has changed."""
         busy, self._busy, self._timer = self._busy, {}, None
         now, record_every_s = self._loop.time(), max(1.0, len(busy) / _COMMIT_RECORDS_PER_S)
+        reply_s = self.stretched(0.0, {node_of(it) for replica in busy.values() for it in replica.metadata.copies})
         for name, replica in busy.items():
+            replica.reply_s = reply_s
             if replica.tick(self._health, now, record_every_s) or replica.synced < replica.last:
                 self.schedule_tick(replica)
             if self._swept.get(name) != (replica.metadata, replica.durable_commit):

@@ -143,6 +143,7 @@ class LogReplica:
         has_current_metadata: Whether `metadata` is at least as new as every record that this replica has ever stored.
         is_seal_blocked: Whether a majority is sealed, and yet may lack a committed batch.
         is_held: Whether a backup keeps the leader from appending.
+        reply_s: The time that the network needs for a reply of another replica. No message is sent again sooner.
     """
 
     def __init__(
@@ -156,6 +157,7 @@ class LogReplica:
         self.last = self.synced = max(ends.values())
         self.commit = min(commit, self.last)
         self.is_leader = self.is_held = False
+        self.reply_s = 0.0
         # `Trust.CURRENT` is 0, so throughout this class a true `trust` means "not trusted".
         self.trust = Trust.CURRENT
         self.has_current_metadata = True
@@ -536,12 +538,15 @@ class LogReplica:
                 metadata.copies, key=lambda it: (it not in health.up, it not in health.fit, it != metadata.heir)
             )
             turn = order.index(self.me)
+            resend_s = max(_RESEND_S, self.reply_s)
             # An unfit leader that had the longest log needs a moment to pass its batches on.
             self._propose_at = now + (
-                0.0 if metadata.leader == self.me else turn * _SEAL_STAGGER_S + _RESEND_S * bool(metadata.leader)
+                0.0
+                if metadata.leader == self.me
+                else turn * max(_SEAL_STAGGER_S, 2 * self.reply_s) + resend_s * bool(metadata.leader)
             )
         if now >= self._propose_at:
-            self._propose_at = now + _RESEND_S
+            self._propose_at = now + max(_RESEND_S, self.reply_s)
             if metadata.leader:
                 self._host.propose(metadata.next_version(epoch=metadata.epoch + 1, leader="", boot=0))
             else:
@@ -658,7 +663,8 @@ class LogReplica:
         after = self._position(batches[0].index - 1 if batches else base.header.index if base else self.last)
         size = sum(len(it.events) + len(it.changes) for it in batches)
         size += sum(map(len, base.state.values())) if base else 0
-        follower.due_at, follower.commit_sent = now + follower.backoff_s + size / _SLOW_BYTES_PER_S, self.commit
+        follower.due_at = now + max(follower.backoff_s, self.reply_s) + size / _SLOW_BYTES_PER_S
+        follower.commit_sent = self.commit
         metadata = self.metadata if follower.version < self.metadata.version else None
         message = Replicate(*self._header(), follower.round, after, self.commit, batches, base, metadata, self._boot)
         self._host.send(replica, message)

@@ -8,6 +8,9 @@ from fdn.services.log.problems import (
     describe_degradation,
     describe_outage,
     is_joining,
+    is_only_own_view,
+    own_view_problem,
+    with_advice,
     working_replicas,
 )
 from fdn.services.partitions.tenant_host import HostedPartition
@@ -31,6 +34,9 @@ def replica_problems(part: "PartitionsPart") -> Iterator[Problem]:
         for metadata in part.all_metadata()
     }
     records = [metadata for metadata, (working, wanted) in counts.items() if working < wanted]
+    if any(is_only_own_view(part, metadata) for metadata in records):
+        yield own_view_problem(part)
+        records = [metadata for metadata in records if not is_only_own_view(part, metadata)]
     stopped = [metadata for metadata in records if describe_outage(part, metadata)]
     for group in filter(None, (stopped, [metadata for metadata in records if metadata not in stopped])):
         replicas = sorted({replica for metadata in group for replica in metadata.copies})
@@ -41,12 +47,12 @@ def replica_problems(part: "PartitionsPart") -> Iterator[Problem]:
         share = f"{len(group)} of the {total} partitions for tasks and actors {'have' if group[1:] else 'has'}"
         if group is stopped:
             sentence = f"{share} no working majority of copies"
-            reason = f"{describe_outage(part, group[0])}; if copies are gone for good, run `fdn partition recover`"
+            reason = with_advice(part, group[0], describe_outage(part, group[0]), "fdn partition recover")
         else:
             working, wanted = fewest = min(counts[metadata] for metadata in group)
             bound = "" if all(counts[metadata] == fewest for metadata in group) else "as few as "
             sentence = f"{share} {bound}{working} of {wanted} copies in working order"
-            reason = describe_degradation(part, group[0])
+            reason = with_advice(part, group[0], describe_degradation(part, group[0]))
         yield Problem(
             kind="partition_majority" if group is stopped else "partition_copies",
             subject="partitions",

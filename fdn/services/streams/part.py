@@ -276,10 +276,11 @@ class StreamsPart(LogsPart[StreamLeader]):
             consumers.on_subjects(subjects)
 
     def announce_planned(self) -> None:
-        """Gossip a checksum of this node's declared streams that the cluster does not store yet."""
+        """Gossip this node's declared streams that the cluster does not store yet."""
         planned = self._declarations.planned()
         # `| 1` keeps the checksum from being 0, which means that nothing is planned.
         self._planned = zlib.crc32(_encode(planned)) | 1 if planned else 0
+        self._plan = planned if len(_encode(planned)) <= self.declared.transient_bytes_max else {}
         self._gossip()
 
     # -- the catalog

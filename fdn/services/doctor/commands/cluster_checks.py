@@ -1,5 +1,6 @@
 """The checks of `fdn doctor` that query a running cluster: its problems, and an unfinished upgrade."""
 
+import contextlib
 from typing import Final
 
 from fdn.cli.cluster_problems import cluster_problems, problems_of
@@ -10,7 +11,7 @@ from fdn.errors import Error
 from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict
 from fdn.warnings.problems import Problem
 
-__all__ = ("examine_cluster", "examine_versions")
+__all__ = ("examine_cluster", "examine_paths", "examine_versions", "path_check")
 
 # These kinds only warn: a cluster is built to survive them, and they imply no fault in its machines, settings or stored
 # data.
@@ -30,6 +31,29 @@ def examine_versions(invocation: Invocation) -> list[CheckResult]:
         return [CheckResult("versions", Verdict.WARN, listed_versions(found), "upgrade the remaining members")]
     detail = f"the upgrade from {found['confirmed']} is not confirmed, so the stores keep their former formats"
     return [CheckResult("versions", Verdict.WARN, detail, "run `fdn upgrade confirm` when you will not go back")]
+
+
+def examine_paths(invocation: Invocation) -> list[CheckResult]:
+    """Return a failure for each seed or member that small packets of this machine reach, and large ones do not."""
+    import asyncio
+
+    from fdn.services.doctor.paths import black_holes
+
+    endpoints: list[str] = []
+    with contextlib.suppress(Error):  # behind such a path, the list of members may not arrive
+        endpoints += invocation.load().settings.join
+        with connected(invocation) as client:
+            endpoints += [
+                it["endpoints"].get("coordination", "") for it in members_of(client) if it["status"] != "left"
+            ]
+    return [path_check("this machine", endpoint) for endpoint in asyncio.run(black_holes(endpoints))]
+
+
+def path_check(origin: str, endpoint: str) -> CheckResult:
+    """Return the failed check for an MTU black hole."""
+    detail = f"small packets from {origin} reach {endpoint}, and large ones do not: an MTU black hole"
+    hint = "lower the MTU of both hosts, clamp TCP's MSS at the tunnel, or let ICMP pass the firewall"
+    return CheckResult("path", Verdict.FAIL, detail, hint)
 
 
 def examine_cluster(invocation: Invocation) -> list[CheckResult]:

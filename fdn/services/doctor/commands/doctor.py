@@ -15,7 +15,7 @@ from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, UserPath, cluster_options
 from fdn.cli.output import Column, note, printable
 from fdn.errors import Error
-from fdn.services.doctor.commands.cluster_checks import examine_cluster, examine_versions
+from fdn.services.doctor.commands.cluster_checks import examine_cluster, examine_paths, examine_versions, path_check
 from fdn.services.doctor.commands.machine_checks import CheckResult, Verdict, examine_machine
 from fdn.services.doctor.commands.node_checks import evaluate_checkup, examine_drift, fetch_checkup
 from fdn.services.doctor.commands.security_checks import examine_security
@@ -73,7 +73,14 @@ def command(invocation: Invocation, /, everywhere: bool, bundle: str | None) -> 
     own = [*examine_machine(invocation), *examine_sources(invocation), *examine_security(invocation)]
     versions = examine_versions(invocation)
     of_nodes = _examine_nodes(invocation) if everywhere else []
-    checks = [*own, *versions, *examine_cluster(invocation), *examine_services(invocation), *of_nodes]
+    checks = [
+        *own,
+        *versions,
+        *examine_paths(invocation),
+        *examine_cluster(invocation),
+        *examine_services(invocation),
+        *of_nodes,
+    ]
     invocation.emit(checks, Column("verdict"), Column("name", "CHECK"), Column("detail", "FOUND"))
     if bundle is not None:
         _write_bundle(invocation, Path(bundle), own, [*versions, *of_nodes])
@@ -88,7 +95,8 @@ def _examine_nodes(invocation: Invocation) -> list[CheckResult]:
         with connected(invocation) as client:
             found = fetch_checkup(client)
             _drop_settled_deaths(client, found.missing)
-            return [*evaluate_checkup(found, time.time()), *examine_drift(client)]
+            paths = [path_check(name, to) for name, it in found.nodes.items() for to in it.black_holes]
+            return [*evaluate_checkup(found, time.time()), *paths, *examine_drift(client)]
     except Error as error:
         return [CheckResult("all: answers", Verdict.FAIL, f"no member was examined: {error.message}", error.hint)]
 

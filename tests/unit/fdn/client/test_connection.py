@@ -43,6 +43,42 @@ def test_other_channels_are_dialled_on_demand_at_the_welcomes_address_with_a_lat
     assert world.sent("data") == []
 
 
+def test_a_first_call_dials_the_usual_data_port_beside_coordination():
+    world = World()
+    link = world.core.connection.ensure_channel("data", world.now)
+    assert world.dialled() == [("coordination", "tcp://n1:1"), ("data", "tcp://n1:3")]
+    link.on_accepted(0.45, world.now)
+    world.hear("data", welcome())
+    assert not link.ready
+    world.hear("coordination", welcome())
+    assert link.ready
+    assert world.dialled() == []
+
+
+@pytest.mark.parametrize("outcome", ["silent", "refused", "another node"])
+def test_a_wrong_guess_of_the_data_port_is_followed_by_a_dial_of_the_named_one(outcome):
+    world = World()
+    link = world.core.connection.ensure_channel("data", world.now)
+    if outcome == "refused":
+        world.lose("data")
+    elif outcome == "another node":
+        link.on_accepted(0.0, world.now)
+        world.hear("data", welcome(node="other"))
+    world.effects()
+    world.hear("coordination", welcome())
+    world.core.connection.ensure_channel("data", world.now)
+    assert world.dialled() == [("data", ENDPOINTS["data"])]
+    assert not world.core.connection.failed_rounds
+
+
+def test_a_far_seed_gets_more_than_its_share_of_the_time():
+    world = World("tcp://a:1", "tcp://b:1", "tcp://c:1", timeout_s=5.0)
+    world.core.connection.ensure_channel("coordination", world.now).on_accepted(0.45, world.now)
+    world.pass_time(2.7)
+    assert world.dialled() == [("coordination", "tcp://a:1")]
+    assert "a round trip takes 0.45 s" in str(world.core.connection.failure())
+
+
 def test_nothing_but_hello_goes_out_before_the_welcome():
     world = World()
     world.core.cast("x", b"\x01")

@@ -1,0 +1,104 @@
+"""Far regions, and members that cannot be dialled, in virtual time."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+import fdn
+from fdn.testing import Cluster, virtual
+from fdn.transports.memory import MemoryTransport
+from tests.unit.fdn.services.streams.test_disk_faults import part
+
+
+def leadership(node):
+    return max((it.standing.term, it.name) for it in node.members() if it.standing and it.standing.role == "leader")
+
+
+@pytest.fixture
+def behind_nat(monkeypatch):
+    """Let every dial to the node `w` go unanswered."""
+    dial = MemoryTransport.dial
+
+    def dial_in_vain(self, channel, endpoint, *more):
+        if not endpoint.startswith("memory://w."):
+            return dial(self, channel, endpoint, *more)
+        with monkeypatch.context() as patch:
+            patch.setattr(self.network, "post", lambda *_: None)
+            return dial(self, channel, endpoint, *more)
+
+    monkeypatch.setattr(MemoryTransport, "dial", dial_in_vain)
+
+
+@pytest.mark.parametrize("preset", ["lan", "wan"])
+@virtual
+async def test_far_voters_elect_one_lasting_leader_which_serves_their_reads(preset):
+    cluster = Cluster(3, expect=3, preset=preset)
+    cluster.network.delay_s = 0.15
+    async with cluster:
+        await cluster[0].kv.put("key", "before", timeout=30)
+        await cluster.advance(5)
+        term, lost = leadership(cluster[0])
+        cluster.partition([lost])
+        survivors = [it for it in cluster.nodes if it.name != lost]
+        await survivors[0].kv.put("key", "after", timeout=10)
+        await cluster.advance(10)
+        for node in survivors:
+            assert (await node.kv.get("key", timeout=1)).value == b"after"
+            assert leadership(node)[0] == term + 1
+
+
+@virtual
+async def test_a_far_member_opens_its_link_for_the_reply_while_the_caller_dials():
+    cluster = Cluster(2, preset="wan")
+    cluster.network.delay_s = 0.2
+    async with cluster:
+        cluster[1].serve("echo", lambda value: value)
+        await cluster.advance(5)
+        assert await cluster[0].call("echo", 1, timeout=1.3) == 1  # two handshakes in a row would need 1.6 s
+
+
+@virtual
+async def test_a_joiner_behind_nat_holds_up_only_the_subjects_of_its_stream_and_names_its_address(behind_nat, caplog):
+    app = fdn.App("shop")
+    app.stream("orders", ["orders.>"], keep="7d")
+    async with Cluster(2, preset="wan") as cluster:
+        await cluster[0].streams.create("old", ["old"])
+        joining = asyncio.create_task(cluster.start("w", app, stateless=True))
+        await cluster.advance(1)
+        assert "w" in [it.name for it in cluster[1].members()]
+        with fdn.deadline(0.1):
+            await cluster[1].publish("weather", 1)
+            await cluster[1].publish("old", 1, durable=True)
+        with pytest.raises(fdn.DeadlineExceeded), fdn.deadline(1):
+            await cluster[1].publish("orders.new", 1)
+        await cluster.advance(5)
+        assert "which advertises memory://w.coordination" in caplog.text
+        with pytest.raises(fdn.Unreachable, match=r"(?s)advertises memory://w.*`advertise`"):
+            await joining
+
+
+@pytest.mark.parametrize("preset", ["lan", "wan"])
+@virtual
+async def test_a_replacement_waits_for_the_name_of_its_vanished_predecessor(preset):
+    async with Cluster(2, preset=preset) as cluster:
+        await cluster.start("w", data_dir="", stateless=True)
+        await cluster.settle()
+        settings = {"data_dir": "", "stateless": True, "bind": "memory://new", "join": ["memory://n1"]}
+        for name in ("n1", "n2"):
+            cluster.network.cut("memory://w.coordination", f"memory://{name}.coordination")
+        await cluster.start("w", join_timeout_s=3, **settings)
+
+
+@virtual
+async def test_a_worker_that_gets_no_replies_reports_its_own_view_and_no_outage():
+    async with Cluster(2, expect=2) as cluster:
+        await cluster[0].streams.create("s", ["s"])
+        worker = await cluster.start("w", stateless=True)
+        await worker.publish("s", 0)
+        part(worker)._on_message = lambda sender, message: None
+        with contextlib.suppress(fdn.DeadlineExceeded), fdn.deadline(10):
+            await worker.publish("s", 1)
+        [problem] = part(worker).problems()
+        assert problem.id == "port_unreachable:streams@w"
+        assert "only the view of w" in problem.reason
