@@ -10,7 +10,7 @@ leases and keys, and a flooded or blocked socket delays no other socket's connec
 - `fdn.bridge.options` parses the line that describes a socket, and `fdn.bridge.curve` reads its key files.
 - `fdn.bridge.bodies` converts frames to payloads, topics to subjects, and back.
 - `fdn.bridge.bridge_end` is the base of typed sockets and tunnels: counters, tasks and waits.
-- `fdn.bridge.tunnel` passes connections byte for byte.
+- `fdn.bridge.tunnels` passes connections byte for byte.
 - `fdn.bridge.sockets` runs one typed socket, with `fdn.bridge.connections` and `fdn.bridge.large_messages`.
 - `fdn.bridge.relay` keeps a closing program's last bytes from libzmq's discards, with `fdn.bridge.listeners`.
 - `fdn.bridge.goodbyes` waits at a stop until the programs have the bridge's last bytes.

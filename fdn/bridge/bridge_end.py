@@ -87,10 +87,14 @@ class BridgeEnd:
 
     def warn(self, template: str, *values: object) -> None:
         """Log a warning, unless a warning with this template is recent."""
+        self.log(logging.WARNING, template, *values)
+
+    def log(self, level: int, template: str, *values: object) -> None:
+        """Log a line, unless a line with this template is recent."""
         # The default lets a template's first warning through at any loop time.
         if self.loop.time() >= self._warned_at.get(template, -_QUIET_S) + _QUIET_S:
             self._warned_at[template] = self.loop.time()
-            _log.warning("%s: %s", self, template % values)
+            _log.log(level, "%s: %s", self, template % values)
 
     # -- waiting
 

@@ -13,7 +13,10 @@ from fdn.bridge.pulls import feed_pulls
 from fdn.bridge.repliers import serve_repliers
 from fdn.bridge.sockets import BridgeSocket
 from fdn.bridge.subs import feed_subs
-from fdn.bridge.tunnel import Tunnel
+from fdn.bridge.tunnels.affinity import Affinity
+from fdn.bridge.tunnels.calling_end import CallingEnd
+from fdn.bridge.tunnels.direct_end import DirectEnd
+from fdn.bridge.tunnels.serving_end import ServingEnd
 from fdn.client.client import Client
 
 __all__ = ("run_bridge",)
@@ -28,7 +31,7 @@ _ROLES: Final[Mapping[str, Callable[[Any, Client], Coroutine[Any, Any, None]]]] 
     "push": forward,
     "sub": feed_subs,
     "pull": feed_pulls,
-    "tunnel": Tunnel.run,
+    "tunnel": lambda tunnel, _: tunnel.run(),
 }
 
 
@@ -50,10 +53,8 @@ async def run_bridge(
         for client in clients:
             await client.connect(wait=client.timeout)
         stacks = [await stack.enter_async_context(contextlib.AsyncExitStack()) for _ in described]
-        sockets: list[BridgeEnd] = [
-            (Tunnel if options.kind == "tunnel" else BridgeSocket)(options, socket_stack)
-            for options, socket_stack in zip(described, stacks, strict=True)
-        ]
+        affinity = Affinity(described)
+        sockets = [_open(*each, affinity) for each in zip(described, stacks, clients, strict=True)]
         roles = []
         for socket, client in zip(sockets, clients, strict=True):
             # With `serve=` and `work=`, `timeout=` limits the wait for the program's reply, not the client's calls.
@@ -70,6 +71,14 @@ async def run_bridge(
                 *(_stop(socket, socket_stack, grace_s) for socket, socket_stack in zip(sockets, stacks, strict=True))
             )
     return sockets
+
+
+def _open(options: BridgeOptions, stack: contextlib.AsyncExitStack, client: Client, affinity: Affinity) -> BridgeEnd:
+    if options.kind != "tunnel":
+        return BridgeSocket(options, stack)
+    if options.direct:
+        return DirectEnd(options, stack, client, affinity)
+    return (CallingEnd if options.binds else ServingEnd)(options, stack, client, affinity)
 
 
 async def _stop(socket: BridgeEnd, stack: contextlib.AsyncExitStack, grace_s: float) -> None:

@@ -24,6 +24,7 @@ import asyncio
 import collections
 import dataclasses
 import errno
+import functools
 import itertools
 import logging
 import math
@@ -68,6 +69,10 @@ class _Request:
     large_bytes: int = 0  # its size, if it is large
     reply: MessageParts | None = None
     is_refused: bool = False
+    # Only for a REQ that may wait for its service: the opening time of its connection, and the request's arrival.
+    connected_at: float | None = None
+    arrived_at: float = math.inf
+    is_abandoned: bool = False
 
 
 class _Callers:
@@ -94,6 +99,7 @@ class _Callers:
         # The replies that a stopping bridge holds back, and their bytes. None once the bridge holds no more.
         self._held: list[_Request] | None = []
         self._held_bytes = 0
+        self._unserved_at = 0.0  # when a call has last found its service absent
         socket.on_capacity = self._start_waiting
 
     async def run(self) -> None:
@@ -108,6 +114,9 @@ class _Callers:
                 start = frames.index(b"") + 1 if has_envelopes and b"" in frames[:-1] else 1
                 request = _Request(tuple(frames[:start]), frames[start:], socket.last_descriptor())
                 self._open[request.envelope].append(request)
+                if socket.options.retries and socket.source_type() == "REQ" and (source := socket.source()) is not None:
+                    request.connected_at = socket.connections.get(source)
+                    request.arrived_at = socket.loop.time()
                 # A slice is a plain list. Keep the `Oversized` object itself, so that `within_size_limit` refuses it
                 # later.
                 if type(frames) is Oversized:
@@ -215,7 +224,7 @@ class _Callers:
             if not (target := options.name):
                 head, frames = split_head(frames)
                 target = head.decode(errors="replace")
-            call = self._call_when_served if options.retries else self._client.call
+            call = functools.partial(self._call_when_served, request) if options.retries else self._client.call
             request.reply = body.write(await call(target, body.read(frames)))
         except Error as error:
             if _is_unserved(error):
@@ -231,21 +240,31 @@ class _Callers:
                 self._busy.discard(request.envelope[0])
             self._on_replied(request)
 
-    async def _call_when_served(self, target: str, payload: Any) -> Any:
+    async def _call_when_served(self, request: _Request, target: str, payload: Any) -> Any:
         """Call with retries, and wait for a name that no instance serves yet."""
         socket = self._socket
         client = self._client
         begun_at = socket.loop.time()
 
         async def attempt() -> Any:
+            if self._unserved_at >= request.arrived_at and self._has_left(request):
+                _log.info("%s: a request for %s is not begun, because its REQ has left", socket, target)
+                request.is_abandoned = True
+                raise Cancelled("the REQ has left")
             left_s = begun_at + client.timeout - socket.loop.time()
             return await client.call(target, payload, retry=socket.options.retries, timeout=left_s)
 
         def report(error: Error) -> None:
+            self._unserved_at = socket.loop.time()
             if socket.loop.time() - begun_at >= UNSERVED_S:
                 socket.warn("requests wait: %s", error)
 
         return await with_retries(attempt, _BACKOFF, when=_is_unserved, limit_s=client.timeout, on_retry=report)
+
+    def _has_left(self, request: _Request) -> bool:
+        """Return whether a request's connection has ended. A later connection may have its descriptor."""
+        self._socket.connections.catch_up()
+        return (request.descriptor, request.connected_at) not in self._socket.connections.items()
 
     def _refuse(self, request: _Request, error: Error) -> None:
         """Reply with an error to a request that has not started."""
@@ -294,7 +313,9 @@ class _Callers:
     def _send_reply(self, request: _Request) -> None:
         socket = self._socket
         send_errno = socket.send([*request.envelope, *(request.reply or ())])
-        if send_errno == errno.EHOSTUNREACH:
+        if request.is_abandoned:
+            socket.refused += 1
+        elif send_errno == errno.EHOSTUNREACH:
             socket.drop("the caller has left before its reply")
             self._state.on_gone(request.envelope[0])
         elif send_errno:

@@ -18,6 +18,7 @@ A PUSH sends such messages in *windows*, each bounded in bytes and time. Before 
 import asyncio
 import functools
 import itertools
+import logging
 import uuid
 from typing import Any, Final
 
@@ -161,7 +162,7 @@ class _Sender:
             if counts:
                 self._has_no_receiver, last_seen_at = False, polled_at
                 if polled_at - begun_at >= _FULL_S:
-                    socket.warn("the PUSH waits, because each PULL of a group for %s is full", name)
+                    socket.log(logging.INFO, "the PUSH waits, because each PULL of a group for %s is full", name)
             # Stop waiting. The messages sent from now on count as dropped or unknown, so count the earlier ones first.
             elif self._has_no_receiver or polled_at - last_seen_at >= self._client.timeout:
                 await self._confirm()

@@ -41,7 +41,7 @@ KINDS: Final[Mapping[str, Mapping[str, str]]] = {
     "sub": {"": "topic", "subscribe": "topic"},
     "push": {"cast": "timeout", "submit": "timeout concurrency spread", "publish": _PUBLISHING},
     "pull": {"subscribe": "queue durable topic timeout"},
-    "tunnel": {"call": "bind limit timeout", "serve": "connect limit"},
+    "tunnel": {"call": "bind limit timeout direct", "serve": "connect limit"},
 }
 _WORD: Final = re.compile(r"""#.*|(?:"[^"]*"|'[^']*'|\s*=\s*|[^\s,;])+""")  # a comment, or a word with quoted parts
 _ADDRESSES: Final = ("bind", "connect")  # each may repeat, or have a list
@@ -80,6 +80,7 @@ class BridgeOptions:
     secret: Path | None = None
     keys: Path | None = None
     server: Path | None = None
+    direct: bool = False
 
 
 def read_sockets(path: Path) -> list[BridgeOptions]:
@@ -224,7 +225,7 @@ def _name(text: str) -> str:
 _READERS: Final[Mapping[str, Callable[[str], Any]]] = {
     **dict.fromkeys(_ADDRESSES, _address),
     **dict.fromkeys(("call", "serve", "work", "cast", "submit"), _name),
-    **dict.fromkeys(("durable", "spread"), _switch),
+    **dict.fromkeys(("durable", "spread", "direct"), _switch),
     **dict.fromkeys(("limit", "concurrency"), _count),
     **dict.fromkeys(("heartbeat", "ttl", "lease"), _seconds),
     **dict.fromkeys(("secret", "keys", "server"), user_path),

@@ -21,6 +21,7 @@ import contextvars
 import dataclasses
 import itertools
 import logging
+import math
 import random
 from typing import Any, Final
 
@@ -57,7 +58,12 @@ async def serve_repliers(socket: BridgeSocket, client: Client) -> None:
 class _OpenRequest:
     reply: "asyncio.Future[MessageParts]"
     sent_at: float
+    deadline_at: float  # of the caller, if that may extend the socket's timeout; otherwise 0.0
     is_overdue: bool = False
+
+    def is_awaited(self, now: float) -> bool:
+        """Return whether the caller still waits, within its own deadline."""
+        return now < self.deadline_at and not self.reply.done()
 
 
 class _Repliers:
@@ -175,7 +181,8 @@ class _Repliers:
             number = b"%d" % next(self._numbers)
             body = socket.body.write(payload)
             await self._slots.acquire()
-            request = self._open[number] = _OpenRequest(socket.loop.create_future(), socket.loop.time())
+            deadline_at = scope.deadline_at if not self._options.timeout and (scope := get_scope()) else 0.0
+            request = self._open[number] = _OpenRequest(socket.loop.create_future(), socket.loop.time(), deadline_at)
             # No timer runs, so this starts one.
             if self._timer is None:
                 self._check_timeouts()
@@ -217,20 +224,30 @@ class _Repliers:
     def _check_timeouts(self) -> None:
         loop = self._socket.loop
         self._timer = None
-        # `_open` is in order of sending, so the first request that is not due sets the timer.
+        check_at = math.inf
+        # `_open` is in order of sending, so the first request that is not due ends the search.
         for number, request in list(self._open.items()):
             if loop.time() < (due_at := request.sent_at + self._timeout_s):
-                # An empty context keeps the timer from holding on to the current call's scope.
-                self._timer = loop.call_at(due_at, self._check_timeouts, context=contextvars.Context())
-                return
-            if not request.is_overdue:
+                check_at = min(check_at, due_at)
+                break
+            if request.is_awaited(loop.time()):
+                check_at = loop.time() + _GRACE_S
+            elif not request.is_overdue:
                 request.is_overdue = True
                 self._on_timeout(number)
+        if check_at < math.inf:
+            # An empty context keeps the timer from holding on to the current call's scope.
+            self._timer = loop.call_at(check_at, self._check_timeouts, context=contextvars.Context())
 
     def _on_timeout(self, number: bytes) -> None:
         """Fail an overdue request after a grace period. Disconnect the programs if none has replied since its send."""
         reason = f"has not replied within timeout={self._timeout_s:g}s"
-        if self._replied_at <= self._open[number].sent_at:
+        now = self._socket.loop.time()
+        # The program may be working on a request whose caller has granted more time.
+        is_extended = any(
+            it.is_awaited(now) and it.deadline_at > it.sent_at + self._timeout_s for it in self._open.values()
+        )
+        if self._replied_at <= self._open[number].sent_at and not is_extended:
             _log.warning("%s: the program %s, and is disconnected", self._socket, reason)
             self._replied_at = self._socket.loop.time()  # the other open requests must not disconnect it again
             self._socket.disconnect_all()

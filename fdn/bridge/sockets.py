@@ -51,6 +51,7 @@ __all__ = ("BridgeSocket",)
 
 _BATCH_MAX: Final = 256  # messages before other sockets get a turn
 _SETTLE_S: Final = 0.05  # the time in which ZeroMQ's thread writes its queue to an uncongested connection
+_CONGESTED_S: Final = 0.005  # between two checks of a congested connection
 _LINGER_S: Final = 1.0  # the least time in which a closing socket writes its queue, and counts its unread messages
 _SILENT_S: Final = 0.5  # a stopping bridge waits this long for the next bytes of a program that does not close
 _ENVELOPE_BYTES_MAX: Final = 1024  # the bytes that an oversized message keeps of each frame
@@ -139,8 +140,9 @@ class BridgeSocket(BridgeEnd):
         self._stack = stack
         # The last frame received, whose metadata `source` and `source_type` read.
         self._last_frame = zmq.Frame()
-        # The descriptors that were congested at the last `_settle`.
+        # The descriptors that were congested at the last check.
         self._congested: set[int] = set()
+        self._congestion_timer: asyncio.TimerHandle | None = None
         self._aged = 0  # the part of `queued` that is older than `_SETTLE_S` at the next check
         self._settling: asyncio.TimerHandle | None = None
         self._ends_at = 0.0  # the end of a stop's grace period
@@ -500,8 +502,7 @@ class BridgeSocket(BridgeEnd):
 
     def _settle(self) -> None:
         """Count the messages that have left ZeroMQ's queue."""
-        self.connections.catch_up()
-        self._congested = self.connections.congested()
+        self._watch_congestion()
         if not self._congested and self._is_lossy:
             self._count_queue_unknown("a SUB was too slow")
         elif not self._congested:
@@ -510,6 +511,15 @@ class BridgeSocket(BridgeEnd):
         if self.is_stopping:
             self.changed.set()
         self._settle_later()
+
+    def _watch_congestion(self) -> None:
+        """Follow congested connections closely, because a program may read its last message and leave at once."""
+        if self._congestion_timer:
+            self._congestion_timer.cancel()
+        self.connections.catch_up()
+        self._congested = self.connections.congested()
+        if self._congested and self.queued:
+            self._congestion_timer = self.loop.call_later(_CONGESTED_S, self._watch_congestion)
 
     def _on_disconnect(self, descriptor: int, opened_at: float) -> None:
         if descriptor in self._congested:
@@ -528,7 +538,7 @@ class BridgeSocket(BridgeEnd):
             self.received += self._unread
             self.drop(STOPPING, self._unread)
         self.loop.remove_reader(self._socket.fileno())
-        for timer in (self._settling, self._read_ahead_timer):
+        for timer in (self._settling, self._congestion_timer, self._read_ahead_timer):
             if timer:
                 timer.cancel()
         self._ends_at = max(self._ends_at, self.loop.time() + _LINGER_S * bool(self.queued))

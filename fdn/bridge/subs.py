@@ -11,7 +11,7 @@ import itertools
 import logging
 from typing import Any, Final
 
-from fdn.bridge.bodies import MessageParts, frames_of, pattern_of
+from fdn.bridge.bodies import WHOLE, MessageParts, frames_of, pattern_of, topic_of
 from fdn.bridge.sockets import BridgeSocket
 from fdn.client.client import Client
 from fdn.client.streams import ClientSubscription
@@ -27,6 +27,7 @@ _log = logging.getLogger("fdn.bridge.one_way")
 _BACKOFFS_S: Final = (0.001, 0.003, 0.01, 0.03, 0.05)
 # events that may wait for a full SUB; a longer backlog would overflow, and lose events of the other SUBs too
 _BACKLOG_MAX: Final = 2048
+_SUBJECTS_MAX: Final = 1024  # whose matching prefixes are cached
 # The first byte of an XPUB's message; the prefix follows it.
 _SUBSCRIBE: Final = b"\1"
 _UNSUBSCRIBE: Final = b"\0"
@@ -61,6 +62,9 @@ class _Subs:
         self._socket = socket
         self._client = client
         self._prefixes: dict[str, set[bytes]] = {}  # by pattern
+        self._filters: set[bytes] = set()  # all prefixes, also those that exceed a limit
+        self._topic_filters: dict[str, tuple[bytes, ...]] = {}  # by subject, its non-empty prefixes in `_filters`
+        self._has_logged_shapes = False
         self._feeds: dict[str, asyncio.Task[None]] = {}  # by pattern
         # a serial number for each open subscription's pattern; the oldest has the lowest
         self._ages: dict[str, int] = {}
@@ -75,10 +79,14 @@ class _Subs:
         async for frames in socket.messages():
             change, prefix = frames[0][:1], frames[0][1:]
             pattern = scope if socket.options.topic == "none" else pattern_of(prefix, scope)
+            self._topic_filters.clear()
             if change == _SUBSCRIBE:
+                self._filters.add(prefix)
                 self._add(pattern, prefix)
-            elif change == _UNSUBSCRIBE and pattern in self._prefixes:
-                self._remove(pattern, prefix)
+            elif change == _UNSUBSCRIBE:
+                self._filters.discard(prefix)
+                if pattern in self._prefixes:
+                    self._remove(pattern, prefix)
         self._stopped.set()
 
     def _add(self, pattern: str, prefix: bytes) -> None:
@@ -125,6 +133,8 @@ class _Subs:
                         if event.missed:
                             socket.warn("an unknown number of events of %s was missed", pattern)
                     elif frames := take_event(socket, event, socket.options.topic):
+                        if event.headers and event.headers.get(WHOLE) == event.subject and not socket.options.topic:
+                            frames = self._with_wanted_topic(event.subject, frames)
                         # `send` returns 0 on success, and an errno if a SUB is full.
                         if socket.send(frames):
                             await self._send_to_full(frames, events)
@@ -139,6 +149,26 @@ class _Subs:
                 if socket.is_stopping:
                     socket.received += events.pending
                     socket.drops.count += events.pending  # the client logs them when the subscription closes
+
+    def _with_wanted_topic(self, subject: str, bare: MessageParts) -> MessageParts:
+        """Put a topic frame before a message that has none, if SUBs match its subject, and no SUB matches its bytes."""
+        if (wanted := self._topic_filters.get(subject)) is None:
+            if len(self._topic_filters) >= _SUBJECTS_MAX:
+                self._topic_filters.clear()
+            wanted = tuple(it for it in self._filters if it and topic_of(subject).startswith(it))
+            self._topic_filters[subject] = wanted
+        if not wanted:
+            return bare
+        if not any(map(bare[0].startswith, self._filters)):
+            return [topic_of(subject), *bare]
+        if not self._has_logged_shapes and not all(map(bare[0].startswith, wanted)):
+            self._has_logged_shapes = True
+            self._socket.warn(
+                "a SUB that filters by the subject %s misses events, because another SUB takes them without a topic; "
+                "set topic=frame, or give each SUB a socket of its own",
+                subject,
+            )
+        return bare
 
     async def _drain_at_stop(self, events: ClientSubscription) -> None:
         """End a subscription when the bridge stops. Its feed then forwards the events that were under way."""

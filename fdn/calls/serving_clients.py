@@ -26,6 +26,7 @@ from fdn.handlers.request_stream import RequestItems
 from fdn.handlers.services import Service
 from fdn.messages.drop_log import DropLog
 from fdn.messages.payloads import encode
+from fdn.messages.preferred_client import PREFERRED_CLIENT
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.context import current_meta, current_scope
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
@@ -188,7 +189,11 @@ class ServingClients:
         while provider := provider or await self._wait_acquire():
             call = None
             try:
-                if not await self._confirm_available(provider):
+                if preferred := self._preferred(job, provider):
+                    preferred.running += 1
+                    chosen, provider = provider, preferred
+                    self.release(chosen)
+                elif not await self._confirm_available(provider):
                     continue
                 if isinstance(job, CallJob):
                     call = await self._open(provider, job)
@@ -209,6 +214,14 @@ class ServingClients:
         else:
             job.receipt.give_back()
         return None, None
+
+    def _preferred(self, job: Job, chosen: ServingClient) -> ServingClient | None:
+        """Return the client that a call with a request stream names in its header, if that client has capacity."""
+        headers = (job.envelope.meta or {}).get(MetaKey.HEADERS)
+        if not isinstance(job, CallJob) or job.incoming is None or not isinstance(headers, dict):
+            return None
+        named = [it for it in self.providers if it.session.peer == headers.get(PREFERRED_CLIENT)]
+        return next((it for it in reversed(named) if it is chosen or it.load() < 1), None)
 
     async def _wait_acquire(self) -> ServingClient | None:
         """Return the result of `acquire` once a client has capacity, or None if no client is left."""

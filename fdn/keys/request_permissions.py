@@ -28,7 +28,10 @@ _UNTYPED: Final = {
     for part in PARTS
     if not isinstance(part.requests, Requests)
     for request, permission in part.requests.items()
-} | {"fdn.node.receivers": (Permission("publish", "<receivers>"), False)}
+} | {
+    "fdn.node.receivers": (Permission("publish", "<receivers>"), False),
+    "fdn.node.instances": (Permission("call", "{service}"), False),
+}
 # A part's `rows` names its prefix in the key-value store. Writing there needs the permission `admin rows.NAME`.
 _OWNER_BY_PREFIX: Final = {f"fdn.{part.rows}/": part.rows for part in PARTS if part.rows}
 _FIXED_CLAIM_KINDS: Final = {"fdn.line.push": "queue", "fdn.line.resize": "semaphore"}  # ignore the payload's `kind`

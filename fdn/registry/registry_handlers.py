@@ -22,6 +22,7 @@ from fdn.runtime.loops.loop_call import run_on
 __all__ = ("describe", "instance_from", "registry_handlers")
 
 _USER_LOOP_TIMEOUT_S: Final = 1.0  # longest wait for the user's loop
+_CALLERS_FIELDS: Final = ("endpoint", "external", "health", "ready", "status")  # the permission `call` reveals these
 _VERBATIM_FIELDS: Final = (
     "service",
     "methods",
@@ -99,8 +100,19 @@ def registry_handlers(
         directory.on_view(view)
         return [describe(instance, view.members[instance.node].state) for instance in directory.index.every()]
 
+    def instances(payload: Any) -> list[dict[str, Any]]:
+        if not isinstance(payload, dict) or not isinstance(name := payload.get("service"), str):
+            raise BadRequest("expected the name of a service", hint="send a map with the key service")
+        directory.on_view(control.view())
+        found = {it.node: it for it in (*directory.index.serving(name), *directory.index.instances(name))}
+        return [
+            {"node": it.node_name, "id": it.node, **{field: getattr(it, field) for field in _CALLERS_FIELDS}}
+            for it in found.values()
+        ]
+
     return {
         "fdn.node.services": services,
+        "fdn.node.instances": instances,
         "fdn.node.checks": lambda payload: on_user_loop(own_services.checker.describe),
         "fdn.node.register": register,
         "fdn.node.deregister": by_name(registry.deregister),

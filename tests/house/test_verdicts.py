@@ -119,10 +119,10 @@ RUNS = {
         {"lost": 1, "phantom": 1, "repeated": 1, "committed_with_django": 0, "rolled_back": 0},
     ),
     "soaks.bridge.command": (
-        zeros("lost wrong_answers two_holders hung worse_than_direct miscounted")
-        | {"comparisons": [{"arrived": 1}]}
+        zeros("lost wrong_answers two_holders hung worse_than_direct miscounted broken_by_nodes")
+        | {"comparisons": [{"arrived": 1}], "node_faults": [{"arrived": 1}]}
         | {"acknowledged": {"kv": 1}, "successes": {"call": {"c": 6}}, "kills": ones("node program bridge")},
-        ones("lost wrong_answers two_holders hung worse_than_direct miscounted")
+        ones("lost wrong_answers two_holders hung worse_than_direct miscounted broken_by_nodes")
         | zeros("acknowledged.kv successes.call.c kills.bridge")
         | {"comparisons": []},
     ),
@@ -213,7 +213,11 @@ RUNS = {
     ),
     "benches.bridge": (
         {"rates": {"pub": {"ratio": 0.5}}, "dropped": 100_000, "growth_mb": 0}
-        | {"tunnel": {"one_way_100_b": {"ratio": 0.5}}},
+        | {
+            "tunnel": {
+                it: ones("ratio direct_path_ratio") for it in ("one_way_100_b", "one_way_1_mb", "round_trip_100_b")
+            }
+        },
         {"rates.pub.ratio": 0.4, "tunnel.one_way_100_b.ratio": 0.4, "dropped": 0, "growth_mb": 11},
     ),
     "benches.idle_voters": ({"keys": {"cpu_ratio": 0.5}}, {"keys.cpu_ratio": 0.51}),

@@ -3,7 +3,8 @@
 A body has 64 bytes, and one node handles it. An event counts when the node's subscriber has it.
 `*_us` is the processor time of the bridge or the client for one message. `ratio` is the median of the rounds' ratios.
 Then events of 1 KiB go to a PULL that reads nothing. `growth_mb` is the bridge's growth after its queues have filled.
-In `tunnel`, two pyzmq programs talk directly, through `zmq.proxy`, and through two bridges and the node, in turns.
+In `tunnel`, two pyzmq programs talk in turns: directly, through `zmq.proxy`, through two bridges and the node, and on
+the direct path of one bridge with `direct=true`.
 With `--against`, it measures only the processor time of typed sockets, beside those of that commit.
 """
 
@@ -40,7 +41,10 @@ _STALL_S: Final = 120.0
 verdict: Final = Targets(
     {
         "rates.*.ratio": at_least(0.5),
-        "tunnel.one_way_100_b.ratio": at_least(0.5),
+        "tunnel.one_way_100_b.ratio": at_least(0.6),
+        "tunnel.one_way_100_b.direct_path_ratio": at_least(0.8),
+        "tunnel.one_way_1_mb.direct_path_ratio": at_least(0.5),
+        "tunnel.round_trip_100_b.direct_path_ratio": at_least(0.4),
         "dropped": at_least(_STEP * _STEPS / 2),
         "growth_mb": at_most(10),
     }

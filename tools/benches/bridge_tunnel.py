@@ -1,4 +1,4 @@
-"""The tunnel's part of `bench bridge`: two pyzmq programs talk directly, through `zmq.proxy`, and through a tunnel.
+"""The tunnel's part of `bench bridge`: two pyzmq programs talk directly, through `zmq.proxy`, and through tunnels.
 
 Run as a module, it is one of these programs: `push`, `pull`, `req`, `rep` or `proxy`.
 """
@@ -20,6 +20,10 @@ if TYPE_CHECKING:
 __all__ = ("measure_tunnel",)
 
 _STALL_S: Final = 120.0
+_FIGURES: Final = (
+    *("direct_per_s", "proxy_per_s", "tunnel_per_s", "direct_path_per_s"),
+    *("proxy_ratio", "ratio", "direct_path_ratio"),
+)
 # By load: the connecting and the binding program, the bytes of a message, and the messages for each of `--calls`.
 _LOADS: Final = {
     "one_way_100_b": ("push", "pull", 100, 10.0),
@@ -34,9 +38,11 @@ def measure_tunnel(cluster: "ProcessCluster", calls: int, rounds: int) -> dict[s
     from fdn.testing.node_process import first_line
     from tools.runs import announce
 
-    first = free_port(3)
-    bound, proxied, tunnelled = (f"tcp://127.0.0.1:{first + it}" for it in range(3))
-    for line in (f"connect={bound} serve=tunnel", f"bind={tunnelled} call=tunnel"):
+    first = free_port(4)
+    bound, proxied, tunnelled, relayed = (f"tcp://127.0.0.1:{first + it}" for it in range(4))
+    with cluster[0].client() as client:
+        client.call("fdn.node.register", {"service": "plain", "endpoint": f"127.0.0.1:{first}"}, channel="coordination")
+    for line in (f"connect={bound} serve=tunnel", f"bind={tunnelled} call=tunnel", f"bind={relayed} call=plain direct"):
         words = "bridge", "--json", "--join", cluster[0].endpoint, "--tunnel", line
         first_line(cluster.spawn(*words, environment={"FDN_CLUSTER": cluster.name}))
     result = {}
@@ -45,17 +51,16 @@ def measure_tunnel(cluster: "ProcessCluster", calls: int, rounds: int) -> dict[s
         rows = []
         for _ in range(rounds):
             rates = []
-            for address in (bound, proxied, tunnelled):
+            for address in (bound, proxied, tunnelled, relayed):
                 with contextlib.ExitStack() as stack:
                     reader = stack.enter_context(_program(receiver, bound, size, count))
                     if address == proxied:
                         stack.enter_context(_program("proxy", proxied, bound, sender))
                     stack.enter_context(_program(sender, address, size, count))
                     rates.append(json.loads(reader.communicate(timeout=_STALL_S)[0]))
-            rows.append((*rates, rates[1] / rates[0], rates[2] / rates[0]))
+            rows.append((*rates, *(rate / rates[0] for rate in rates[1:])))
         medians = (round(statistics.median(it), 2) for it in zip(*rows, strict=True))
-        names = ("direct_per_s", "proxy_per_s", "tunnel_per_s", "proxy_ratio", "ratio")
-        result[name] = announce(f"tunnel, {name}", dict(zip(names, medians, strict=True)))
+        result[name] = announce(f"tunnel, {name}", dict(zip(_FIGURES, medians, strict=True)))
     return result
 
 

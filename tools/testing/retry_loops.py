@@ -36,7 +36,7 @@ STAYING: Final = {
         "workers/pool:_start_for_calls",
     ),
     "These wait for the operating system, whose errors are no `fdn.Error`.": (
-        "bridge/tunnel:_accept",
+        "bridge/tunnels/tunnel_end:_accept",
         "coordination/founding/bootstrap_driver:_resolve_join",
         "hosting/restarts:feed",
         "runtime/parts/part_host:_imported",

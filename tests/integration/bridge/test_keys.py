@@ -74,3 +74,42 @@ def test_a_tunnel_binds_beyond_loopback_only_if_insecure(cluster):
     )
     assert refused.returncode
     assert "--insecure" in refused.stderr
+
+
+@pytest.fixture
+def own_node(tmp_path):
+    """Yield a node whose rules and registry a test may change, and its keys."""
+    keys = Keys(tmp_path / "keys")
+    for rule in ("allow shop call vault", "allow shop serve vault"):
+        keys.set_rule(Rule.parse(rule))
+    with fdn.sync.Node(bind="tcp://127.0.0.1:0", key_file=keys.of("n1")) as node:
+        yield node, keys
+
+
+@pytest.mark.parametrize("act", ["call", "serve"])
+def test_a_revoked_permission_resets_both_ends(own_node, link, listener, act):
+    node, keys = own_node
+    options = {"endpoint": node.endpoint, "key_file": keys.of("shop")}
+    link(f"tunnel connect={listener.getsockname()[1]} serve=vault", **options)
+    with dial(link("tunnel call=vault", **options)) as near, listener.accept()[0] as far:
+        far.sendall(b"x")
+        assert near.recv(1) == b"x"
+        keys.set_rule(Rule.parse(f"deny shop {act} vault"))
+        for end in (near, far):
+            end.settimeout(3 * PATIENCE_S)
+            with pytest.raises(ConnectionResetError):
+                end.recv(1)
+
+
+def test_the_direct_path_needs_the_permission_to_call(own_node, link, logged, listener):
+    node, keys = own_node
+    options = {"endpoint": node.endpoint, "key_file": keys.of("shop")}
+    for name in ("vault", "safe"):
+        node.registry.register(name, endpoint=f"127.0.0.1:{listener.getsockname()[1]}")
+    with pytest.raises(ConnectionError), dial(link("tunnel call=safe direct=true", **options)) as refused:
+        refused.recv(1)
+    logged("'shop' may not call 'safe'")
+    logged("does not encrypt")
+    with dial(link("tunnel call=vault direct=true", **options)) as near, listener.accept()[0] as far:
+        far.sendall(b"x")
+        assert near.recv(1) == b"x"

@@ -219,3 +219,40 @@ def test_routers_without_ids_share_the_requests_and_avoid_an_absent_one(link, co
             takers[-1].send_multipart(takers[-1].recv_multipart())
             assert caller.recv() == b"%d" % number
         assert takers[1:].count(one) == takers[1:].count(other)
+
+
+def test_a_waiting_request_is_not_begun_after_its_req_has_left(link, logged):
+    bridge = link("req call=deserted retries=1 timeout=inf")
+    with bridge.program(linger=0) as leaving:
+        leaving.send(b"stale")
+        logged("requests wait")
+    logged("its REQ has left")
+    caller = bridge.program()
+    caller.send(b"fresh")
+    replier = link("rep serve=deserted").program()
+    replier.send(replier.recv())
+    assert caller.recv() == b"fresh"
+    assert bridge.counts() == {"received": 2, "sent": 1, "refused": 1}
+
+
+def test_a_callers_longer_deadline_governs_a_rep_without_a_timeout(link, monkeypatch):
+    monkeypatch.setattr("fdn.bridge.repliers._TIMEOUT_S", {"serve": 0.01})
+    replier = link("rep serve=patient").program()
+    caller = link("req call=patient retries=1 timeout=inf").program()
+    caller.send(b"question")
+    replier.recv()
+    assert not caller.poll(300)
+    replier.send(b"answer")
+    assert caller.recv() == b"answer"
+
+
+def test_a_sub_that_filters_by_a_fixed_subject_gets_a_topic_unless_another_takes_the_bare_message(link, logged):
+    bridge = link("sub")
+    by_subject = bridge.program(subscribe=b"sensors.")
+    by_bytes = bridge.program(subscribe=b"bare")
+    logged("has subscribed", 2)
+    publisher = link("pub publish=sensors.temp").program("XPUB")
+    send_all(publisher, [b"bare 1", b"21.5"])
+    assert by_bytes.recv_multipart() == [b"bare 1"]
+    assert by_subject.recv_multipart() == [b"sensors.temp", b"21.5"]
+    logged("filters by the subject sensors.temp misses events")

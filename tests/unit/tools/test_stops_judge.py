@@ -137,6 +137,7 @@ def test_the_first_twenty_seeds_cover_every_choice():
     assert {plan.how for plan in plans} == set(HOWS)
     assert {plan.sender for plan in plans} == {plan.receiver for plan in plans} == set(KINDS)
     assert {getattr(plan, plan.who) for plan in plans if plan.who in ("sender", "receiver")} == set(KINDS)
+    assert {plan.is_tunnel for plan in plans} == {False, True}
     assert {plan.is_slow for plan in plans} == {plan.is_ipc for plan in plans if plan.sender == PLAIN} == {False, True}
     assert len({(flow.verb, flow.delivery) for flow in flows}) == 16  # ten verbs, of which three have three classes
     assert {flow.role for flow in flows} == {"steady", "backlog", "large", "long_call", "script"}

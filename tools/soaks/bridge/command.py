@@ -5,6 +5,9 @@ A seed draws the order of starts, restarts, slow readers, several replies, heart
 `worse_than_direct` counts the seeds with a lost, wrong or reordered message, or a stall.
 `lost`, `wrong_answers` and `hung` include them. `miscounted` counts the sockets whose counters do not add up.
 
+In `nodes`, programs without retries talk through tunnels, while the node of each bridge drains, dies and freezes.
+`broken_by_nodes` counts the connections that ended, stalled, or lost, repeated or reordered a message.
+
 In `kills`, a program in C and a program in Java use every kind of socket, each through a bridge with a narrow key.
 Each node, each program and a bridge are killed. After each kill, every socket must work again.
 `lost` counts the acknowledged keys, registers, tasks and events that are missing at the end. It also counts the tasks
@@ -28,7 +31,9 @@ from fdn.hosting.processes.ports import free_port
 from fdn.soak.keyed_cluster import KeyedCluster
 from fdn.sync import Client
 from fdn.testing.node_process import first_line
+from tools.benches.against import unpacked
 from tools.runs import NONE, SOME, RunParser, Targets, at_least, report, say
+from tools.soaks.bridge.node_faults import FAULTS, disturb_nodes
 from tools.soaks.bridge.oracle import compare
 from tools.soaks.bridge.records import ROWS, Exchange, hung, two_holders, wrong_answers
 from tools.testing import components
@@ -54,6 +59,7 @@ _TARGETS: Final = {
         "comparisons.*.arrived": SOME,
         **dict.fromkeys(("lost", "wrong_answers", "hung", "worse_than_direct", "miscounted"), NONE),
     },
+    "nodes": {"node_faults.*.arrived": SOME, "broken_by_nodes": NONE},
     "kills": {
         "acknowledged.*": SOME,
         "successes.*.*": at_least(_SUCCESSES),
@@ -62,7 +68,7 @@ _TARGETS: Final = {
     },
 }
 
-verdict: Final = Targets(_TARGETS["comparisons"] | _TARGETS["kills"])
+verdict: Final = Targets(_TARGETS["comparisons"] | _TARGETS["nodes"] | _TARGETS["kills"])
 
 
 class _Side:
@@ -139,9 +145,12 @@ def run(arguments: Sequence[str]) -> int:
     parser.option("--first", 0, "seed", least=0)
     parser.add_argument("--seed", type=int, help="compare only this seed")
     parser.names("--parts", _TARGETS, "what to run", tuple(_TARGETS))
+    parser.names("--faults", FAULTS, "of the part nodes", FAULTS)
+    parser.add_argument("--against", metavar="COMMIT", help="run only the part nodes, with the product of this commit")
     parser.new_folder()
     options = parser.parse_args(arguments)
     parts = options.parts if options.seed is None else ("comparisons",)
+    parts = ("nodes",) if options.against else parts
     root = _HERE.parents[2]
     if "kills" in parts and (missing := components.missing_c(root) or components.missing_script("java", root)):
         parser.error(missing)
@@ -153,6 +162,10 @@ def run(arguments: Sequence[str]) -> int:
             result[name] = result.get(name, 0) + sum(row[column] for row in rows)
         result["worse_than_direct"] = sum(any(it[key] for key in ("lost", "wrong", "reordered", "hung")) for it in rows)
         result["comparisons"] = rows
+    if "nodes" in parts:
+        with unpacked(root, options.against) if options.against else contextlib.nullcontext(root) as tree:
+            rows = disturb_nodes(options.faults, tree, options.folder and options.folder / "nodes")
+        result |= {"broken_by_nodes": sum(row["broken"] for row in rows), "node_faults": rows}
     targets = Targets({path: target for part in parts for path, target in _TARGETS[part].items()})
     return report(options.json, result, targets(result))
 

@@ -1,6 +1,7 @@
 """The program of `soak stops` with plain ZeroMQ sockets: `plain_peer.py NAME FLOW=ADDRESS...`.
 
 It reads the commands of `peer.py`, and gives each flow a thread and a socket that connects to a bridge.
+With the variable `TUNNELS`, the sockets of the two programs talk to each other, and the receiver's sockets bind.
 """
 
 import itertools
@@ -18,6 +19,7 @@ __all__ = ()
 _POLL_MS: Final = 50
 _REPLY_MS: Final = 30_000
 _LONG_MS: Final = 1000
+_HAS_TUNNELS: Final = bool(os.environ.get("TUNNELS"))
 
 _context: Final = zmq.Context()
 _is_ending: Final = threading.Event()
@@ -36,13 +38,13 @@ class _Flow:
         self._verb = verb
         self._size, self._pace_ms, self._count, self._pause_ms = map(int, numbers)
 
-    def _open(self, kind: int) -> "zmq.Socket[bytes]":
+    def _open(self, kind: int, *, binds: bool = False) -> "zmq.Socket[bytes]":
         socket = _context.socket(kind)
         socket.sndhwm = 0  # a PUB would drop at its high-water mark
         socket.linger = -1
         if kind == zmq.SUB:
-            socket.subscribe(self._name)
-        socket.connect(dict(word.split("=") for word in sys.argv[2:])[self._name])
+            socket.subscribe("" if _HAS_TUNNELS else self._name)
+        (socket.bind if binds else socket.connect)(dict(word.split("=") for word in sys.argv[2:])[self._name])
         return socket
 
     def _message(self, number: int) -> bytes:
@@ -91,7 +93,9 @@ class _Flow:
 
     def receive(self) -> None:
         kind = {"call": zmq.REP, "cast": zmq.REP, "task": zmq.REP, "event": zmq.SUB}.get(self._verb, zmq.PULL)
-        with self._open(kind) as socket:
+        if _HAS_TUNNELS and self._verb == "cast":
+            kind = zmq.PULL
+        with self._open(kind, binds=_HAS_TUNNELS) as socket:
             socket.linger = 0
             _write("offered", self._name)
             while socket.poll(_POLL_MS) or not _is_ending.is_set():

@@ -93,6 +93,7 @@ class Plan:
         first_at: The program, `sender` or `receiver`, that uses the node that stops first.
         is_slow: Whether all processes share a link of 40 Mbit/s.
         is_ipc: Whether plain programs reach their bridges over ipc, and not over TCP.
+        is_tunnel: Whether two plain programs talk through tunnels, and not through typed sockets.
         steady_s: How long the steady flows run before and after the stop, beyond their first messages.
     """
 
@@ -105,6 +106,7 @@ class Plan:
     first_at: str = RECEIVER
     is_slow: bool = False
     is_ipc: bool = False
+    is_tunnel: bool = False
     steady_s: float = 0.0
 
     @property
@@ -115,6 +117,7 @@ class Plan:
     def __str__(self) -> str:
         extras = [f"{flow.name} of {flow.count} x {flow.size:,} B" for flow in self.flows if flow.count]
         extras += ["40 Mbit/s"] * self.is_slow
+        extras += ["tunnels"] * self.is_tunnel
         extras += ["ipc" if self.is_ipc else "tcp"] * (PLAIN in (self.sender, self.receiver))
         extras += [f"the {self.first_at} is there"] * (self.who in ("node", "leader"))
         return "; ".join([f"{self.who} stops by {self.how}", f"{self.sender} to {self.receiver}", *extras])
@@ -131,6 +134,7 @@ class _Row(NamedTuple):
     large: str = ""
     is_slow: bool = False
     delivery: str = "at_most_once"
+    is_tunnel: bool = False
 
 
 # The first seeds together have every value of every choice. Later seeds draw their rows.
@@ -154,6 +158,7 @@ _FIRST_ROWS: Final = (
     _Row(RECEIVER, "ctrl_c", "sync_node", "node", backlog="cast", large="event", delivery="at_least_once"),
     _Row("every_node", "sigterm", "c", "typescript"),
     _Row(RECEIVER, "exit", "client", "sync_node", backlog="group", delivery="effectively_once"),
+    _Row("every_node", "sigterm", PLAIN, PLAIN, backlog="cast", large="call", is_tunnel=True),
     _Row("node", "sigterm", PLAIN, "c", backlog="event", is_slow=True),
 )
 
@@ -182,6 +187,7 @@ def draw(seed: int) -> Plan:
         first_at=SENDER if row.receiver in MEMBERS or (row.sender not in MEMBERS and seed % 2 == 0) else RECEIVER,
         is_slow=row.is_slow,
         is_ipc=seed % 3 != 0,
+        is_tunnel=row.is_tunnel,
     )
 
 
@@ -196,7 +202,7 @@ def _draw_row(rng: random.Random) -> _Row:
     receiver = PLAIN if who == "receiving_bridge" else rng.choice(sorted(receivers))
     hows = {SENDER: _HOWS_OF_KIND.get(sender, HOWS), RECEIVER: _HOWS_OF_KIND.get(receiver, HOWS)}.get(who, _SIGNALS)
     backlogs = [verb for verb in _verbs(sender, receiver) if verb in (*_POSTS, "durable", "task")]
-    return _Row(
+    row = _Row(
         who=who,
         how=rng.choice(hows),
         sender=sender,
@@ -206,6 +212,10 @@ def _draw_row(rng: random.Random) -> _Row:
         is_slow=rng.random() < 0.2,
         delivery=rng.choice(("at_most_once", *_DELIVERIES)),
     )
+    # A tunnel has no replacement, so its bridges and its receiver keep running.
+    if (who in ("node", "leader", "every_node") or (who, sender) == (SENDER, PLAIN)) and rng.random() < 0.25:
+        return row._replace(sender=PLAIN, receiver=PLAIN, backlog=rng.choice(_POSTS), is_tunnel=True)
+    return row
 
 
 def _verbs(sender: str, receiver: str) -> list[str]:
@@ -233,6 +243,7 @@ def _steady_flows(row: _Row, rng: random.Random) -> list[Flow]:
             pause_ms=1,
         )
         for verb in _verbs(row.sender, row.receiver)
+        if not (row.is_tunnel and verb in _STORED)
         for delivery in _deliveries(verb, row.sender)
     ]
 

@@ -200,7 +200,11 @@ class _Stage:
         for flow in self._plan.flows:
             kind, options = (_SENDING_SOCKETS if program == SENDER else _RECEIVING_SOCKETS)[flow.verb]
             address = self._sockets[program][flow.name]
-            words += [f"--{kind}", f"bind={address} body=msgpack {options.format(flow.name)}"]
+            if self._plan.is_tunnel:
+                line = "bind={} call={}" if program == SENDER else "connect={} serve={}"
+                words += ["--tunnel", line.format(address, flow.name)]
+            else:
+                words += [f"--{kind}", f"bind={address} body=msgpack {options.format(flow.name)}"]
             self._write(name, "socket", flow.name, address)
         self._launch(name, [*self._python, "-m", "fdn", "bridge", "--json", *words], writes_record=False)
 
@@ -211,7 +215,7 @@ class _Stage:
         """Let a receiver take work, and wait until every node lists its services, as a readiness probe would."""
         self._tell(name, "offer", flows)
         self._until(f"{name} offers", lambda: all((name, f"offered {it.name}") in self._record.marks for it in flows))
-        services = [flow.name for flow in flows if flow.verb in SERVICES]
+        services = [flow.name for flow in flows if flow.verb in SERVICES or self._plan.is_tunnel]
 
         def is_listed_at(node: str) -> bool:
             listed = [row["service"] for row in self._request(node, "fdn.node.services") if row["ready"]]
@@ -230,6 +234,7 @@ class _Stage:
     def _launch(self, name: str, command: Sequence[str], *, writes_record: bool = True, **variables: str) -> None:
         environment = {key: value for key, value in os.environ.items() if not key.startswith("FDN_")}
         environment |= {"XDG_CONFIG_HOME": str(self._folder), "SLOW_LINK": "1" * self._plan.is_slow, **variables}
+        environment["TUNNELS"] = "1" * self._plan.is_tunnel
         with (self._folder / ("record" if writes_record else f"{name}.out")).open("ab") as output:
             options = {"stdin": subprocess.PIPE, "stdout": output, "cwd": self._folder, "env": environment}
             process = launch(command, log=self._folder / f"{name}.log", **options)

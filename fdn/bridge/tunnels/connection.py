@@ -1,0 +1,230 @@
+"""One end of a tunnelled connection. It keeps each byte until the remote program has it, so that a new leg can resume.
+
+A sender keeps at most `_WINDOW_BYTES`. That also bounds the receiver's buffer, so the receiver always reads its leg.
+A stalled program therefore delays neither the acknowledgements of the other direction nor the heartbeats.
+
+A bridge of 0.5.0 sends no `Ack`. Its connection keeps nothing, and the call's own window gives the back-pressure.
+"""
+
+import asyncio
+import collections
+from collections.abc import AsyncIterable, AsyncIterator, Callable
+from typing import Final
+
+from fdn.bridge.tunnels.messages import MARK, Ack, Greeting, Item, Location, Reset, decode
+from fdn.bridge.tunnels.program_socket import ProgramSocket
+from fdn.bridge.tunnels.tunnel_end import TunnelEnd
+from fdn.errors import BadRequest
+
+__all__ = ("TunnelConnection", "TunnelLeg")
+
+_WINDOW_BYTES: Final = 4 * 1024 * 1024
+_ACK_BYTES: Final = _WINDOW_BYTES // 4
+_IN_FLIGHT_BYTES_MAX: Final = 8 * 1024 * 1024  # without `Ack`: more than the windows of all hops
+
+
+class TunnelLeg:
+    """One streaming call of a connection.
+
+    Attributes:
+        route: The locations of the local and the remote end when the call began.
+        unsent: The items that wait for the call.
+        wake: Set when `unsent` or the connection has changed.
+        over: Done when the connection has left this leg.
+    """
+
+    def __init__(self, route: tuple[Location, ...] = ()) -> None:
+        self.route = route
+        self.unsent = collections.deque[Item]()
+        self.wake = asyncio.Event()
+        self.over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    def put(self, item: Item) -> None:
+        """Queue an item."""
+        self.unsent.append(item)
+        self.wake.set()
+
+
+class TunnelConnection:
+    """The positions and kept bytes of one connection.
+
+    Attributes:
+        token: The secret that a resumption needs; empty if the remote end cannot resume.
+        leg: The present leg, or None.
+        leg_number: The number of the newest leg.
+        position: The position up to which the remote bytes have arrived.
+        closed: Done after `close`.
+        on_greeting: Gets each heartbeat of the remote end.
+    """
+
+    def __init__(self, end: TunnelEnd, program: ProgramSocket, token: bytes = b"") -> None:
+        self.program = program
+        self.token = token
+        self.leg: TunnelLeg | None = None
+        self.leg_number = 0
+        self.position = 0
+        self.closed: asyncio.Future[None] = end.loop.create_future()
+        self.on_greeting: Callable[[Greeting], None] = lambda _: None
+        self._end = end
+        self._kept = collections.deque[bytes]()  # from `_kept_from` to `_read_bytes`
+        self._kept_from = self._read_bytes = 0
+        self._confirmed = 0  # the position in the last received `Ack`
+        self._acknowledged = 0  # the position in the last sent `Ack`
+        self._has_remote_end = self._is_remote_reset = False
+        self._written = asyncio.Event()
+        program.on_written = self._on_written
+        end.add(program, self.is_busy)
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether each program has all the bytes that it can get."""
+        program = self.program
+        if self._confirmed > self._read_bytes:
+            return program.is_flushed or (program.was_reset and bool(self.token))
+        return program.is_flushed and self._is_remote_reset
+
+    def is_busy(self) -> bool:
+        """Return whether bytes wait for a leg, or for the window."""
+        return self.leg is None or not self._has_window()
+
+    def attach(self, leg: TunnelLeg, position: int = 0) -> None:
+        """Go on with a new leg. The remote end has the bytes up to `position`."""
+        if not self._confirmed <= position <= self._read_bytes + self.program.has_ended:
+            raise BadRequest(f"a connection cannot resume at byte {position}", hint="connect again")
+        self.detach(self.leg)
+        self.leg = leg
+        start = self._kept_from
+        for chunk in self._kept:
+            if start + len(chunk) > position:
+                leg.put(chunk[max(0, position - start) :])
+            start += len(chunk)
+        if self.program.has_ended and position <= self._read_bytes:
+            leg.put(self._last_item())
+        self._acknowledged = 0  # the last `Ack` may be lost
+        self.acknowledge()
+
+    def detach(self, leg: TunnelLeg | None) -> None:
+        """Leave a leg, if it is the present one. Its late items are ignored."""
+        if leg is not None and leg is self.leg:
+            self.leg = None
+            leg.wake.set()
+            leg.over.set_result(None)
+
+    async def items(self, leg: TunnelLeg) -> AsyncIterator[Item]:
+        """Yield the items for the remote end, until the connection finishes or leaves the leg."""
+        while self.leg is leg:
+            if leg.unsent:
+                yield (item := leg.unsent.popleft())
+                if not self.token and not leg.unsent:
+                    self._confirm(self._read_bytes + self.program.has_ended)
+                if type(item) is bytes and len(item) == len(self._end.buffer):  # further bytes probably wait
+                    self._read()
+            # A serving end of 0.5.0 ends its reply only after the request stream.
+            elif self.is_finished or (not self.token and self.program.has_ended and self._end.options.binds):
+                return
+            else:
+                if self._has_window():
+                    self.program.watch(self._read)
+                leg.wake.clear()
+                await leg.wake.wait()
+
+    async def receive(self, leg: TunnelLeg, items: AsyncIterable[object]) -> None:
+        """Pass the items of a leg to the program, or raise `BadRequest` for an item against the protocol."""
+        program = self.program
+        async for item in items:
+            if self.leg is not leg:
+                return
+            if not isinstance(item, bytes):
+                self._on_message(decode(item), leg)
+            elif item == MARK:
+                self._on_remote_end(is_reset=False)
+            elif len(program.unwritten) > 2 * _WINDOW_BYTES:
+                raise BadRequest("the remote end has exceeded its window", hint="wait for its acknowledgements")
+            else:
+                self.position += len(item)
+                program.write(item)
+                self.acknowledge(_ACK_BYTES)
+                while program.unwritten and not self.token:
+                    self._written.clear()
+                    await self._written.wait()
+        if not self.token and not self._has_remote_end:
+            self._on_remote_end(is_reset=False)
+
+    def acknowledge(self, bytes_min: int = 1) -> None:
+        """Send an `Ack` if the program has got at least `bytes_min` further bytes."""
+        position = self.position - len(self.program.unwritten) - (self._has_remote_end and not self.program.is_flushed)
+        if position - self._acknowledged >= bytes_min and self.token and self.leg is not None:
+            self._acknowledged = position
+            self.leg.put(Ack(position))
+
+    def close(self, reason: object) -> None:
+        """Close the connection. If a program may lack bytes, reset the connection, and log `reason`."""
+        if self.closed.done():
+            return
+        end = self._end
+        program = self.program
+        unconfirmed = max(0, self._read_bytes - self._confirmed)
+        is_whole = self.is_finished or (program.is_flushed and program.has_ended and not unconfirmed)
+        if is_whole:
+            end.drops.count += unconfirmed  # the remote program has reset its connection
+        else:
+            in_flight = 0 if self.token else min(self._read_bytes - unconfirmed, _IN_FLIGHT_BYTES_MAX)
+            end.sent -= in_flight
+            end.unknown += in_flight + unconfirmed
+        self.detach(self.leg)
+        self._kept.clear()
+        # A reset would discard the last bytes of a direction that is complete.
+        program.close(is_broken=not (program.is_flushed and program.has_ended))
+        end.remove(program)
+        self.closed.set_result(None)
+        if not is_whole:
+            end.warn_of_break(reason)
+
+    def _has_window(self) -> bool:
+        return self._read_bytes - self._confirmed < _WINDOW_BYTES
+
+    def _last_item(self) -> Item:
+        return Reset() if self.program.was_reset and self.token else MARK
+
+    def _read(self) -> None:
+        leg = self.leg
+        if leg is None or leg.unsent or self.program.has_ended or not self._has_window():
+            self.program.unwatch()
+        elif view := self.program.read(self._end.buffer):
+            chunk = bytes(view)
+            self._end.received += len(chunk)
+            self._read_bytes += len(chunk)
+            self._kept.append(chunk)
+            leg.put(chunk)
+        elif view is not None:
+            self.acknowledge()
+            leg.put(self._last_item())
+
+    def _on_message(self, message: Item, leg: TunnelLeg) -> None:
+        if isinstance(message, Greeting):
+            self.on_greeting(message)
+        elif isinstance(message, Reset):
+            self._on_remote_end(is_reset=True)
+        elif isinstance(message, Ack) and message.position <= self._read_bytes + self.program.has_ended:
+            self._confirm(max(message.position, self._confirmed))
+            leg.wake.set()
+        else:
+            raise BadRequest("the remote end has broken the tunnel's protocol", hint="connect again")
+
+    def _on_remote_end(self, *, is_reset: bool) -> None:
+        self.position += 1
+        self._has_remote_end = True
+        self._is_remote_reset = is_reset
+        self.program.write_end(is_reset=is_reset)
+
+    def _confirm(self, position: int) -> None:
+        self._end.sent += min(position, self._read_bytes) - min(self._confirmed, self._read_bytes)
+        self._confirmed = position
+        while self._kept and self._kept_from + len(self._kept[0]) <= position:
+            self._kept_from += len(self._kept.popleft())
+
+    def _on_written(self) -> None:
+        self._written.set()
+        self.acknowledge(1 if self.program.is_flushed else _ACK_BYTES)
+        if self.program.is_flushed and self.leg is not None:
+            self.leg.wake.set()

@@ -1,0 +1,78 @@
+"""Tells from a connection's bytes whether a request awaits its reply. Pure.
+
+Only the ZMTP handshake (ZeroMQ RFC 37) is parsed, because it names the socket types. Where the types leave the roles
+open, as for a DEALER or under CURVE, the program that sends the first message is the requester.
+"""
+
+import re
+from typing import Final
+
+__all__ = ("GREETING_BYTES", "SIGNATURE", "Exchange")
+
+SIGNATURE: Final = b"\xff"  # the first byte of a ZMTP greeting
+GREETING_BYTES: Final = 64
+_HANDSHAKE_BYTES_MAX: Final = 4096
+_LONG: Final = 2  # flags of a frame
+_COMMAND: Final = 4
+_SOCKET_TYPE: Final = re.compile(rb"\x0bSocket-Type\0\0\0.(REQ|REP|PUSH|PULL|X?PUB|X?SUB)")
+_HEARTBEATS: Final = re.compile(rb"(?:\x04\x07\x04PING..|\x04\x05\x04PONG)+", re.DOTALL)
+
+
+class Exchange:
+    """The turns of two programs. Each is identified by `is_local`.
+
+    Attributes:
+        is_local_req: Whether the local program's socket is a REQ.
+    """
+
+    def __init__(self) -> None:
+        self.is_local_req = False
+        self._handshakes = {True: b"", False: b""}  # of each program that has sent no message yet
+        self._requester: bool | None = None
+        self._last_sender: bool | None = None
+        self._request_chunks = 0
+        self._is_one_way = False
+        self._has_replies = False
+
+    @property
+    def may_await_reply(self) -> bool:
+        """Whether the requester has sent the last message."""
+        return not self._is_one_way and self._last_sender is not None and self._last_sender == self._requester
+
+    @property
+    def awaits_reply(self) -> bool:
+        """Whether the requester has sent the last message, and its messages are no stream without replies."""
+        return self.may_await_reply and (self._has_replies or self._request_chunks == 1)
+
+    def on_bytes(self, chunk: bytes | memoryview, *, is_local: bool) -> None:
+        """Note the next bytes of a program."""
+        if self._is_one_way or _HEARTBEATS.fullmatch(chunk):
+            return
+        if is_local in self._handshakes and self._is_handshake(chunk, is_local):
+            return
+        self._last_sender = is_local
+        if self._requester is None:
+            self._requester = is_local
+        if self._requester == is_local:
+            self._request_chunks += 1
+        else:
+            self._has_replies = True
+
+    def _is_handshake(self, chunk: bytes | memoryview, is_local: bool) -> bool:
+        """Read a further part of a handshake. Return False once a message follows it."""
+        start = self._handshakes.pop(is_local) + chunk[:_HANDSHAKE_BYTES_MAX]
+        if not start.startswith(SIGNATURE):
+            return False
+        offset = GREETING_BYTES
+        while offset < len(start) and start[offset] & _COMMAND:
+            body_at = offset + (9 if start[offset] & _LONG else 2)
+            offset = body_at + int.from_bytes(start[offset + 1 : body_at])
+        if found := _SOCKET_TYPE.search(start[:offset]):
+            self._has_replies = found[1] in (b"REQ", b"REP")
+            self._is_one_way = not self._has_replies
+            self._requester = is_local == (found[1] == b"REQ")
+            self.is_local_req |= is_local and found[1] == b"REQ"
+        if offset < len(start) or len(start) >= _HANDSHAKE_BYTES_MAX:
+            return False
+        self._handshakes[is_local] = start
+        return True

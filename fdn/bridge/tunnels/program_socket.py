@@ -1,0 +1,177 @@
+"""A tunnel's connection to a local program: reads, buffered writes, and the ways in which it ends."""
+
+import asyncio
+import contextlib
+import logging
+import select
+import socket
+import struct
+from collections.abc import Callable
+from typing import Final
+
+from fdn.bridge.bridge_end import BridgeEnd
+from fdn.bridge.goodbyes import POLL_S, cork, unsent_bytes
+from fdn.bridge.listeners import tune
+from fdn.bridge.tunnels.exchange import GREETING_BYTES, SIGNATURE, Exchange
+
+__all__ = ("ProgramSocket",)
+
+_RESET: Final = struct.pack("ii", 1, 0)  # the SO_LINGER value that makes `close` reset the connection
+_NO_SIGNAL: Final = int(socket.MSG_NOSIGNAL)
+_PAUSE_S: Final = 0.1  # the silence after which a stop ends a connection; a cork lasts twice as long
+
+
+class ProgramSocket:
+    """One connection. It counts the bytes that `write` gets in the counters of `end`.
+
+    Attributes:
+        unwritten: The bytes that the kernel has not taken yet.
+        has_ended: Whether the program has sent its last byte.
+        was_reset: Whether the program has reset the connection.
+        is_flushed: Whether the program has everything up to `write_end`.
+        on_written: Called when waiting bytes, or the end, have been written.
+    """
+
+    def __init__(self, end: BridgeEnd, connection: socket.socket) -> None:
+        self.exchange = Exchange()
+        self.unwritten = bytearray()
+        self.has_ended = self.was_reset = self.is_flushed = self.is_closed = False
+        self.on_written: Callable[[], None] = lambda: None
+        self._end = end
+        self._socket = connection
+        self._is_watched = self._is_ending = self._resets = self._has_hung_up = False
+        self._chunks = 0  # of both directions
+        with contextlib.suppress(OSError):
+            tune(connection)
+
+    def watch(self, on_readable: Callable[[], object]) -> None:
+        """Call `on_readable` whenever the program has bytes, until `unwatch` or the program's end."""
+        if not (self._is_watched or self.has_ended or self.is_closed):
+            self._is_watched = True
+            self._end.loop.add_reader(self._socket.fileno(), on_readable)
+
+    def unwatch(self) -> None:
+        """Stop reading, so that back-pressure reaches the program."""
+        if self._is_watched:
+            self._is_watched = False
+            self._end.loop.remove_reader(self._socket.fileno())
+
+    def read(self, buffer: memoryview) -> memoryview | None:
+        """Return the next bytes as a part of `buffer`, an empty part at the end, or None if no byte waits."""
+        try:
+            chunk = buffer[: self._socket.recv_into(buffer)]
+        except BlockingIOError:
+            return None
+        except OSError as error:  # Linux reports it only after the last accepted byte
+            self.was_reset |= not isinstance(error, BrokenPipeError)
+            chunk = buffer[:0]
+        if chunk:
+            self._chunks += 1
+            self.exchange.on_bytes(chunk, is_local=True)
+        else:
+            self.has_ended = True
+            self.unwatch()
+        return chunk
+
+    def write(self, chunk: bytes | memoryview) -> None:
+        """Write bytes, or keep them in `unwritten`. Discard them if the program has left."""
+        self._end.received += len(chunk)
+        self._chunks += 1
+        self.exchange.on_bytes(chunk, is_local=False)
+        if self.unwritten:
+            self.unwritten += chunk
+        elif (size := self._send(chunk)) < len(chunk):
+            self.unwritten += memoryview(chunk)[size:]
+            self._end.loop.add_writer(self._socket.fileno(), self._write_waiting)
+
+    def write_end(self, *, is_reset: bool) -> None:
+        """Let an end of file follow the last byte. With `is_reset`, `close` resets the connection instead."""
+        self._is_ending = True
+        self._resets = is_reset
+        self._finish()
+
+    def is_abandoned(self) -> bool:
+        """Return whether the program has closed this unread connection, after at most a ZMTP greeting."""
+        if not self._polls(select.POLLRDHUP):
+            return False
+        try:
+            start = self._socket.recv(GREETING_BYTES + 1, socket.MSG_PEEK)
+        except OSError:
+            return True
+        return start[:1] in (b"", SIGNATURE) and len(start) <= GREETING_BYTES
+
+    async def wind_down(self, replies_until: float, is_busy: Callable[[], object]) -> None:
+        """Send an end of file at the next pause. Until the time `replies_until`, an unanswered request is no pause."""
+        if self.exchange.is_local_req:  # it must get its reply and the end together, or it would send again
+            cork(self._socket)
+        now = self._end.loop.time
+        chunks = self._chunks
+        active_at = now()
+        while now() < active_at + _PAUSE_S or (self.exchange.may_await_reply and now() < replies_until):
+            await asyncio.sleep(_PAUSE_S / 4)
+            if self.is_closed or self._is_ending:
+                return
+            if chunks != self._chunks or self.unwritten or is_busy():
+                chunks = self._chunks
+                active_at = now()
+        if self.exchange.awaits_reply:
+            self._end.warn("the stop cuts a request that has no reply yet; raise --timeout")
+        self._has_hung_up = True
+        self._shut_down_writing()
+
+    def close(self, *, is_broken: bool = False) -> None:
+        """Close the connection. Reset a broken one, so that the program does not mistake that for an end of file."""
+        if self.is_closed:
+            return
+        self.is_closed = True
+        self.unwatch()
+        self._end.loop.remove_writer(self._socket.fileno())
+        self._end.drops.count += len(self.unwritten)
+        self.unwritten.clear()
+        if is_broken or self._resets:
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+        self._socket.close()
+
+    def _send(self, chunk: bytes | bytearray | memoryview) -> int:
+        """Return the number of bytes that were written or discarded."""
+        try:
+            size = self._socket.send(chunk, _NO_SIGNAL)
+        except BlockingIOError:
+            return 0
+        except OSError as error:
+            self.was_reset |= isinstance(error, ConnectionResetError)
+            if self._has_hung_up:
+                self._end.warn("bytes that arrived during the stop are lost")
+            else:  # a SUB may leave at any time
+                self._end.log(logging.INFO, "the bytes for a closed connection count as dropped")
+            self._end.drops.count += len(chunk)
+            return len(chunk)
+        self._end.sent += size
+        return size
+
+    def _write_waiting(self) -> None:
+        del self.unwritten[: self._send(self.unwritten)]
+        if not self.unwritten:
+            self._end.loop.remove_writer(self._socket.fileno())
+        self.on_written()
+        self._finish()
+
+    def _finish(self) -> None:
+        if self.unwritten or self.is_closed or not self._is_ending:
+            return
+        if not self._resets:
+            self._shut_down_writing()
+        elif unsent_bytes(self._socket) and not self._polls(select.POLLHUP):  # a reset would discard these bytes
+            self._end.loop.call_later(POLL_S, self._finish)
+            return
+        self.is_flushed = True
+        self.on_written()
+
+    def _shut_down_writing(self) -> None:
+        with contextlib.suppress(OSError):
+            self._socket.shutdown(socket.SHUT_WR)
+
+    def _polls(self, event: int) -> bool:
+        poll = select.poll()
+        poll.register(self._socket, event)
+        return bool(poll.poll(0))

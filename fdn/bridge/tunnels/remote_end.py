@@ -1,0 +1,168 @@
+"""The other end of a tunnel's connections: its heartbeats, and the verdict that it is gone.
+
+A lost leg does not say whether a node or the remote bridge has failed. The bridge is *gone* if its heartbeats end
+together with a leg, while both nodes go on serving. Otherwise it is *silent*, and has time to reach another node.
+"""
+
+import asyncio
+import math
+from collections.abc import Callable
+from typing import Final
+
+from fdn.bridge.bridge_end import STOPPING
+from fdn.bridge.tunnels.connection import TunnelConnection, TunnelLeg
+from fdn.bridge.tunnels.messages import Greeting, Location
+from fdn.bridge.tunnels.tunnel_end import TunnelEnd
+from fdn.errors import Error
+
+__all__ = ("RemoteEnd",)
+
+_BEAT_S: Final = 0.5
+_SILENT_S: Final = 2.5
+_SILENT_MAX_S: Final = 20.0  # as for TCP keep-alive; it runs only while this end's own node answers
+_GRACE_S: Final = 1.0  # in which a living bridge replaces a leg between two serving nodes
+_GRACE_ROUND_TRIPS: Final = 8
+_UNSTEADY_S: Final = 5.0  # after a silence, heartbeats may be old ones that a thawed node delivers
+
+
+class RemoteEnd:
+    """One remote end, for as long as it has connections.
+
+    Attributes:
+        name: The tunnel's name.
+        greeting: The end's newest description.
+        carried_at: The time at which a leg has last carried its heartbeat or bytes.
+        heard_at: The time of its last sign of life.
+        heard: Set at each sign of life.
+        verdict: The task that judges a lost leg, or None.
+    """
+
+    def __init__(self, end: TunnelEnd, greeting: Greeting) -> None:
+        self.name = end.options.name
+        self.greeting = greeting
+        self.connections: set[TunnelConnection] = set()
+        self.carried_at = self.heard_at = end.loop.time()
+        self.heard = asyncio.Event()
+        self.heard.set()
+        self.verdict: asyncio.Task[None] | None = None
+        self._end = end
+        self._steady_from = 0.0
+        self._silent_s = 0.0
+        self._positions = 0  # the sum over all connections at the last heartbeat
+
+    @property
+    def route(self) -> tuple[Location, Location]:
+        """The present locations of the local and the remote end."""
+        return self._end.location, self.greeting.location
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether several heartbeats are missing."""
+        return self._end.loop.time() - self.heard_at > _SILENT_S
+
+    def add(self, connection: TunnelConnection) -> None:
+        """Watch over a connection until it closes."""
+        self.connections.add(connection)
+        connection.on_greeting = self._on_heartbeat
+        connection.closed.add_done_callback(lambda _: self.connections.discard(connection))
+
+    def on_greeting(self, greeting: Greeting) -> None:
+        """Note a heartbeat, or the greeting of a call."""
+        self._on_heard()
+        if greeting.location.epoch < self.greeting.location.epoch:
+            return
+        if greeting.is_stopping and not self.greeting.is_stopping:
+            for each in self.connections:
+                if each.program.exchange.is_local_req:  # only its own bridge can stop a REQ between two requests
+                    self._end.in_background(each.program.wind_down(math.inf, each.is_busy))
+        self.greeting = greeting
+
+    def on_lost(self, leg: TunnelLeg) -> None:
+        """Note that a leg has failed."""
+        is_abrupt = not self.is_silent and self._end.loop.time() >= self._steady_from
+        if is_abrupt and leg.route == self.route:
+            self._positions = sum(it.position for it in self.connections)
+            if self.verdict is not None:
+                self.verdict.cancel()
+            self.verdict = self._end.in_background(self._judge(leg, self.heard_at))
+
+    def break_all(self, reason: object) -> None:
+        """Close all connections."""
+        while self.connections:
+            self.connections.pop().close(reason)
+
+    async def watch(self, on_beat: Callable[[], None] = lambda: None) -> None:
+        """Send heartbeats and acknowledgements until no connection is left."""
+        counting = self._end.in_background(self._count_silence())
+        try:
+            while self.connections:
+                self.beat()
+                on_beat()
+                await asyncio.sleep(_BEAT_S)
+        finally:
+            counting.cancel()
+            self.break_all(STOPPING)
+
+    def beat(self) -> None:
+        """Send one heartbeat on a leg without a backlog. On the other legs, the bytes show that this end lives."""
+        if legs := [it.leg for it in self.connections if it.leg is not None and len(it.leg.unsent) <= 1]:
+            max(legs, key=lambda it: it.route).put(self._end.greeting())
+        for connection in self.connections:
+            connection.acknowledge()
+        positions = sum(it.position for it in self.connections)
+        if positions > self._positions:
+            self._on_heard()
+            self.carried_at = self.heard_at
+        self._positions = positions
+
+    async def challenge(self) -> None:
+        """Close all connections unless a heartbeat arrives in time, because a new bridge has this end's place."""
+        heard_at = self.heard_at
+        while self.connections and self.heard_at == heard_at and not self.is_silent:  # noqa: ASYNC110
+            await asyncio.sleep(_BEAT_S / 10)
+        if self.is_silent:
+            self.break_all("the other bridge has restarted")
+
+    def _on_heartbeat(self, greeting: Greeting) -> None:
+        self.on_greeting(greeting)
+        self.carried_at = self.heard_at
+
+    def _on_heard(self) -> None:
+        if self.is_silent:
+            self._steady_from = self._end.loop.time() + _UNSTEADY_S
+        self.heard_at = self._end.loop.time()
+        self.heard.set()
+        self._silent_s = 0.0
+
+    async def _count_silence(self) -> None:
+        while self._silent_s < _SILENT_MAX_S:
+            await asyncio.sleep(_BEAT_S)
+            if self.is_silent:
+                is_connected = await self._answers("fdn.node.ping")
+                self._silent_s = self._silent_s + _BEAT_S if is_connected else 0.0
+        self.break_all(f"the other bridge has been silent for {_SILENT_MAX_S:g} s")
+
+    async def _judge(self, leg: TunnelLeg, heard_at: float) -> None:
+        now = self._end.loop.time
+        begun_at = now()
+        ping = f"fdn.node.ping@{self.greeting.location.node}"
+        if not await self._answers(ping):
+            return
+        await asyncio.sleep(_GRACE_S + _GRACE_ROUND_TRIPS * (now() - begun_at))
+        are_nodes_well = self.heard_at == heard_at and await self._answers(ping) and await self._are_nodes_serving()
+        if are_nodes_well and self.heard_at == heard_at and leg.route == self.route:
+            self.break_all("the other bridge has ended, or has lost its permission")
+
+    async def _answers(self, ping: str) -> bool:
+        try:
+            await self._end.client.call(ping, timeout=_SILENT_S)
+        except Error:
+            return False
+        return True
+
+    async def _are_nodes_serving(self) -> bool:
+        try:
+            members = await self._end.client.call("fdn.node.members", channel="coordination", timeout=_SILENT_S)
+        except Error:
+            return False
+        return {it.node for it in self.route} <= {it["node"] for it in members if it["state"] == "serving"}

@@ -1,0 +1,190 @@
+"""The serving end of a tunnel: it offers the name, dials its program, and keeps each connection between its legs."""
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import zlib
+from collections.abc import AsyncIterator
+from typing import Any, Final
+
+from fdn.bridge.bridge_end import STOPPING
+from fdn.bridge.tunnels.connection import TunnelConnection, TunnelLeg
+from fdn.bridge.tunnels.messages import MARK, RESUMABLE, UNOPENED, Ack, Greeting, Hello, Item, expect
+from fdn.bridge.tunnels.program_socket import ProgramSocket
+from fdn.bridge.tunnels.remote_end import RemoteEnd
+from fdn.bridge.tunnels.tunnel_end import TunnelEnd
+from fdn.client.handlers import ClientContext
+from fdn.errors import BadRequest, Conflict, Denied, Error, Overloaded, Unreachable
+from fdn.system_requests.retry import with_retries
+
+__all__ = ("ServingEnd",)
+
+_log = logging.getLogger("fdn.bridge.tunnel")
+_PROBE_S: Final = 0.1
+_SEARCHES_MAX: Final = 16  # calls at once, beside a connection's old and new leg
+
+
+class ServingEnd(TunnelEnd):
+    """Passes each connection of a name to a program."""
+
+    def _set_up(self, stack: contextlib.ExitStack) -> list[str]:
+        self._connections: dict[bytes, TunnelConnection] = {}  # by token
+        self._callers: dict[str, RemoteEnd] = {}  # by id
+        self._turns = itertools.count(1)
+        self._dialling = 0
+        self._probing: asyncio.Task[None] | None = None  # runs while the program refuses connections
+        self.affinity.ends.setdefault(self.options.name, self.client.id)
+        return [*map(str, self.options.endpoints)]
+
+    async def run(self) -> None:
+        """Offer the name until the bridge stops."""
+        await self.run_until_stopped(self._offer)
+
+    def warn_of_break(self, reason: object) -> None:
+        """Log that a connection has ended before its programs have ended it."""
+        self.warn("a connection of %s is reset, and may have lost messages: %s", self.options.name, reason)
+
+    async def _offer(self) -> None:
+        """Offer the name until the program refuses a connection. Other instances then get the next connections."""
+        await self.until(lambda: not self._probing or self.programs)
+        if self.is_stopping:
+            return
+        name = self.options.name
+        concurrency = 2 * self.options.limit + _SEARCHES_MAX
+        try:
+            async with await self.client.serve(name, self._serve, concurrency=concurrency) as service:
+                _log.info("%s offers %s", self, name)
+                self.affinity.refusing.discard(self.client.id)
+                # Open connections need the offer in order to resume.
+                await self.run_while(service.wait(), lambda: not self._probing or self.programs)
+                if self.is_stopping:
+                    for caller in self._callers.values():
+                        caller.beat()
+                    await self.until(lambda: not self.programs, outlasts_stop=True)
+                await self.client.ping()  # a withdrawal would overtake the ends of the calls
+        except Denied as error:
+            self.affinity.refusing.add(self.client.id)
+            for caller in self._callers.values():
+                caller.break_all(error)
+            raise
+        _log.info("%s has withdrawn %s", self, name)
+
+    async def _serve(
+        self, items: AsyncIterator[Any], context: ClientContext, wanted: str | None = None
+    ) -> AsyncIterator[Item]:
+        """Handle one streaming call. `wanted` is the id of the only end that the caller accepts."""
+        caller = None
+        if RESUMABLE in context.headers:
+            yield (greeting := self.greeting())
+            if wanted not in (None, greeting.end):
+                return
+            hello = expect(await anext(items, None), Hello, self.options.name)
+            self._on_hello(hello)
+            if not hello.token:
+                yield Ack(0)
+                return
+            connection = self._resume(hello) if hello.leg else await self._open(hello)
+            caller = self._callers[hello.caller.end]
+            connection.attach(leg := TunnelLeg((greeting.location, hello.caller.location)), hello.position)
+        else:
+            connection = TunnelConnection(self, await self._dial(next(self._turns)))
+            connection.attach(leg := TunnelLeg())
+        receiving = self.in_background(self._receive(connection, leg, items))
+        try:
+            yield Ack(connection.position) if caller else MARK
+            async for item in connection.items(leg):
+                yield item
+            if connection.leg is leg:
+                # The calling end ends its items when it has the last `Ack`. Until then, it may have to resume.
+                await asyncio.wait([receiving, leg.over], return_when=asyncio.FIRST_COMPLETED)
+            elif not caller:
+                raise BadRequest("the connection has broken", hint="stream only bytes")
+        finally:
+            receiving.cancel()
+            if caller is None:
+                connection.close(STOPPING if self.is_stopping else "its call has ended")
+            elif connection.leg is leg:
+                connection.detach(leg)
+                caller.on_lost(leg)
+
+    async def _receive(self, connection: TunnelConnection, leg: TunnelLeg, items: AsyncIterator[Any]) -> None:
+        try:
+            await connection.receive(leg, items)
+        except BadRequest as error:
+            connection.close(error)
+        except Error:
+            return  # the call has failed, which also cancels its handler
+        if connection.leg is leg and connection.token and connection.is_finished:
+            connection.close("both programs have closed it")
+
+    def _on_hello(self, hello: Hello) -> None:
+        if caller := self._callers.get(hello.caller.end):
+            caller.on_greeting(hello.caller)
+        for token in self._connections.keys() & hello.ended:
+            self._connections[token].close("the calling bridge has closed it")
+
+    def _resume(self, hello: Hello) -> TunnelConnection:
+        connection = self._connections.get(hello.token)
+        caller = self._callers.get(hello.caller.end)
+        if connection is None or connection.closed.done() or caller is None or connection not in caller.connections:
+            raise Conflict("the serving bridge has closed the connection", hint="connect again")
+        if hello.leg <= connection.leg_number:
+            raise Unreachable("a newer call carries the connection", hint="use that call")
+        connection.leg_number = hello.leg
+        return connection
+
+    async def _open(self, hello: Hello) -> TunnelConnection:
+        await self._close_predecessors(hello.caller)
+        turn = zlib.crc32(hello.caller.bridge.encode()) if hello.is_grouped else next(self._turns)
+        try:
+            program = await self._dial(turn)
+        except Error as error:
+            error.facts[UNOPENED] = True
+            raise
+        connection = self._connections[hello.token] = TunnelConnection(self, program, hello.token)
+        connection.closed.add_done_callback(lambda _: self._connections.pop(hello.token, None))
+        if (caller := self._callers.get(hello.caller.end)) is None:
+            caller = self._callers[hello.caller.end] = RemoteEnd(self, hello.caller)
+            self.in_background(self._watch(caller))
+        caller.add(connection)
+        return connection
+
+    async def _watch(self, caller: RemoteEnd) -> None:
+        await caller.watch()
+        del self._callers[caller.greeting.end]
+
+    async def _close_predecessors(self, newcomer: Greeting) -> None:
+        """End the connections that a new calling end may replace. A ROUTER ignores a second peer with one identity."""
+        if newcomer.end in self._callers:
+            return
+        for caller in [it for it in self._callers.values() if it.greeting.place == newcomer.place]:
+            await caller.challenge()
+        if verdicts := [it.verdict for it in self._callers.values() if it.verdict]:
+            await asyncio.wait(verdicts)
+
+    async def _dial(self, turn: int) -> ProgramSocket:
+        """Connect to the program. `turn` selects the first address to try."""
+        if self.is_stopping:
+            raise Unreachable("the serving bridge stops", hint="connect again")
+        if len(self.programs) + self._dialling >= self.options.limit:
+            raise Overloaded(f"the serving bridge has limit={self.options.limit} connections", hint="raise limit=")
+        endpoints = self.options.endpoints
+        first = turn % len(endpoints)
+        self._dialling += 1
+        try:
+            return await self.dial_any(endpoints[first:] + endpoints[:first])
+        except Unreachable as error:
+            self.warn("%s", error.message)
+            self.affinity.refusing.add(self.client.id)
+            self._probing = self._probing or self.in_background(self._probe())
+            self.changed.set()
+            raise
+        finally:
+            self._dialling -= 1
+
+    async def _probe(self) -> None:
+        (await with_retries(lambda: self.dial_any(self.options.endpoints), _PROBE_S)).close()
+        self.affinity.refusing.discard(self.client.id)
+        self._probing = None
+        self.changed.set()
