@@ -78,6 +78,7 @@ class RecordAcks:
         acks = {
             node: start_task(self._request_ack(node, ends_at), self._loop)
             for node in sorted(self._members_to_query(is_start))
+            if not self._control.is_undiallable(node)
         }
         try:
             async with asyncio.timeout_at(ends_at):
@@ -186,7 +187,7 @@ class RecordAcks:
         # A flush gives up on a member without a link, whose messages cannot arrive either.
         temporary = Overloaded if receivers else Unreachable
         while (left_s := ends_at - self._loop.time()) > 0:
-            timeout_s = min(left_s, attempt_s)
+            timeout_s = min(left_s, self._control.stretched(attempt_s, [node]))
             request = [me, self._control.record_version(me), int(timeout_s * 1000), *receivers]
             try:
                 if await self._control.send_request(node, name, request, timeout_s) is True:

@@ -404,6 +404,11 @@ class ControlLinks:
         link = self._links.get((node, Channel.GOSSIP))
         return link is None or link.is_host_silent
 
+    def was_never_reached(self, node: str) -> bool:
+        """Whether this node dials that node, and no dial has succeeded. Any thread may call it."""
+        links = [link for channel in CONTROL_CHANNELS if (link := self._links.get((node, channel)))]
+        return bool(links) and all(link.kept and not link.opened_count for link in links)
+
     def is_down(self, node: str) -> bool:
         """Whether a kept link to that node is not open, and has lost a connection or failed a dial."""
         links = (self._links.get((node, channel)) for channel in self._kept_channels(node))

@@ -402,6 +402,11 @@ class ControlPlane:
         measured = (max(self.links.round_trip_s(node), detector.steady_rtt_s(NodeId(node))) for node in nodes)
         return min(max(measured, default=0.0), ROUND_TRIP_S_MAX)
 
+    def is_undiallable(self, node: str) -> bool:
+        """Whether a member is suspected, and has never accepted a dial. It is not worth a wait, as behind NAT."""
+        claim = self._claims.get(NodeId(node))
+        return claim is not None and claim.status is swim.Status.SUSPECT and self.links.was_never_reached(node)
+
     def stretched(self, wait_s: float, nodes: Iterable[str]) -> float:
         """Return the time to wait for replies of these members: `wait_s`, or more if they are far away."""
         return max(wait_s, REPLY_ROUND_TRIPS * self.round_trip_s(nodes))

@@ -282,7 +282,12 @@ class StreamDeclarations:
 
     async def _sync_members(self) -> list[str]:
         """Wait until the members have this node's version of the catalog. Return the stores that can take a replica."""
-        replies = await self._part.ask_all(AwaitCatalog(self._catalog.serial), timeout_s=_REQUEST_TIMEOUT_S)
+        control = self._part.kernel.control
+        replies = await self._part.ask_all(
+            AwaitCatalog(self._catalog.serial),
+            members=lambda it: not control.is_undiallable(it.node),
+            timeout_s=_REQUEST_TIMEOUT_S,
+        )
         for name, why in replies.missing.items():
             if why.reason == "failed" and name not in self._warned:
                 self._warned.add(name)

@@ -19,6 +19,7 @@ from fdn._dataclass import dataclass
 from fdn.errors import BadRequest, ConfigError, NotFound, NotLeader, Unreachable
 from fdn.events.stream_gate import RunEvent
 from fdn.messages.published import Published
+from fdn.messages.record_acks import OFFERS_BYTES_MAX
 from fdn.parts import PARTS, PartOf
 from fdn.runtime.control.request_dispatch import dispatch, responds_to
 from fdn.runtime.membership.view import View
@@ -280,7 +281,8 @@ class StreamsPart(LogsPart[StreamLeader]):
         planned = self._declarations.planned()
         # `| 1` keeps the checksum from being 0, which means that nothing is planned.
         self._planned = zlib.crc32(_encode(planned)) | 1 if planned else 0
-        self._plan = planned if len(_encode(planned)) <= self.declared.transient_bytes_max else {}
+        free_bytes = OFFERS_BYTES_MAX - len(self.kernel.view().offers.get(self._node, b""))
+        self._plan = planned if len(_encode(planned)) <= min(free_bytes, self.declared.transient_bytes_max) else {}
         self._gossip()
 
     # -- the catalog

@@ -78,6 +78,20 @@ async def test_a_joiner_behind_nat_holds_up_only_the_subjects_of_its_stream_and_
             await joining
 
 
+@virtual
+async def test_subscriptions_and_new_streams_do_not_wait_for_a_suspect_that_was_never_reached(behind_nat):
+    async with Cluster(2, preset="wan") as cluster:
+        await cluster[0].streams.create("old", ["old"])
+        joining = asyncio.create_task(cluster.start("w", stateless=True))
+        await cluster.advance(8)
+        assert {it.name: it.status for it in cluster[1].members()}["w"] == "suspect"
+        async with asyncio.timeout(1):
+            await cluster[1].subscribe("news", lambda event: None)
+            await cluster[1].streams.create("new", ["new"])
+        with pytest.raises(fdn.Unreachable):
+            await joining
+
+
 @pytest.mark.parametrize("preset", ["lan", "wan"])
 @virtual
 async def test_a_replacement_waits_for_the_name_of_its_vanished_predecessor(preset):
