@@ -224,7 +224,7 @@ RUNS = {
     "benches.isolation": (ones("alone_per_s waiting_ticks ratio"), {"waiting_ticks": 0, "ratio": 0.79}),
     "benches.peers.messaging": ({"rows": [{"fdn": 9, "nats": 8}]}, {"rows.0.fdn": 0, "rows.0.nats": 0, "rows": []}),
     "benches.start": (
-        {step: {"ratio": 0.9} for step in ("start", "call", "cast", "publish", "lock")},
+        {step: {"ratio": 0.9} for step in ("run", "start", "call", "cast", "publish", "lock")},
         {"start.ratio": 0, "lock": {}},
     ),
     "benches.polyglot": (
