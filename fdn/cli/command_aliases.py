@@ -4,7 +4,6 @@ An entry of `ALIASES` runs the matching fdn command. An entry of `ADVICE` only s
 are ambiguous or would stop a node. A real command always takes precedence over both.
 """
 
-import difflib
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
@@ -183,6 +182,8 @@ def _expand_alias(ctx: click.Context, alias: str, typed: Sequence[str]) -> list[
 
 def _suggest(word: str, names: Sequence[str], path: Sequence[str]) -> str:
     """Return advice for an unknown word: the closest command name, or else where to find the commands."""
+    import difflib  # imported late, because only an error needs it
+
     near = difflib.get_close_matches(word, names if path else [*names, *ALIASES], n=1, cutoff=0.7)
     if near:
         return f'did you mean "{near[0] if near[0] in names else ALIASES[near[0]]}"?'

@@ -1,6 +1,5 @@
 """Loads an app by name: `shop.app:app` is the attribute `app` of the module `shop.app`."""
 
-import difflib
 import importlib
 import importlib.util
 import logging
@@ -178,5 +177,7 @@ def _closest_module(name: str) -> str:
     else:
         paths = [os.getcwd()]
     there = [module.name for module in pkgutil.iter_modules(paths)]
+    import difflib  # imported late, because only an error needs it
+
     near = difflib.get_close_matches(last, there, n=1, cutoff=0.6)
     return f"{parent}.{near[0]}" if near and parent else near[0] if near else ""

@@ -16,7 +16,6 @@ for fdn, and is an error.
 
 import contextlib
 import dataclasses
-import difflib
 import json
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -253,6 +252,8 @@ def _from_env(env: Mapping[str, str], ignored: list[str]) -> Iterator[_RawSettin
         elif "." in key:
             raise _unknown_key_error(key, raw, variable, spell=variable_of)
         else:
+            import difflib  # imported late, because only an error needs it
+
             near = difflib.get_close_matches(variable, [variable_of(key) for key in _FIELDS], n=1, cutoff=0.8)
             ignored.append(f"{variable} (did you mean {near[0]}?)" if near else variable)
 
@@ -295,6 +296,8 @@ def field_of(key: str) -> "dataclasses.Field[Any] | None":
 
 def _unknown_key_error(key: str, raw: object, where: str, spell: Any = str, **facts: object) -> ConfigError:
     """Return the error for an unknown key. Its hint suggests a valid key, formatted by `spell`."""
+    import difflib  # imported late, because only an error needs it
+
     if key in _SECTIONS:
         return ConfigError(
             f"{where}: {key} = {_format_value(raw)}: {key} is a section",

@@ -1,7 +1,6 @@
 """Reads a TOML file, and reports a syntax error with its line and a hint at the likely mistake."""
 
 import re
-import tomllib
 from pathlib import Path
 from typing import Any, Final
 
@@ -43,6 +42,8 @@ def read_toml(path: Path) -> tuple[dict[str, Any], str]:
     Raises:
         ConfigError: The file cannot be read or is not TOML. The message names the line.
     """
+    import tomllib  # imported late, because many nodes have no file
+
     text = read_text(path)
     try:
         return tomllib.loads(text), text

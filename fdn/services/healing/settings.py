@@ -1,6 +1,5 @@
 """The `healing` section of the settings."""
 
-import difflib
 import re
 from collections.abc import Iterable
 from typing import ClassVar, Final
@@ -23,6 +22,8 @@ def remedy_kinds(typed: Iterable[str]) -> tuple[str, ...]:
     """
     words = {word for text in typed for word in re.split(r"[\s,;]+", text.lower()) if word}
     for word in sorted(words - {"all", *REMEDY_KINDS}):
+        import difflib  # imported late, because only an error needs it
+
         near = difflib.get_close_matches(word, REMEDY_KINDS, n=1)
         hint = f'did you mean "{near[0]}"? ' if near else ""
         raise BadRequest(f'no remedy is named "{word[:40]}"', hint=f"{hint}there are {', '.join(REMEDY_KINDS)} and all")
