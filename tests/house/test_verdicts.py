@@ -68,8 +68,10 @@ RUNS = {
     ),
     "soaks.flows.command": (
         zeros("reordered held_up_by_others leaked_context changed_bytes over_budget lost_in_silence broken")
+        | zeros("lost_while_alive failed_while_progressing")
         | ones("sent checked"),
         ones("reordered held_up_by_others leaked_context changed_bytes over_budget lost_in_silence broken")
+        | ones("lost_while_alive failed_while_progressing")
         | zeros("sent checked"),
     ),
     "soaks.founding": (
