@@ -35,7 +35,6 @@ from fdn.messages.delivery_receipt import Receipt, attempt_of
 from fdn.messages.drop_log import EXPIRED, describe_drop
 from fdn.messages.failure_log import FailureLog
 from fdn.messages.holdups import Holdup
-from fdn.messages.loop_ack_warning import report_new_loop
 from fdn.messages.message_metrics import Recorder
 from fdn.messages.observers import Observer, observe_instant
 from fdn.messages.payloads import DECODE_ERRORS, decode, open_parcel
@@ -250,6 +249,8 @@ class Subscription(Generic[I_co]):
             self._reader = weakref.ref(task)
         # This task begins a new `async for` while its last at-least-once event is unhandled, which earns a warning.
         if self._unhandled and (held := self._unhandled.get(asyncio.current_task())) is not None:
+            from fdn.messages.loop_ack_warning import report_new_loop  # imported late, because few programs need it
+
             is_repeated = self._reported == held
             self._reported = held
             report_new_loop(self._warnings, self.pattern, is_repeated=is_repeated)

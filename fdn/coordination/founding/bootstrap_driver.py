@@ -13,7 +13,6 @@ from typing import Final
 from fdn.coordination.founding.joiners import joiners_of, mark_joiner
 from fdn.coordination.founding.own_address import is_own_address
 from fdn.coordination.founding.rule import BootstrapDecision, BootstrapRule, obstacle_to_bootstrap
-from fdn.coordination.founding.split_brain import describe_groups
 from fdn.runtime.membership.identity import NodeIdentity
 from fdn.runtime.membership.join_attempt import coordination_endpoint
 from fdn.runtime.membership.view import Member
@@ -128,12 +127,17 @@ class BootstrapDriver:
         self._report_rivals()
 
     def _report_rivals(self) -> None:
+        if not self._rivals:
+            self._report("")
+            return
+        from fdn.coordination.founding.split_brain import describe_groups  # imported late, because rivals are rare
+
         groups = {self._identity.cluster_id: self._names_in_group() | {self._identity.name}}
         restores = {self._identity.cluster_id: self._identity.restored_at}
         for name, cluster_id, restored_at in self._rivals:
             groups.setdefault(cluster_id, set()).add(name)
             restores[cluster_id] = max(restores.get(cluster_id, 0), restored_at)
-        self._report(describe_groups(groups, restores) if self._rivals else "")
+        self._report(describe_groups(groups, restores))
 
     def _names_in_group(self) -> set[str]:
         return {

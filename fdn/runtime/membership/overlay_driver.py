@@ -36,7 +36,6 @@ from fdn.topologies.cluster_sizes import LARGE_MEMBERS
 from fdn.topologies.full_mesh import FullMesh
 from fdn.topologies.hyparview import HyParView, HyParViewSettings, Peer
 from fdn.topologies.identity import NodeId
-from fdn.topologies.static import StaticOverlay
 from fdn.topologies.swim import MemberChanged, MemberClaim, Status
 from fdn.topologies.switching import Shape
 from fdn.topologies.switching.messages import AnnounceDecision
@@ -350,6 +349,10 @@ class OverlayDriver:
             case Shape.STATIC:
                 if not chosen.links:
                     raise ValueError("overlay.links is empty in its settings")
+                try:  # imported late, because only an operator chooses this overlay
+                    from fdn.topologies.static import StaticOverlay
+                except OSError as error:
+                    raise ValueError(f"the overlay cannot be loaded: {error}") from error
                 return StaticOverlay(me.subject, me.name, chosen.pairs)
 
     def _is_server(self, claim: MemberClaim) -> bool:
