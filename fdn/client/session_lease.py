@@ -103,7 +103,7 @@ class ClientLease(HeldLease, RetryClock):
                 ):
                     return False
                 self.change(lambda lease: lease.renewed(sent_at, self._clock()))
-            return is_wanted() and await wait(interval_s)
+            return is_wanted() and await wait(max(0.0, sent_at + interval_s - self._clock()))
 
         async def run() -> None:
             with contextlib.suppress(Error):

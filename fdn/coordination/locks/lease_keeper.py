@@ -105,7 +105,9 @@ class LeaseKeeper:
                 return
             assert isinstance(reply.result, int)
             held = HeldLease(reply.result, Lease(ttl_s, sent_at), self._clock)
-            self._timers[held] = self._loop.call_later(ttl_s / _RENEWALS, self._renew, held, self._clock())
+            # The lease has run since the request, which a far or new leader answers late.
+            due_s = max(0.0, sent_at + ttl_s / _RENEWALS - self._clock())
+            self._timers[held] = self._loop.call_later(due_s, self._renew, held, self._clock())
             opened.set_result(held)
 
         opening = OpenSession(self._name, ttl_s, delay_s, new_handle())

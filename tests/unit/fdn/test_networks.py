@@ -116,3 +116,14 @@ async def test_a_worker_that_gets_no_replies_reports_its_own_view_and_no_outage(
         [problem] = part(worker).problems()
         assert problem.id == "port_unreachable:streams@w"
         assert "only the view of w" in problem.reason
+
+
+@virtual
+async def test_a_lease_that_is_granted_late_is_renewed_in_time():
+    async with Cluster(2, preset="wan") as cluster:
+        await cluster[1].kv.put("key", "value")
+        cluster.partition([0])
+        asyncio.get_running_loop().call_later(2.2, cluster.heal)
+        async with cluster[1].lock("lock", ttl=3) as hold:
+            await cluster.advance(5)
+            assert hold.state == fdn.LeaseState.SAFE
