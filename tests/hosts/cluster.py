@@ -20,6 +20,10 @@ for words in (["init"], *(["issue", name] for name in sys.argv[1:])):
 """
 
 
+def make_keys(folder, names):
+    subprocess.run([sys.executable, "-c", _MAKE_KEYS, *names], cwd=folder, check=True, timeout=_PATIENCE_S)
+
+
 class Hosts:
     """`records` holds what all hosts have printed so far; `views` holds the latest view of each host."""
 
@@ -30,7 +34,7 @@ class Hosts:
         self._folder = folder
         self._processes = {}
         self._read_bytes = {}
-        subprocess.run([sys.executable, "-c", _MAKE_KEYS, *NAMES], cwd=folder, check=True, timeout=_PATIENCE_S)
+        make_keys(folder, NAMES)
         self.started_at = time.monotonic()
 
     def start(self, name):

@@ -18,3 +18,7 @@ def pytest_terminal_summary(terminalreporter):
         for row in (_COLUMNS, ["---"] * len(_COLUMNS), *rows):
             terminalreporter.write_line(f"| {' | '.join(row)} |")
         terminalreporter.write_line(dict(told)["history"])
+    if figures := [value for name, value in told if name == "network"]:
+        terminalreporter.section("far and thin links")
+        for figure in figures:
+            terminalreporter.write_line(figure)

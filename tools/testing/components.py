@@ -85,6 +85,8 @@ PROGRAMS: Final = {
     "prometheus": Program("Debian", "prometheus", is_service=True),
     "ip": Program("Debian", "iproute2"),
     "nft": Program("Debian", "nftables"),
+    "vde_switch": Program("Debian", "vde-switch"),
+    "wirefilter": Program("Debian", "vde-wirefilter"),
     "systemd-analyze": Program("Debian", "systemd"),
     "curl": Program("Debian", "curl"),
     "openssl": Program("Debian", "openssl"),

@@ -31,7 +31,7 @@ from tools.sim.cluster import workloads
 from tools.sim.cluster.log_watch import watching_logs
 from tools.sim.cluster.restores.plan import NEEDED, RESTORE, draw_restore_shape, draw_steps
 from tools.sim.cluster.restores.story import RestoreStory
-from tools.sim.cluster.shapes import MESSAGE_KINDS, Shape, ShapeNemesis, SimCluster, draw_shape
+from tools.sim.cluster.shapes import MESSAGE_KINDS, Shape, ShapeNemesis, SimCluster, draw_regions, draw_shape
 from tools.sim.cluster.stops.plan import ORDERLY, draw_routes, draw_stop_shape, draw_stops
 from tools.sim.cluster.stops.story import StopStory
 from tools.sim.cluster.world import FINISH_S, PASSING, Process, Workload, World
@@ -47,6 +47,7 @@ _ORDERLY_ONE_IN: Final = 10
 _ORDERLY_REMAINDER: Final = 7  # never coincides with a restore, a faultless seed or a `_PATIENT_ONE_IN` seed
 _MESSAGES: Final = ("calls", "events", "flows")  # each seed without faults runs these workloads
 _WARNING: Final = "code_warning"
+_TTL_ROUND_TRIPS: Final = 40
 _POLL_S: Final = 0.5
 _JUDGE_S: Final = 600.0
 _PROBLEMS_S: Final = 150.0  # for repairing replicas, and for problems that cover the last minute
@@ -123,7 +124,8 @@ class Recipe:
             return draw_restore_shape(self.seed, self.nodes)
         if self.is_orderly:
             return draw_stop_shape(self.seed, self.nodes)
-        return draw_shape(self.seed, self.nodes, is_plain=self.is_plain)
+        shape = draw_shape(self.seed, self.nodes, is_plain=self.is_plain)
+        return shape if self.is_plain or self.is_faultless else draw_regions(self.seed, shape)
 
     def steps(self) -> list[PlannedFault]:
         """Return the steps of a restore."""
@@ -228,6 +230,7 @@ class _Run:
         counts = self._shape.state_nodes, self._shape.workers
         self.world = cluster.world = World(recipe.seed, folder, *counts, loop, cluster._wall)
         self.world.is_faultless = recipe.is_faultless
+        self.world.ttl_s_min = _TTL_ROUND_TRIPS * max(self._shape.round_trips_ms, default=0) / 1000
         self.world.is_plain = recipe.is_plain
         self._hygiene = _Hygiene(self.world, loop)
         self._logger = logging.getLogger("fdn")

@@ -17,7 +17,7 @@ from fdn.testing.cluster import Cluster, Which
 from fdn.testing.nemesis import ActiveFault, Nemesis, PlannedFault, Skipped
 from tools.sim.cluster.world import Process, Workload, World
 
-__all__ = ("MESSAGE_KINDS", "SHAPE_KINDS", "Shape", "ShapeNemesis", "SimCluster", "draw_shape")
+__all__ = ("MESSAGE_KINDS", "SHAPE_KINDS", "Shape", "ShapeNemesis", "SimCluster", "draw_regions", "draw_shape")
 
 MESSAGE_KINDS: Final = ("late_answers", "late_requests", "lost_answers")
 SHAPE_KINDS: Final = ("grow", "retire", "client_crash", *MESSAGE_KINDS)
@@ -35,6 +35,10 @@ _LOST_SHARE: Final = 0.25
 # Shares of a lease's `ttl`. Their sum stays below the timeout of a renewal, which is a third.
 _DEAF_SHARE: Final = 0.24
 _STALE_SHARE: Final = 0.08
+_REGIONS: Final = 3
+_FAR_SHARE: Final = 0.125  # of the seeds with faults
+_FAR_MS: Final = (80, 300)
+_JITTER: Final = 0.1
 _SLOW_TIMERS: Final[Mapping[str, Any]] = {"heartbeat_interval_s": 0.25, "election_timeout_s": 0.75}
 
 
@@ -48,6 +52,7 @@ class Shape:
         is_slow: Whether consensus has longer timers than by default.
         has_learners: Whether only three state nodes vote.
         witness: The name of the state node that votes without storing keys, if there is one.
+        round_trips_ms: For each of three regions, the round trip between the other two. Empty for one site.
     """
 
     state_nodes: int
@@ -58,6 +63,7 @@ class Shape:
     is_slow: bool
     has_learners: bool = False
     witness: str = ""
+    round_trips_ms: tuple[int, ...] = ()
 
 
 def draw_shape(seed: int, state_nodes: int | None, *, is_plain: bool = False) -> Shape:
@@ -75,6 +81,15 @@ def draw_shape(seed: int, state_nodes: int | None, *, is_plain: bool = False) ->
         workers_store=rng.random() < 0.5,
         is_slow=rng.random() < (0.6 if is_plain else 0.8),  # fewer heartbeats make a seed cheaper
     )
+
+
+def draw_regions(seed: int, shape: Shape) -> Shape:
+    """Spread the nodes of some seeds over far regions. Their consensus keeps the default timers, which must adapt."""
+    rng = random.Random(f"{seed} regions")
+    if rng.random() >= _FAR_SHARE:
+        return shape
+    round_trips_ms = tuple(rng.randint(*_FAR_MS) for _ in range(_REGIONS))
+    return dataclasses.replace(shape, is_slow=False, round_trips_ms=round_trips_ms)
 
 
 class SimCluster(Cluster):
@@ -96,6 +111,16 @@ class SimCluster(Cluster):
         await super().close()
         await asyncio.gather(*self._farewells)
 
+    def _latency_s(self, sender: str, receiver: str) -> float:
+        """Add the distance between two regions. The number in a process's name decides its region."""
+        latency_s = super()._latency_s(sender, receiver)
+        if self.shape.round_trips_ms:
+            one, other = (ord(name[-1]) % _REGIONS for name in (sender, receiver))
+            if one != other:
+                round_trip_s = self.shape.round_trips_ms[_REGIONS - one - other] / 1000
+                latency_s += round_trip_s / 2 * self._rng.uniform(1 - _JITTER, 1 + _JITTER)
+        return latency_s
+
     def settings_of(self, name: str) -> dict[str, Any]:
         """Return the settings of a node's first start."""
         shape, settings = self.shape, _merged([workload.settings() for workload in self.workloads])
@@ -106,6 +131,8 @@ class SimCluster(Cluster):
             consensus["witness"] = True
         if consensus:
             settings["consensus"] = dataclasses.replace(settings.get("consensus", ConsensusSettings()), **consensus)
+        if shape.round_trips_ms:
+            settings["preset"] = "lan"
         founders = [f"n{number + 1}" for number in range(shape.state_nodes if shape.has_expect else 1)]
         settings["join"] = () if [name] == founders else tuple(f"memory://{it}" for it in founders)
         if name.startswith("w"):

@@ -87,7 +87,7 @@ class Leases(Workload):
         super().__init__(world)
         self._long = LongWork(world)
         self.names = (f"{self.NAME}-a", f"{self.NAME}-b")
-        self.ttl_s = world.rng.choice((2.0, 2.0, 5.0, 15.0))
+        self.ttl_s = max(world.rng.choice((2.0, 2.0, 5.0, 15.0)), world.ttl_s_min)
         self.size = 1
         self.granted: list[Tenure] = []
         self._numbers = itertools.count(1)

@@ -76,7 +76,7 @@ class Queues(Workload):
         super().__init__(world)
         self._long = LongWork(world)
         self._bursts = Bursts(world, self._order, per_s=0.6)
-        self._ttl_s = world.rng.choice((2.0, 5.0, 15.0))
+        self._ttl_s = max(world.rng.choice((2.0, 5.0, 15.0)), world.ttl_s_min)
         self._tries = world.rng.choice((None, 0, 1, 2))
         self._tries_max = _DEFAULT_TRIES if self._tries is None else self._tries
         self._items: dict[bytes, _Item] = {}
