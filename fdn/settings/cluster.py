@@ -41,7 +41,7 @@ class LinkSettings:
     redial_max_s: Seconds = duration(2.0, 0.01, 600.0)
 
     # Seconds to wait for the peer's WELCOME after connecting. Higher tolerates a busier peer; lower gives up sooner on
-    # a server that is not fdn.
+    # a server that is not fdn. A far peer gets at least 12 round trips.
     handshake_timeout_s: Seconds = duration(2.0, 0.05, 60.0)
 
     # Seconds that a new connection has to send a valid HELLO before the node closes it. Higher suits clients that
@@ -252,7 +252,7 @@ class ConsensusSettings:
     heartbeat_interval_s: Seconds = duration(0.08, 0.001, 60.0)
 
     # Seconds without a message from the leader before an election starts. A closed connection starts one sooner. Higher
-    # tolerates longer pauses of a busy machine.
+    # tolerates longer pauses of a busy machine. The timeout in force is at least four round trips to any voter.
     election_timeout_s: Seconds = duration(0.25, 0.01, 600.0)
 
     # Seconds between appends to a follower outside the majority, during sustained writes. Higher saves processor time,
