@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 from fdn.bridge.bridge_end import STOPPING
 from fdn.bridge.tunnels.connection import TunnelConnection, TunnelLeg
 from fdn.bridge.tunnels.instances import find_instances
-from fdn.bridge.tunnels.messages import MARK, RESUMABLE, UNOPENED, Ack, Greeting, Hello, Item, expect
+from fdn.bridge.tunnels.messages import MARK, RESUMABLE, UNOPENED, Ack, Greeting, Item, LegHello, expect
 from fdn.bridge.tunnels.program_socket import ProgramSocket
 from fdn.bridge.tunnels.remote_end import RemoteEnd
 from fdn.bridge.tunnels.tunnel_end import BACKOFF, ListeningEnd
@@ -27,7 +27,7 @@ from fdn.values.durations import NO_LIMIT_S
 
 __all__ = ("CallingEnd",)
 
-_ANSWER_S: Final = 5.0  # the timeout for each answer that begins a leg
+_REPLY_S: Final = 5.0  # the timeout for each answer that begins a leg
 _DEAD_LEGS_S: Final = 10.0  # legs that are silent for this long are replaced, if their serving end answers a search
 _TOKEN_BYTES: Final = 16
 _FINAL: Final = (BadRequest, Conflict, Denied)  # the errors after which a connection cannot resume
@@ -43,7 +43,7 @@ class _Call:
         self.server: Greeting | None = None
         self._name = end.options.name
         self._wanted = wanted
-        self._outgoing = asyncio.Queue[Hello | AsyncIterator[Item]]()
+        self._outgoing = asyncio.Queue[LegHello | AsyncIterator[Item]]()
         headers = {RESUMABLE: "1"} | ({PREFERRED_CLIENT: wanted} if wanted else {})
         # A bridge of 0.5.0 refuses a payload, and so does not dial its program for another end's call.
         self._replies: ClientStream[object] = end.client.stream(
@@ -53,7 +53,7 @@ class _Call:
     async def greet(self) -> Greeting | None:
         """Send the call. Return the serving end's greeting, or None if that end cannot resume."""
         try:
-            if (first := await self.answer()) != MARK:
+            if (first := await self.next_reply()) != MARK:
                 self.server = expect(first, Greeting, self._name)
         except BadRequest:
             if not self._wanted:
@@ -62,15 +62,15 @@ class _Call:
             raise Unreachable(f"another bridge of {self._name} has answered", hint="upgrade its node")
         return self.server
 
-    async def send_hello(self, hello: Hello) -> int:
+    async def send_hello(self, hello: LegHello) -> int:
         """Return the position that the serving end has."""
         self._outgoing.put_nowait(hello)
-        return expect(await self.answer(), Ack, self._name).position
+        return expect(await self.next_reply(), Ack, self._name).position
 
-    async def answer(self) -> object:
+    async def next_reply(self) -> object:
         """Return the next item, or None at the end."""
         try:
-            async with asyncio.timeout(_ANSWER_S):
+            async with asyncio.timeout(_REPLY_S):
                 return await anext(self._replies, None)
         except TimeoutError:
             raise DeadlineExceeded(f"{self._name} does not answer", hint="see whether its bridge is frozen") from None
@@ -84,7 +84,7 @@ class _Call:
         await self._replies.aclose()
 
     async def _items(self) -> AsyncIterator[Item]:
-        while isinstance(outgoing := await self._outgoing.get(), Hello):
+        while isinstance(outgoing := await self._outgoing.get(), LegHello):
             yield outgoing
         async for item in outgoing:
             yield item
@@ -175,7 +175,7 @@ class CallingEnd(ListeningEnd):
         server = call.server
         assert server is not None
         ended = [] if leg else [it for it in self._ended if it[0] == server.end]
-        hello = Hello(
+        hello = LegHello(
             caller=call.own,
             token=token,
             leg=leg,
@@ -274,7 +274,7 @@ class CallingEnd(ListeningEnd):
         targets = {name}
         try:
             if known.cluster == self.client.cluster:
-                targets = {f"{name}@{it['id']}" for it in await find_instances(self.client, name, _ANSWER_S)}
+                targets = {f"{name}@{it['id']}" for it in await find_instances(self.client, name, _REPLY_S)}
                 self._is_node_old = False
         except VersionMismatch:
             targets.add(self._target_of(known))
@@ -293,7 +293,7 @@ class CallingEnd(ListeningEnd):
             async with contextlib.aclosing(_Call(self, target, wanted)) as call:
                 await call.greet()
                 await self._send_hello(call)
-                await call.answer()  # a cancelled call would count as an error of the service
+                await call.next_reply()  # a cancelled call would count as an error of the service
                 return call.server
         return None
 
@@ -302,7 +302,7 @@ class CallingEnd(ListeningEnd):
         return f"{name}@{server.location.node}" if server.cluster == self.client.cluster else name
 
 
-async def _unless(ended: "asyncio.Future[None]", work: Coroutine[Any, Any, _T]) -> _T | None:
+async def _unless(ended: "asyncio.Future[Any]", work: Coroutine[Any, Any, _T]) -> _T | None:
     """Return the result of `work`. If `ended` is done first, cancel the work, and return None."""
     task = start_task(work)
     try:

@@ -7,9 +7,10 @@ open, as for a DEALER or under CURVE, the program that sends the first message i
 import re
 from typing import Final
 
-__all__ = ("GREETING_BYTES", "SIGNATURE", "Exchange")
+__all__ = ("GREETING_BYTES", "SENDERS", "SIGNATURE", "Exchange")
 
 SIGNATURE: Final = b"\xff"  # the first byte of a ZMTP greeting
+SENDERS: Final = (b"PUSH", b"PUB", b"XPUB")
 GREETING_BYTES: Final = 64
 _HANDSHAKE_BYTES_MAX: Final = 4096
 _LONG: Final = 2  # flags of a frame
@@ -22,11 +23,11 @@ class Exchange:
     """The turns of two programs. Each is identified by `is_local`.
 
     Attributes:
-        is_local_req: Whether the local program's socket is a REQ.
+        local_type: The type of the local program's socket if that type fixes its role, or empty.
     """
 
     def __init__(self) -> None:
-        self.is_local_req = False
+        self.local_type = b""
         self._handshakes = {True: b"", False: b""}  # of each program that has sent no message yet
         self._requester: bool | None = None
         self._last_sender: bool | None = None
@@ -46,7 +47,7 @@ class Exchange:
 
     def on_bytes(self, chunk: bytes | memoryview, *, is_local: bool) -> None:
         """Note the next bytes of a program."""
-        if self._is_one_way or _HEARTBEATS.fullmatch(chunk):
+        if _HEARTBEATS.fullmatch(chunk):
             return
         if is_local in self._handshakes and self._is_handshake(chunk, is_local):
             return
@@ -71,7 +72,8 @@ class Exchange:
             self._has_replies = found[1] in (b"REQ", b"REP")
             self._is_one_way = not self._has_replies
             self._requester = is_local == (found[1] == b"REQ")
-            self.is_local_req |= is_local and found[1] == b"REQ"
+            if is_local:
+                self.local_type = found[1]
         if offset < len(start) or len(start) >= _HANDSHAKE_BYTES_MAX:
             return False
         self._handshakes[is_local] = start

@@ -9,7 +9,19 @@ import msgspec
 
 from fdn.errors import BadRequest
 
-__all__ = ("MARK", "RESUMABLE", "UNOPENED", "Ack", "Greeting", "Hello", "Item", "Location", "Reset", "decode", "expect")
+__all__ = (
+    "MARK",
+    "RESUMABLE",
+    "UNOPENED",
+    "Ack",
+    "Greeting",
+    "Item",
+    "LegHello",
+    "Location",
+    "Reset",
+    "decode",
+    "expect",
+)
 
 MARK: Final = b""  # the end of file; from a serving end that cannot resume, first the confirmation of its dial
 RESUMABLE: Final = "fdn-tunnel"  # the header of a calling end that can resume
@@ -46,7 +58,7 @@ class Greeting(msgspec.Struct, frozen=True, kw_only=True, tag="greeting"):
     refused: tuple[str, ...] = ()
 
 
-class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
+class LegHello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
     """The calling end's first item.
 
     Attributes:
@@ -66,7 +78,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
 
 
 class Ack(msgspec.Struct, frozen=True, tag="ack"):
-    """The position that has reached the program. As the answer to `Hello`, the position that has reached the bridge."""
+    """The position that has reached the program. After `LegHello`, the position that has reached the bridge."""
 
     position: int
 
@@ -75,7 +87,7 @@ class Reset(msgspec.Struct, frozen=True, tag="reset"):
     """Replaces the end of file of a program that has reset its connection."""
 
 
-_Control: TypeAlias = Greeting | Hello | Ack | Reset
+_Control: TypeAlias = Greeting | LegHello | Ack | Reset
 Item: TypeAlias = bytes | _Control
 
 

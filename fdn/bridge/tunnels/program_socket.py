@@ -12,12 +12,13 @@ from typing import Final
 from fdn.bridge.bridge_end import BridgeEnd
 from fdn.bridge.goodbyes import POLL_S, cork, unsent_bytes
 from fdn.bridge.listeners import tune
-from fdn.bridge.tunnels.exchange import GREETING_BYTES, SIGNATURE, Exchange
+from fdn.bridge.tunnels.exchange import GREETING_BYTES, SENDERS, SIGNATURE, Exchange
 
 __all__ = ("ProgramSocket",)
 
 _RESET: Final = struct.pack("ii", 1, 0)  # the SO_LINGER value that makes `close` reset the connection
 _NO_SIGNAL: Final = int(socket.MSG_NOSIGNAL)
+_LIGHT_BYTES: Final = 64 * 1024  # between two checks of a stop; fewer bytes fill no kernel buffer
 _PAUSE_S: Final = 0.1  # the silence after which a stop ends a connection; a cork lasts twice as long
 
 
@@ -40,7 +41,7 @@ class ProgramSocket:
         self._end = end
         self._socket = connection
         self._is_watched = self._is_ending = self._resets = self._has_hung_up = False
-        self._chunks = 0  # of both directions
+        self._carried_bytes = 0  # of both directions
         with contextlib.suppress(OSError):
             tune(connection)
 
@@ -66,7 +67,7 @@ class ProgramSocket:
             self.was_reset |= not isinstance(error, BrokenPipeError)
             chunk = buffer[:0]
         if chunk:
-            self._chunks += 1
+            self._carried_bytes += len(chunk)
             self.exchange.on_bytes(chunk, is_local=True)
         else:
             self.has_ended = True
@@ -76,7 +77,7 @@ class ProgramSocket:
     def write(self, chunk: bytes | memoryview) -> None:
         """Write bytes, or keep them in `unwritten`. Discard them if the program has left."""
         self._end.received += len(chunk)
-        self._chunks += 1
+        self._carried_bytes += len(chunk)
         self.exchange.on_bytes(chunk, is_local=False)
         if self.unwritten:
             self.unwritten += chunk
@@ -102,17 +103,21 @@ class ProgramSocket:
 
     async def wind_down(self, replies_until: float, is_busy: Callable[[], object]) -> None:
         """Send an end of file at the next pause. Until the time `replies_until`, an unanswered request is no pause."""
-        if self.exchange.is_local_req:  # it must get its reply and the end together, or it would send again
+        if self.exchange.local_type == b"REQ":  # it must get its reply and the end together, or it would send again
             cork(self._socket)
         now = self._end.loop.time
-        chunks = self._chunks
+        carried = self._carried_bytes
         active_at = now()
         while now() < active_at + _PAUSE_S or (self.exchange.may_await_reply and now() < replies_until):
             await asyncio.sleep(_PAUSE_S / 4)
             if self.is_closed or self._is_ending:
                 return
-            if chunks != self._chunks or self.unwritten or is_busy():
-                chunks = self._chunks
+            # A one-way sender needs no pause. Without a backlog, its ZeroMQ holds no half-written message.
+            is_light = self._carried_bytes - carried < _LIGHT_BYTES and not is_busy()
+            if self.exchange.local_type in SENDERS and is_light and not self._polls(select.POLLIN):
+                break
+            if carried != self._carried_bytes or self.unwritten or is_busy():
+                carried = self._carried_bytes
                 active_at = now()
         if self.exchange.awaits_reply:
             self._end.warn("the stop cuts a request that has no reply yet; raise --timeout")

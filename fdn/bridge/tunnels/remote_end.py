@@ -1,7 +1,7 @@
 """The other end of a tunnel's connections: its heartbeats, and the verdict that it is gone.
 
 A lost leg does not say whether a node or the remote bridge has failed. The bridge is *gone* if its heartbeats end
-together with a leg, while both nodes go on serving. Otherwise it is *silent*, and has time to reach another node.
+together with its legs, while both nodes go on serving. Otherwise it is *silent*, and has time to reach another node.
 """
 
 import asyncio
@@ -11,6 +11,7 @@ from typing import Final
 
 from fdn.bridge.bridge_end import STOPPING
 from fdn.bridge.tunnels.connection import TunnelConnection, TunnelLeg
+from fdn.bridge.tunnels.exchange import SENDERS
 from fdn.bridge.tunnels.messages import Greeting, Location
 from fdn.bridge.tunnels.tunnel_end import TunnelEnd
 from fdn.errors import Error
@@ -73,7 +74,8 @@ class RemoteEnd:
             return
         if greeting.is_stopping and not self.greeting.is_stopping:
             for each in self.connections:
-                if each.program.exchange.is_local_req:  # only its own bridge can stop a REQ between two requests
+                # Only a program's own bridge can stop it between two messages.
+                if each.program.exchange.local_type in (b"REQ", *SENDERS):
                     self._end.in_background(each.program.wind_down(math.inf, each.is_busy))
         self.greeting = greeting
 
@@ -138,7 +140,7 @@ class RemoteEnd:
         while self._silent_s < _SILENT_MAX_S:
             await asyncio.sleep(_BEAT_S)
             if self.is_silent:
-                is_connected = await self._answers("fdn.node.ping")
+                is_connected = await self._gets_reply("fdn.node.ping")
                 self._silent_s = self._silent_s + _BEAT_S if is_connected else 0.0
         self.break_all(f"the other bridge has been silent for {_SILENT_MAX_S:g} s")
 
@@ -146,14 +148,15 @@ class RemoteEnd:
         now = self._end.loop.time
         begun_at = now()
         ping = f"fdn.node.ping@{self.greeting.location.node}"
-        if not await self._answers(ping):
+        if not await self._gets_reply(ping):
             return
         await asyncio.sleep(_GRACE_S + _GRACE_ROUND_TRIPS * (now() - begun_at))
-        are_nodes_well = self.heard_at == heard_at and await self._answers(ping) and await self._are_nodes_serving()
-        if are_nodes_well and self.heard_at == heard_at and leg.route == self.route:
+        are_nodes_well = self.heard_at == heard_at and await self._gets_reply(ping) and await self._are_nodes_serving()
+        has_legs = any(it.leg is not None for it in self.connections)
+        if are_nodes_well and not has_legs and self.heard_at == heard_at and leg.route == self.route:
             self.break_all("the other bridge has ended, or has lost its permission")
 
-    async def _answers(self, ping: str) -> bool:
+    async def _gets_reply(self, ping: str) -> bool:
         try:
             await self._end.client.call(ping, timeout=_SILENT_S)
         except Error:

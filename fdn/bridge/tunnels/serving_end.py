@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from fdn.bridge.bridge_end import STOPPING
 from fdn.bridge.tunnels.connection import TunnelConnection, TunnelLeg
-from fdn.bridge.tunnels.messages import MARK, RESUMABLE, UNOPENED, Ack, Greeting, Hello, Item, expect
+from fdn.bridge.tunnels.messages import MARK, RESUMABLE, UNOPENED, Ack, Greeting, Item, LegHello, expect
 from fdn.bridge.tunnels.program_socket import ProgramSocket
 from fdn.bridge.tunnels.remote_end import RemoteEnd
 from fdn.bridge.tunnels.tunnel_end import TunnelEnd
@@ -22,7 +22,7 @@ __all__ = ("ServingEnd",)
 
 _log = logging.getLogger("fdn.bridge.tunnel")
 _PROBE_S: Final = 0.1
-_SEARCHES_MAX: Final = 16  # calls at once, beside a connection's old and new leg
+_CALLS_PER_CONNECTION: Final = 8  # its old and new legs, and searches; a node balances by the used share of all calls
 
 
 class ServingEnd(TunnelEnd):
@@ -51,7 +51,7 @@ class ServingEnd(TunnelEnd):
         if self.is_stopping:
             return
         name = self.options.name
-        concurrency = 2 * self.options.limit + _SEARCHES_MAX
+        concurrency = _CALLS_PER_CONNECTION * self.options.limit
         try:
             async with await self.client.serve(name, self._serve, concurrency=concurrency) as service:
                 _log.info("%s offers %s", self, name)
@@ -79,7 +79,7 @@ class ServingEnd(TunnelEnd):
             yield (greeting := self.greeting())
             if wanted not in (None, greeting.end):
                 return
-            hello = expect(await anext(items, None), Hello, self.options.name)
+            hello = expect(await anext(items, None), LegHello, self.options.name)
             self._on_hello(hello)
             if not hello.token:
                 yield Ack(0)
@@ -118,13 +118,13 @@ class ServingEnd(TunnelEnd):
         if connection.leg is leg and connection.token and connection.is_finished:
             connection.close("both programs have closed it")
 
-    def _on_hello(self, hello: Hello) -> None:
+    def _on_hello(self, hello: LegHello) -> None:
         if caller := self._callers.get(hello.caller.end):
             caller.on_greeting(hello.caller)
         for token in self._connections.keys() & hello.ended:
             self._connections[token].close("the calling bridge has closed it")
 
-    def _resume(self, hello: Hello) -> TunnelConnection:
+    def _resume(self, hello: LegHello) -> TunnelConnection:
         connection = self._connections.get(hello.token)
         caller = self._callers.get(hello.caller.end)
         if connection is None or connection.closed.done() or caller is None or connection not in caller.connections:
@@ -134,7 +134,7 @@ class ServingEnd(TunnelEnd):
         connection.leg_number = hello.leg
         return connection
 
-    async def _open(self, hello: Hello) -> TunnelConnection:
+    async def _open(self, hello: LegHello) -> TunnelConnection:
         await self._close_predecessors(hello.caller)
         turn = zlib.crc32(hello.caller.bridge.encode()) if hello.is_grouped else next(self._turns)
         try:

@@ -14,7 +14,7 @@ import zmq
 
 import fdn
 import fdn.sync
-from fdn.bridge.tunnels.messages import RESUMABLE, Hello
+from fdn.bridge.tunnels.messages import RESUMABLE, LegHello
 from fdn.testing import eventually
 from tests.integration.bridge.linking import PATIENCE_S
 
@@ -106,7 +106,7 @@ def test_a_resumption_needs_the_connections_secret(link, stack, listener, client
     link(f"tunnel connect={listener.getsockname()[1]} serve={name}")
     calling = link(f"tunnel call={name}")
     near, far = connect(stack, calling, listener)
-    hello = Hello(caller=calling.socket.greeting(), token=bytes(16), leg=9)
+    hello = LegHello(caller=calling.socket.greeting(), token=bytes(16), leg=9)
     with pytest.raises(fdn.Conflict):
         list(client.stream(name, items=[hello, b"foreign"], headers={RESUMABLE: "1"}))
     near.sendall(b"own")
@@ -245,6 +245,20 @@ def test_a_stop_awaits_a_reply_or_warns(path_to, context, caplog, stack, stoppin
         assert caller.recv() == b"answer"
     bridges[stopping].close()
     assert bool(warnings(caplog)) != is_answered
+
+
+@pytest.mark.parametrize("stopping", [0, 1], ids=["calling", "serving"])
+def test_a_stop_ends_a_steady_push_without_a_break(path_to, context, caplog, stack, stopping):
+    pull = stack.enter_context(context.socket(zmq.PULL))
+    bridges = path_to(pull.bind_to_random_port("tcp://127.0.0.1"), grace_s=PATIENCE_S)
+    push = bridges[0].program("PUSH", sndhwm=0)
+    push.send(b"first")
+    pull.recv()
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        closing = pool.submit(bridges[stopping].close)
+        while not concurrent.futures.wait([closing], 0.02).done:
+            push.send(b"next")
+    assert not [it for it in warnings(caplog) if "may have lost" in it]
 
 
 def test_closed_waiting_connections_do_not_fill_the_limit(link, stack, name):
