@@ -87,6 +87,7 @@ class ClientGateways:
             arrivals.of_service,
             kernel.data.give_up,
             self._is_offered_elsewhere,
+            kernel.data.flows.is_backlogged,
             self._make_workers,
         )
         self.events = EventGateway(kernel.events, acked_delivery, self.queues, self.probe, node, settings, loop)

@@ -113,4 +113,5 @@ class ReceiverReports:
 
 
 def _merged(reports: Sequence[Report], *, makes_progress: bool) -> Report:
-    return Report(makes_progress, shortest(path for report in reports for path in report.paths))
+    paths = shortest(path for report in reports for path in report.paths)
+    return Report(makes_progress, paths, only_runs=any(it.only_runs for it in reports))

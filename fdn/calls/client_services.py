@@ -70,6 +70,7 @@ class ClientServices:
         arrived: Returns when the calls and casts that were routed to a name on this node have arrived.
         end_session: Ends a client's session, with a reason.
         is_offered_elsewhere: Returns whether another member offers a name.
+        is_backlogged: Returns whether the backlog of a name makes a sender wait.
         make_workers: Called for the first client that runs tasks or handles durable events.
     """
 
@@ -85,9 +86,11 @@ class ClientServices:
         arrived: Callable[[str], Awaitable[None]],
         end_session: Callable[[Session, str], None],
         is_offered_elsewhere: Callable[[str], bool],
+        is_backlogged: Callable[[str], bool],
         make_workers: "Callable[[], ClientWorkers]",
     ) -> None:
         self._is_offered_elsewhere = is_offered_elsewhere
+        self._is_backlogged = is_backlogged
         self._liveness: dict[Session, ClientLiveness] = {}
         self._make_workers = make_workers
         self._workers: ClientWorkers | None = None
@@ -179,13 +182,19 @@ class ClientServices:
             window.on_notice(envelope)
 
     def holdups(self) -> Iterator[tuple[WatchedReceiver, Holdup]]:
-        """Query the busy clients for stuck handlers, and yield the holdups that they have last reported."""
+        """Query the busy clients for stuck handlers, and yield the holdups that they have last reported.
+
+        If senders wait for clients without progress, also open the windows that only their count has closed.
+        """
         for name, served in list(self._served.items()):
             jobs = self._dispatcher.workers_of(name)
             waiting = jobs.unsent if isinstance(jobs, ClientJobs) else served.waiting
             for provider in list(served.providers):
                 if (holdup := provider.window.holdup(waiting)) is not None:
                     yield WatchedReceiver(provider, name, is_service=True, client=provider.session.peer), holdup
+            if waiting and not served.make_progress() and self._is_backlogged(name):
+                for provider in list(served.providers):
+                    provider.window.waive_count()
 
     def session_closed(self, session: Session) -> None:
         """Remove the services and workers of a client whose session has ended."""
@@ -303,7 +312,10 @@ class ClientServices:
             mailbox_max=self._in_flight_max,
             relay=served.relay,
         )
-        service.clients_make_progress = served.make_progress
+        # A window that only its count has closed opens again, by the client's progress or by a waiver.
+        service.clients_make_progress = lambda: (
+            served.make_progress() or any(it.window.is_closed_by_count for it in served.providers)
+        )
         jobs = ClientJobs(served, self._dispatcher, self._streams, self._loop)
         self._dispatcher.add(service, jobs)
         self._served[name] = served

@@ -6,7 +6,8 @@ sizes, and a small message costs next to nothing. A client always reads its conn
 other subscription or service.
 
 A client's queue drops messages beyond a number. So the window also counts casts, and events from an at-least-once event
-until the return of its mark, and stays below that number.
+until the return of its mark, and stays below that number. The count of casts must not make a sender fail. So the node
+*waives* it for a client without progress whose senders wait, and that client logs what its queue drops.
 
 The window closes only when a mark is due. So a closed window always has a mark on its way, whose return can reopen it.
 
@@ -68,7 +69,7 @@ class ClientWindow:
         has_marks: Whether the client has the feature `marks`.
         is_closed: Whether further messages must wait at the node.
         is_stuck: Whether the client has reported a lasting holdup.
-        on_taken: Called when the client has returned a mark.
+        on_taken: Called when the client has returned a mark, or the count is waived.
         on_stuck: Called at each change of `is_stuck`.
     """
 
@@ -90,6 +91,7 @@ class ClientWindow:
         # Totals of counted messages: sent to the client, acknowledged, and at which the next mark is due.
         self._counted = self._counted_taken = 0
         self._mark_at_count = self._counted_max // _MARKS_PER_WINDOW
+        self._is_count_waived = False  # until the next returned mark
         self._counts_until = 0  # `_sent` after the last message that the client must not drop
         self._marks: collections.deque[tuple[int, int]] = collections.deque()  # `_sent` and `_counted` of open marks
         self._progress_at = loop.time()
@@ -111,6 +113,18 @@ class ClientWindow:
     def makes_progress(self) -> bool:
         """Whether the client has recently taken messages, or has reported a run that is not stuck."""
         return self.has_marks and self._loop.time() < self._progress_at + _PROGRESS_S
+
+    @property
+    def is_closed_by_count(self) -> bool:
+        """Whether the window is closed although it has space for further bytes."""
+        return self.is_closed and self._sent - self._taken < self._bytes_max
+
+    def waive_count(self) -> None:
+        """Limit only the bytes until the client returns a mark."""
+        if self.is_closed_by_count:
+            self._is_count_waived = True
+            self.is_closed = False
+            self.on_taken()
 
     async def wait_capacity(self, outlet: Outlet) -> None:
         """Wait for space on the connection, which may stay full for as long as a client with a window is connected."""
@@ -136,7 +150,7 @@ class ClientWindow:
 
         That slows a burst to a fast client's pace before the window closes, behind which each cast would cost a job.
         """
-        if self.has_marks and self._counted - self._counted_taken >= _PACED_FROM:
+        if self.has_marks and not self._is_count_waived and self._counted - self._counted_taken >= _PACED_FROM:
             if not self._paced:
                 self._pace_timer = self._loop.call_later(_PACE_S, self._release_paced)
             ticket.held += 1
@@ -185,7 +199,8 @@ class ClientWindow:
             self._paced.pop().release()
 
     def _is_full(self) -> bool:
-        return self._sent - self._taken >= self._bytes_max or self._counted - self._counted_taken >= self._counted_max
+        is_at_count = self._counted - self._counted_taken >= self._counted_max and not self._is_count_waived
+        return is_at_count or self._sent - self._taken >= self._bytes_max
 
     def _mark(self) -> None:
         self._retry = None
@@ -204,6 +219,7 @@ class ClientWindow:
     def _on_mark(self, total: int) -> None:
         if self._taken < total <= self._marked:
             self._taken = total
+            self._is_count_waived = False
             while self._marks and self._marks[0][0] <= total:
                 self._counted_taken = self._marks.popleft()[1]
             self.is_closed = self._is_full()

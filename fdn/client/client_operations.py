@@ -496,7 +496,7 @@ class ClientOperations:
             send_options = {**(send_options or {}), Meta.ORIGIN: self.core.node, Meta.SEQUENCE: sequence}
         yield from self._wait_unfenced("events", subject)
         deadline_at = self._deadline_at(None)
-        yield from self._wait_sendable("events", deadline_at, subject, is_one_way=True)
+        yield from self._wait_sendable("events", deadline_at, subject, is_one_way=True, is_acknowledged=True)
         if self._progress_timeout_s():  # the wait for the receiver leaves the acknowledgement its time
             deadline_at = self._deadline_at(None)
         # The last argument, `redelivers`, requests at-least-once delivery. The result is None if no stream stores the
@@ -853,7 +853,13 @@ class ClientOperations:
             self._check_open()
 
     def _wait_sendable(
-        self, channel: str, deadline_at: float, target: str = "", *, is_one_way: bool = False
+        self,
+        channel: str,
+        deadline_at: float,
+        target: str = "",
+        *,
+        is_one_way: bool = False,
+        is_acknowledged: bool = False,
     ) -> Steps[ClientLink]:
         """Connect if necessary, and return the channel's link when a message to `target` may be queued.
 
@@ -871,7 +877,9 @@ class ClientOperations:
                 allowances.spend(target)
                 return link
             progress_timeout_s = self._progress_timeout_s() if is_one_way else 0.0
-            deadline_at = yield from self._flow_waits.for_allowance(link, receiver, deadline_at, progress_timeout_s)
+            deadline_at = yield from self._flow_waits.for_allowance(
+                link, receiver, deadline_at, progress_timeout_s, counts_runs=is_acknowledged
+            )
             self._check_open()
 
     def _wait_writable(self, channel: str, deadline_at: float) -> Steps[ClientLink]:

@@ -40,12 +40,13 @@ class FlowWaits:
         self._interval_ends_at = 0.0
 
     def for_allowance(
-        self, link: ClientLink, receiver: str, deadline_at: float, progress_timeout_s: float
+        self, link: ClientLink, receiver: str, deadline_at: float, progress_timeout_s: float, *, counts_runs: bool
     ) -> Generator[Wait, None, float]:
         """Wait until a receiver may take a message again. Return the deadline for the rest of the sender's wait.
 
         Args:
             progress_timeout_s: How long the sender waits after the receiver's last progress. 0 fixes the deadline.
+            counts_runs: Whether a report with `only_runs` counts as progress.
         """
         allowances = link.allowances
         handlers = self._own_handlers()
@@ -57,7 +58,8 @@ class FlowWaits:
                 cycle = link.reports.of(receiver, now).cycle_of(handlers)
                 is_woken = not allowances.is_waiting(receiver, wake) or now >= allowances.expires_at
                 if progress_timeout_s and (is_woken or not is_exhausted(cycle)):
-                    deadline_at = max(deadline_at, link.reports.progress_at((receiver,)) + progress_timeout_s)
+                    progress_at = link.reports.progress_at((receiver,), counts_runs=counts_runs)
+                    deadline_at = max(deadline_at, progress_at + progress_timeout_s)
                 if is_woken:
                     return deadline_at
                 self._name(link, handlers, receiver)

@@ -5,12 +5,16 @@ No flow lies between the two, so this module applies the rules of `fdn.runtime.d
 
 import asyncio
 import functools
+import math
+import weakref
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from fdn.events.queue import OverflowPolicy
 from fdn.events.subscriptions import Subscription
-from fdn.messages.send_deadline import extended, wait_until
+from fdn.messages.send_deadline import AtMostOnceDeadline, extended, wait_until
 from fdn.messages.wait_graph import WaitGraph
+from fdn.runtime.data.flow_accounts import NOTICE_INTERVAL_S
 from fdn.values.progress import EXHAUSTED, NORMAL, RECHECKS, Hop, Path, Report, cycle_error, is_exhausted
 
 __all__ = ("LocalWaits", "name_of")
@@ -34,11 +38,25 @@ class LocalWaits:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
+        # The last seen value of each queue's `taken_while_full`, and the time at which it was first seen.
+        self._taken: weakref.WeakKeyDictionary[Subscription[Any], tuple[int, float]] = weakref.WeakKeyDictionary()
 
     def report(self, subscription: Subscription[Any], level: int = NORMAL) -> Report:
         """Return the report on a subscription. `level` is that of a flow into it."""
         paths = self.graph.paths_from(Hop(name_of(subscription.pattern), max(level, subscription._queue.level)))
-        return Report(subscription._is_read and not self.is_stuck(subscription), paths)
+        report = Report(subscription._is_read and not self.is_stuck(subscription), paths)
+        # Neither a client's queue, which has another policy, nor a working cycle may make a publisher fail.
+        if subscription.policy is not OverflowPolicy.WAIT or report.cycles:
+            return report
+        return report._replace(only_runs=self._loop.time() >= self._taken_at(subscription) + NOTICE_INTERVAL_S)
+
+    def _taken_at(self, subscription: Subscription[Any]) -> float:
+        """Return when a report has last found that the subscription had taken further events from its full queue."""
+        taken, seen_at = self._taken.get(subscription, (0, -math.inf))
+        if taken != subscription._queue.taken_while_full:
+            seen_at = self._loop.time()
+            self._taken[subscription] = subscription._queue.taken_while_full, seen_at
+        return seen_at
 
     def hold_outsiders(self, subscriptions: Iterable[Subscription[Any]]) -> None:
         """Keep exactly the subscriptions of overfull cycles full, so that only those cycles can publish to them."""
@@ -70,7 +88,8 @@ class LocalWaits:
                     subscription._queue.admits_one = True
                     return
                 now = self._loop.time()
-                if report.makes_progress and not is_exhausted(cycle):
+                is_ignored = report.only_runs and type(deadline_at) is AtMostOnceDeadline
+                if report.makes_progress and not is_ignored and not is_exhausted(cycle):
                     deadline_at = extended(deadline_at, now)
                 if now >= deadline_at:
                     raise cycle_error(cycle) if is_exhausted(cycle) else TimeoutError

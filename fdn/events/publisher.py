@@ -49,7 +49,7 @@ from fdn.messages.message_metrics import Recorder
 from fdn.messages.node_allowances import NodeAllowances
 from fdn.messages.payloads import encode, prepare_local_delivery
 from fdn.messages.published import ID_REUSED, Published
-from fdn.messages.send_deadline import send_deadline, timeout_at
+from fdn.messages.send_deadline import AtMostOnceDeadline, SoftDeadline, send_deadline, timeout_at
 from fdn.messages.subject_matching import valid_subject
 from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.data.data_plane import NoTicket
@@ -618,7 +618,8 @@ class Publisher:
 
     async def _wait_and_send(self, target: "_SendTarget", event: Envelope, deadline_at: float) -> None:
         """Wait until one target can take the event, and send it."""
-        ends_at = send_deadline(self._loop.time(), self._timeout_s)
+        kind = SoftDeadline if target.is_acknowledged else AtMostOnceDeadline
+        ends_at = send_deadline(self._loop.time(), self._timeout_s, kind)
         if target.node == self._node:
             # `here` is empty after a failover from another member of the group
             for subscription in target.here or self._local_subscriptions(event.to, target):

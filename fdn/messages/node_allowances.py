@@ -15,7 +15,7 @@ import msgspec
 from fdn.errors import DeadlineExceeded, Overloaded
 from fdn.messages.allowances import Allowances
 from fdn.messages.route_directory import Route
-from fdn.messages.send_deadline import extended, wait_until
+from fdn.messages.send_deadline import AtMostOnceDeadline, extended, wait_until
 from fdn.messages.wait_graph import WaitGraph
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.diagnostics.facts import Fact, LinkCongested, LinkRelieved
@@ -106,7 +106,9 @@ class NodeAllowances:
         if (reports := self._reports.get(node)) is None:
             return deadline_at
         blocker = self.blocker(node, target)
-        return extended(deadline_at, reports.progress_at([blocker] if blocker else reports.receivers_of(target)))
+        receivers = [blocker] if blocker else reports.receivers_of(target)
+        counts_runs = type(deadline_at) is not AtMostOnceDeadline
+        return extended(deadline_at, reports.progress_at(receivers, counts_runs=counts_runs))
 
     def extend_by_any(self, deadline_at: float, target: str) -> float:
         """Act as `extend`, for a message whose node is not chosen yet."""

@@ -12,7 +12,7 @@ from typing import Final
 from fdn.scopes.context import get_scope
 from fdn.settings import CallSettings
 
-__all__ = ("SoftDeadline", "extended", "send_deadline", "timeout_at", "wait_until")
+__all__ = ("AtMostOnceDeadline", "SoftDeadline", "extended", "send_deadline", "timeout_at", "wait_until")
 
 _DEFAULT_TIMEOUT_S: Final = CallSettings().timeout_s
 
@@ -23,18 +23,24 @@ class SoftDeadline(float):
     __slots__ = ()
 
 
-def send_deadline(now: float, timeout_s: float) -> float:
+class AtMostOnceDeadline(SoftDeadline):
+    """The soft deadline of an at-most-once event. A report with `only_runs` does not extend it."""
+
+    __slots__ = ()
+
+
+def send_deadline(now: float, timeout_s: float, kind: type[SoftDeadline] = SoftDeadline) -> float:
     """Return the deadline of a cast or event that the running code sends now."""
     if (scope := get_scope()) is not None and scope.deadline_at:
         return scope.deadline_at
-    return SoftDeadline(now + timeout_s) if timeout_s == _DEFAULT_TIMEOUT_S else now + timeout_s
+    return kind(now + timeout_s) if timeout_s == _DEFAULT_TIMEOUT_S else now + timeout_s
 
 
 def extended(deadline_at: float, progress_at: float) -> float:
     """Return a deadline as it stands after the receiver's progress at the given time."""
-    if type(deadline_at) is not SoftDeadline:
+    if not isinstance(deadline_at, SoftDeadline):
         return deadline_at
-    return SoftDeadline(max(deadline_at, progress_at + _DEFAULT_TIMEOUT_S))
+    return type(deadline_at)(max(deadline_at, progress_at + _DEFAULT_TIMEOUT_S))
 
 
 async def wait_until(woken: asyncio.Event, due_at: float) -> None:

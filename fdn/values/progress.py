@@ -55,11 +55,14 @@ class Report(NamedTuple):
         makes_progress: Whether it takes messages, or runs a handler that is not stuck.
         paths: The paths that begin at the receiver. A path that ends there too is a cycle.
         reserve: The further messages that the handlers of its cycles may send beyond their allowance.
+        only_runs: Whether a node's subscription has recently taken no event, so that only a run shows its progress.
+            Such progress extends no wait of an at-most-once event.
     """
 
     makes_progress: bool
     paths: tuple[Path, ...] = ()
     reserve: int = 0
+    only_runs: bool = False
 
     @property
     def cycles(self) -> list[Path]:

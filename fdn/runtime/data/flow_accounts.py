@@ -95,7 +95,7 @@ class FlowReceiver:
         if self._messages_seen != self.messages_each:
             self._messages_seen = self.messages_each
             self._consumed_at = owner.now()
-        return Report(report.makes_progress or owner.now() < self._consumed_at + NOTICE_INTERVAL_S, report.paths)
+        return Report(True, report.paths) if owner.now() < self._consumed_at + NOTICE_INTERVAL_S else report
 
 
 class FlowShare:

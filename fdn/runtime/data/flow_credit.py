@@ -30,6 +30,7 @@ from fdn.runtime.data.flow_accounts import FULL, TICK_S, FlowAccount, FlowReceiv
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import cancel
 from fdn.settings import DataSettings, Settings
+from fdn.transports.channel import Channel
 from fdn.transports.limits import Limits
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import run_length
@@ -213,6 +214,11 @@ class FlowCredit:
         fill = max(1 / self._messages_max, size / self._large_bytes_max)
         # A local sender has no session, so the key of its account is None.
         self._account(None, sender).flow_to(ticket.target).add(ticket, 1, size, fill)
+
+    def is_backlogged(self, target: str) -> bool:
+        """Return whether a flow into a service of this node holds its sender back, by allowances or by credit."""
+        receiver = self._receivers.get(ReceiverKey(Channel.DATA, target, is_gateway=False))
+        return receiver is not None and any(it.withheld or target in it.account.limited for it in receiver.flows)
 
     def report_soon(self) -> None:
         """Send all notices with the next tick, because the paths of the reports have changed."""

@@ -64,7 +64,6 @@ async def send_all(send, count, padding=DOCUMENT, **options):
         *(("cast", sender, receiver, {}) for sender in ("n0", "n1", "c1") for receiver in ("n0", "c0")),
         *(("cast", "n1", "n0", options) for options in ({"key": "k"}, {"priority": 1}, ACKNOWLEDGED)),
         ("cast", "n1", "n0", {"priority": 1, **ACKNOWLEDGED}),
-        *(("publish", sender, "n0", {}) for sender in ("n0", "n1", "c0", "c1")),
         *(("publish", sender, it, ACKNOWLEDGED) for sender in ("n0", "n1", "c0", "c1") for it in ("n0", "c0")),
     ],
     ids=str,
@@ -80,6 +79,19 @@ async def test_a_sender_waits_for_runs_that_outlast_its_default_timeout(verb, se
         await sending
         await until(lambda: len(worker.seen) == 220)
         assert worker.seen == list(range(220))
+
+
+@pytest.mark.parametrize("sender", ["n0", "n1", "c0", "c1"])
+@pytest.mark.parametrize("run_s", [3, 1000])
+@virtual
+async def test_an_at_most_once_publisher_waits_only_while_a_node_takes_events(sender, run_s):
+    async with Cluster(2) as cluster:
+        await attach(cluster[0], "publish", "work", worker := Worker(run_s))
+        sending = asyncio.create_task(send_all(peer(cluster, sender).publish, 220))
+        await asyncio.sleep(40 if run_s == 3 else 10)
+        worker.hurry.set()
+        with contextlib.nullcontext() if run_s == 3 else pytest.raises(fdn.DeadlineExceeded):
+            await sending
 
 
 @pytest.mark.parametrize("limit", ["setting", "client", "deadline"])
@@ -191,12 +203,35 @@ async def test_small_casts_wait_for_a_client_whose_queue_is_short(sender, option
     monkeypatch.setattr(connection, "_PROGRESS", "unknown")
     monkeypatch.setattr("fdn.client.serving.WAITING_MAX", 1024)
     async with Cluster(2, warnings_off=("delivery_ends_early",)) as cluster:
-        await attach(cluster.client(0), "cast", "work", worker := Worker(25))
+        await attach(cluster.client(0), "cast", "work", worker := Worker(1000))
         await send_all(peer(cluster, sender).cast, 4000, b"", **options)
-        await asyncio.sleep(10)
+        await asyncio.sleep(45)
         worker.hurry.set()
         await until(lambda: len(worker.seen) == 4000)
         assert worker.seen == list(range(4000))
+
+
+@pytest.mark.parametrize(
+    ("sender", "options", "is_silent"),
+    [
+        ("n1", {}, False),
+        ("n1", {}, True),
+        ("c1", {}, False),
+        ("n1", ACKNOWLEDGED, False),
+        ("n1", {"priority": 1}, True),
+    ],
+    ids=str,
+)
+@virtual
+async def test_casts_to_a_hung_client_raise_nothing_within_its_window_of_bytes(sender, options, is_silent, monkeypatch):
+    monkeypatch.setattr("fdn.calls.client_window._CASTS_WITH_PROGRESS_MAX", 64)
+    if is_silent:
+        monkeypatch.setattr("fdn.calls.client_window.ClientWindow._on_report", lambda *report: None)
+    async with Cluster(2, warnings_off=("delivery_ends_early",)) as cluster:
+        await attach(cluster.client(0), "cast", "work", worker := Worker(1000))
+        await send_all(peer(cluster, sender).cast, 500, bytes(100_000), **options)
+        worker.hurry.set()
+        await until(lambda: worker.seen == list(range(500)))
 
 
 @virtual
