@@ -17,6 +17,7 @@ from fdn.errors import Error
 from fdn.events.handler_options import own_subscription_var
 from fdn.events.local_waits import name_of
 from fdn.events.pubsub import Events
+from fdn.events.queue import OverflowPolicy
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.holdup_watch import HoldupWatch
 from fdn.messages.wait_graph import WaitGraph
@@ -55,6 +56,7 @@ class ReceiverReports:
         caller.allowances.graph = publisher.allowances.graph = publisher.local_waits.graph = self._graph
         publisher.local_waits.is_stuck = holdups.is_stuck
         data.flows.report_on = self._report_on
+        data.flows.waits_for_client = self._waits_for_client
         data.protocols[REPORTS] = by_channel(caller.allowances.on_reports, publisher.allowances.on_reports)
         data.protocols[WAITS] = self._on_client_waits
 
@@ -80,6 +82,17 @@ class ReceiverReports:
         self._publisher.local_waits.hold_outsiders(self._events.subscriptions())
         if has_changed:
             self._flows.report_soon()
+
+    def _waits_for_client(self, receiver: ReceiverKey) -> bool:
+        if receiver.is_gateway:
+            return False
+        if receiver.channel is Channel.DATA:
+            method = self._dispatcher.method(receiver.name)
+            makes_progress = None if method is None else method.service.clients_make_progress
+            return makes_progress is not None and makes_progress()
+        # Only a client's queue holds a flow without the policy WAIT. It lets go at the first poll without progress.
+        full = [it for it in self._events.named(receiver.name) if it._queue.full]
+        return bool(full) and all(it.policy is not OverflowPolicy.WAIT for it in full)
 
     def _report_on(self, receiver: ReceiverKey, level: int) -> Report:
         if receiver.channel is Channel.DATA:

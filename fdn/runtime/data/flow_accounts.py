@@ -39,6 +39,7 @@ _GRANTS_BELOW: Final = 2.5
 _OVERFULL_FROM: Final = 3.0
 _RESERVE_BELOW: Final = 16.0  # the fill at which the reserve of a cycle ends
 _RESERVE_STEP: Final = 1 / 4  # the fill that one report grants
+_TRICKLE: Final = 1 / 1024  # the fill that a full flow into a client is granted each second
 _UNLIMITED_REPORTS_MAX: Final = 64  # the flows without allowances that one notice reports on
 _ROUNDING: Final = 1e-6
 
@@ -149,6 +150,7 @@ class _Flow:
         self.keeps_credit = self.is_held = self._is_on_cycle = False
         self.shared = account.owner.receiver(ReceiverKey(account.sender.channel, receiver, account.sender.is_client))
         self.shared.flows.add(self)
+        self._trickle_at = 0.0
         self._message_fill = 0.0  # the fill of one of the newest messages
         self.reset_share()
 
@@ -174,7 +176,18 @@ class _Flow:
         if self.fill >= _GRANTS_BELOW or self.is_held or not self.messages:
             return 0
         # If none was earned, allow the free fill, converted to messages of the flow's mean size.
-        return math.ceil(earned / 2 or max(0.0, FULL - self.fill) * self.messages / self.fill)
+        return math.ceil(earned / 2 or max(0.0, FULL - self.fill) * self.messages / self.fill) or self._take_trickle()
+
+    def _take_trickle(self) -> int:
+        """Return a small allowance while a client makes progress, so that no fixed timeout of a sender expires.
+
+        A client frees its window in large steps, and a hung client holds its senders only until its progress ends.
+        """
+        owner = self.account.owner
+        if owner.now() < self._trickle_at or not owner.waits_for_client(self.shared.key):
+            return 0
+        self._trickle_at = owner.now() + NOTICE_INTERVAL_S - TICK_S
+        return int(_TRICKLE / self._message_fill)
 
     def renew_report(self) -> Report:
         """Return the report for the sender, and note what it says about cycles."""

@@ -143,6 +143,7 @@ class FlowCredit:
         window_fill: The fill of a flow that holds one window.
         receiver_of: Returns the name of the receiver that queues a session's messages to a target.
         report_on: Returns the report on a receiver, given the level of its flows.
+        waits_for_client: Returns whether a receiver's messages wait for a client that makes progress.
         is_tick_near: Whether `tick_soon` has been called since the last tick.
     """
 
@@ -169,6 +170,7 @@ class FlowCredit:
         self._is_closed = False
         self.receiver_of: Callable[[Session, str], str] = lambda session, target: target
         self.report_on: Callable[[ReceiverKey, int], Report] = lambda receiver, level: NO_REPORT
+        self.waits_for_client: Callable[[ReceiverKey], bool] = lambda receiver: False
         self.is_tick_near = False
 
     @property

@@ -234,6 +234,22 @@ async def test_casts_to_a_hung_client_raise_nothing_within_its_window_of_bytes(s
         await until(lambda: worker.seen == list(range(500)))
 
 
+@pytest.mark.parametrize(("verb", "options"), [("cast", {}), ("publish", ACKNOWLEDGED)], ids=str)
+@pytest.mark.parametrize("is_client", [False, True])
+@virtual
+async def test_a_sender_with_a_fixed_timeout_outlasts_a_hung_client(verb, options, is_client, monkeypatch):
+    monkeypatch.setattr("fdn.calls.client_window._CASTS_WITH_PROGRESS_MAX", 64)
+    monkeypatch.setattr("fdn.calls.client_window._EVENTS_MAX", 64)
+    async with Cluster(2, calls=CallSettings(timeout_s=4), events=EventSettings(queue_max=10)) as cluster:
+        await attach(cluster.client(0), verb, "work", worker := Worker(1000))
+        sender = cluster.client(1, timeout=4.0) if is_client else cluster[1]
+        for number in range(3000):
+            await getattr(sender, verb)("work", [number, bytes(12_000)], **options)
+            await asyncio.sleep(0.01 * (number % 50 == 0))
+        worker.hurry.set()
+        await until(lambda: len(worker.seen) == 3000)
+
+
 @virtual
 async def test_at_least_once_casts_that_wait_for_a_closed_client_go_to_its_successor():
     async with Cluster(2, data=SMALL_WINDOW, warnings_off=("delivery_ends_early",)) as cluster:
