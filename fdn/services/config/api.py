@@ -135,7 +135,11 @@ class ClusterConfig(Handle, Generic[_C]):
         return await self._write(OverrideConfig(written, ttl_s=to_seconds("ttl", ttl), why=why, node=node))
 
     async def rollback(self, release: int | None = None, *, why: str = "") -> ConfigRelease:
-        """Return all sections to a release. Without a number, revert the trial or undo the last release."""
+        """Return all sections to a release. Without a number, revert the trial or undo the last release.
+
+        Raises:
+            Conflict: There is no number, and the last release is another author's rollback of the last hour.
+        """
         return await self._write(RollbackConfig(release=release, why=why))
 
     async def promote(self, *, why: str = "") -> ConfigRelease:

@@ -1,8 +1,8 @@
 """The configuration that one node actually runs: an immutable snapshot for each declared section.
 
 `ConfigTree` stacks the released values and overrides on each section's local layers, and builds the snapshot. A section
-changes as a whole. If the desired values are invalid for its class, it keeps its last valid release, and reports a
-problem.
+changes as a whole. If the desired values are invalid for its class, it keeps its last valid values, adds each later
+release that fits, and reports a problem.
 
 A *section* is one `Config` class. A *release* is a numbered change of the cluster's values, and a *trial* is a release
 that only some nodes run. The *head* has the stable release and the trial. An *override* is a temporary value above all
@@ -27,10 +27,17 @@ from fdn.errors import ConfigError
 from fdn.keys.sealed_secrets import is_sealed, seal
 from fdn.scopes.context import get_callees
 from fdn.services.config.declaration import reset_read_tracking, track_reads
-from fdn.services.config.layers import Layers, effective_values, override_layers, released_layers, stacked
-from fdn.services.config.model import Authorship, ConfigState, next_release, path_of
+from fdn.services.config.layers import (
+    Layers,
+    effective_values,
+    override_layers,
+    released_layers,
+    stacked,
+    unknown_path_hint,
+)
+from fdn.services.config.model import Authorship, ConfigState, StoredRelease, next_release, path_of
 from fdn.services.config.own_settings import LOG_LEVEL, OwnSettings
-from fdn.services.config.schema import ConfigSchema
+from fdn.services.config.schema import ConfigSchema, imported_sections
 from fdn.settings import Settings
 
 __all__ = ("ConfigTree", "RunningSection", "SavedTree")
@@ -59,6 +66,7 @@ class RunningSection:
     Attributes:
         local: The layers below the releases: defaults, files and variables.
         layers: All layers of the current snapshot.
+        kept: The release number and the released layers that the section last ran outside a trial.
         problem: The reason why the section does not run the desired values, or empty.
         on_change: Called with the stored values and the snapshot of each change. It may raise `ConfigError`.
         reads: The paths that this process has read since `ConfigTree.collect_reads`.
@@ -72,6 +80,7 @@ class RunningSection:
         self.schema = schema
         self.local = local
         self.layers: Layers = {}
+        self.kept: tuple[int, Layers] | None = None
         self.snapshot: Any = None
         # the number of the release that the snapshot runs; 0 for none, or for only some of the released values
         self.release = 0
@@ -113,6 +122,7 @@ class ConfigTree:
     Attributes:
         abandoned_trial: The number of a trial that this node has left, by a restart or for lack of a verdict.
         undeclared: Returns the sections that files or variables set and no class declares, each with its source.
+        secret_paths: The declared paths whose fields are secrets.
     """
 
     def __init__(
@@ -131,6 +141,8 @@ class ConfigTree:
         self._wall = wall
         self._read_local = read_local
         self.undeclared: Callable[[], dict[str, str]] = dict
+        self.secret_paths: set[str] = set()
+        self._unread: set[str] = set()  # the released paths that were logged as ignored
 
     @property
     def release(self) -> int:
@@ -151,6 +163,8 @@ class ConfigTree:
             if section.snapshot is None:
                 raise ConfigError(section.problem)
             self.sections = {**self.sections, schema.name: section}
+            fields = (pair for it in self.sections.values() for pair in it.schema.fields.items())
+            self.secret_paths = {path for path, field in fields if field.metadata["secret"]}
             others = {path: at for path, at in self.saved.read_at.items() if not path.startswith(f"{schema.name}.")}
             self.saved.read_at = others | {path: self.saved.read_at.get(path, self._wall()) for path in schema.fields}
         return section
@@ -162,6 +176,7 @@ class ConfigTree:
             released, overrides = self._desired(state)
             for section in self.sections.values():
                 self._reconcile(section, released, overrides)
+            self._log_unread(released)
             # the log level is the only one of fdn's own settings that changes without a restart
             self.own_settings.set_level(stacked({LOG_LEVEL: []}, released, overrides)[LOG_LEVEL])
 
@@ -172,6 +187,15 @@ class ConfigTree:
                 local = self._read_local(section.schema)
                 section.schema.build(effective_values(stacked(local, *self._desired(self.saved.state))))
                 section.local = local
+
+    def local_values(self, paths: Collection[str]) -> dict[str, Any]:
+        """Return the values that defaults, files and variables give to the declared `paths` at this moment.
+
+        Raises:
+            ConfigError: A file is unreadable, or a value does not fit.
+        """
+        schemas = (it.schema for it in self.sections.values() if it.schema.fields.keys() & paths)
+        return {path: it[-1].value for each in schemas for path, it in self._read_local(each).items() if path in paths}
 
     def check(
         self, state: ConfigState, written: Mapping[str, Any], unset: Iterable[str], *, is_stored: bool = False
@@ -360,17 +384,43 @@ class ConfigTree:
         )
         return {path: (value, desired[path]) for path, value in running.items() if value != desired[path]}
 
+    def _log_unread(self, released: Layers) -> None:
+        """Log once each released value that no field of this node reads, as after a rename."""
+        self._unread &= released.keys()
+        for path in sorted(released.keys() - self._unread):
+            name = path.partition(".")[0]
+            section = self.sections.get(name)
+            source = released[path][-1].source
+            if section is not None and path not in section.schema.fields:
+                self._unread.add(path)
+                hint = unknown_path_hint(path, section.schema.fields)
+                _log.warning("%s: %s is ignored, because it is no field; %s", source, path, hint)
+            elif section is None and self.sections and name != "fdn" and name not in imported_sections():
+                self._unread.add(path)
+                # no warning, because the section may belong to another app
+                _log.info("%s: %s is ignored, because no class of this node declares its section", source, path)
+
     def _reconcile(self, section: RunningSection, released: Layers, overrides: Layers) -> None:
         """Run a section with the best valid values, and record in its `problem` why better values were refused.
 
         The candidates are the desired release, then the last valid release. A section without a snapshot goes on to the
-        individually valid released values, then to its local layers alone. Each candidate is tried with all overrides,
-        with the valid overrides, and with none.
+        individually valid released values, then to its local layers alone. Each such fallback gets the releases that
+        fit on top of it. Each candidate is tried with all overrides, with the valid overrides, and with none.
         """
         name, fields, problem = section.schema.name, section.schema.fields, ""
+        desired = {path: it for path, it in released.items() if path in fields}
+        head = self.saved.state.head
+        newest = head.trial.release if head.trial and self.release != head.stable.number else head.stable
 
         def candidates() -> Iterable[tuple[int, Layers]]:
-            yield self.release, {path: it for path, it in released.items() if path in fields}
+            yield self.release, desired
+            for number, layers in fallbacks():
+                yield number, _with_fitting_releases(section, layers, desired, newest)
+                yield number, layers
+
+        def fallbacks() -> Iterable[tuple[int, Layers]]:
+            if section.kept is not None:
+                yield section.kept
             if name in self.saved.good:
                 yield self.saved.good[name]
             if section.snapshot is None:  # no release has been valid for this class yet
@@ -397,12 +447,31 @@ class ConfigTree:
             else:
                 section.release = number
                 # only a stable release becomes the fallback, never a trial
-                if number and number == self.saved.state.head.stable.number:
+                if newest is head.stable:
+                    section.kept = number, layers
+                if number and number == head.stable.number:
                     self.saved.good[name] = number, layers
                 break
         if problem and problem != section.problem:
             _log.error("section %s runs release %d; %s", name, section.release, problem, extra={"section": name})
         section.problem = problem
+
+
+def _with_fitting_releases(section: RunningSection, layers: Layers, desired: Layers, newest: StoredRelease) -> Layers:
+    """Move `layers` towards `desired`, by each release whose values are valid together."""
+    of_newest = {path_of(it.path) for it in newest.changes}
+    by_release: dict[int | None, set[str]] = {}  # None has the unmerged edits, and 0 the paths that were unset earlier
+    for path in sorted(layers.keys() | desired.keys()):
+        if layers.get(path) != desired.get(path):
+            unset_by = newest.number if path in of_newest else 0
+            by_release.setdefault(desired[path][-1].release if path in desired else unset_by, set()).add(path)
+    for paths in [*by_release.values()] * 2:  # two passes: a release may be valid only together with another
+        moved = {path: it for path, it in layers.items() if path not in paths}
+        moved |= {path: it for path, it in desired.items() if path in paths}
+        with contextlib.suppress(ConfigError):
+            section.schema.build(effective_values(stacked(section.local, moved)))
+            layers = moved
+    return layers
 
 
 def _valid_overrides(section: RunningSection, layers: Layers, overrides: Layers) -> Layers:

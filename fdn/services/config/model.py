@@ -15,6 +15,8 @@ from msgspec.structs import replace
 from fdn.keys.sealed_secrets import is_sealed, seal
 
 __all__ = (
+    "DRIFT_ENDED",
+    "DRIFT_REPAIR",
     "HEALER",
     "HEALER_EXPERIMENT",
     "ROLLBACK_TO",
@@ -44,6 +46,8 @@ HEALER: Final = "healer"  # the author of the healer's releases
 # whereas an older version would drop a new field that it does not know.
 ROLLBACK_TO: Final = "rollback to release "  # prefix of a rollback's `why`
 ROLLED_BACK_BY: Final = "rolled back by "  # prefix of the `evidence` of a trial that a rollback has ended
+DRIFT_REPAIR: Final = "; until the local values agree"  # suffix of the `why` of a release against drift
+DRIFT_ENDED: Final = "the local values agree again"  # the `why` of the release that ends a drift repair
 
 
 class Authorship(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -62,6 +66,11 @@ class Authorship(msgspec.Struct, frozen=True, omit_defaults=True):
     at: float = 0.0
     reached: int = 0
     never_take_back: bool = False
+
+    @property
+    def is_drift_repair(self) -> bool:
+        """Whether the change lasts only while the nodes' local values differ."""
+        return self.why.endswith(DRIFT_REPAIR)
 
 
 class AssignedValue(msgspec.Struct, frozen=True):

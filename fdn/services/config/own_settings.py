@@ -6,7 +6,7 @@ paths or consensus: a node needs those to receive the release that would repair 
 
 import dataclasses
 import logging
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, Final
 
 from fdn.errors import ConfigError
@@ -14,11 +14,12 @@ from fdn.keys.sealed_secrets import MASK
 from fdn.runtime.diagnostics.log_limit import LIBRARY_LOGGERS
 from fdn.runtime.diagnostics.redaction import redacted
 from fdn.services.config.layers import Layers, LayerValue, effective_values, stacked
+from fdn.services.config.model import path_of
 from fdn.settings import Settings, setting_fields, value_of
 from fdn.settings.config_file import checked_value, field_of
 from fdn.settings.node import part_sections
 
-__all__ = ("LOG_LEVEL", "OwnSettings")
+__all__ = ("LOG_LEVEL", "OwnSettings", "at_next_start")
 
 _log = logging.getLogger(__name__)
 LOG_LEVEL: Final = "fdn.log.level"
@@ -129,3 +130,8 @@ def _without_credentials(value: Any) -> Any:
     if isinstance(value, tuple):
         return [_without_credentials(each) for each in value]
     return redacted(value) if isinstance(value, str) else value
+
+
+def at_next_start(keys: Collection[str]) -> list[str]:
+    """Return the keys that take effect only at a node's next start."""
+    return [key for key in keys if key.startswith("fdn.") and path_of(key) != LOG_LEVEL]

@@ -39,6 +39,7 @@ from fdn.services.config.replica import ConfigReplica
 from fdn.services.config.reports import ConfigReports
 from fdn.services.config.requests import ConfigMemberRequest, ConfigQuery, ConfigWrite
 from fdn.services.config.rollout import RolloutController
+from fdn.services.config.upkeep import ConfigUpkeep
 from fdn.system_requests.typed import Request, plain
 from fdn.transports.offload import offload
 from fdn.warnings.problems import Problem
@@ -75,6 +76,7 @@ class ConfigPart(Part):
         releaser = Releaser(replica)
         self._reports = reports = ConfigReports(replica, releaser)
         self._rollout = RolloutController(replica, releaser, reports)
+        self._upkeep = ConfigUpkeep(replica, releaser)
         # used by the healer, to try nodes without recent releases
         self.take_back = HealerTrial(replica, releaser)
         self._handlers: dict[type[Request], Callable[[Any], Awaitable[Any]]] = {
@@ -113,7 +115,8 @@ class ConfigPart(Part):
         self.refresh()
         for loop in (replica.follow_store, replica.follow_members, replica.follow_clock, replica.persist_changes):
             self._tasks.spawn(self._supervise(loop))
-        self._tasks.spawn(self._supervise(self._rollout.run))
+        for loop in (self._rollout.run, self._upkeep.end_drift_repairs, self._upkeep.seal_new_secrets):
+            self._tasks.spawn(self._supervise(loop))
         if self.kernel.access is not None:
             self._tasks.spawn(self._supervise(self._keep_encrypted))
 
@@ -191,7 +194,7 @@ class ConfigPart(Part):
                 raise Denied("only a member gets the storage keys", hint="`fdn config get --reveal` shows a secret")
             return [tuple(key) for key in self._local.cipher.shared]
         names = {it.partition(".")[0] for it in [*request.values, *request.unset] or [request.path]}
-        needs_types = request.op in ("check", "describe", "drift") and names - self._local.tree.sections.keys()
+        needs_types = request.op in ("check", "describe", "drift", "local") and names - self._local.tree.sections.keys()
         if needs_types and self._local.declare_imported(names):
             self.refresh()
         return await self._replica.handle_request(request)

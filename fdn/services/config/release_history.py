@@ -25,7 +25,7 @@ from msgspec import UNSET
 
 from fdn.keys.sealed_secrets import is_sealed
 from fdn.runtime.diagnostics.redaction import redacted
-from fdn.services.config.model import HEALER, StoredRelease, ValueChange, path_of
+from fdn.services.config.model import DRIFT_ENDED, HEALER, StoredRelease, ValueChange, path_of
 
 __all__ = ("ReleaseHistory",)
 
@@ -169,7 +169,8 @@ class ReleaseHistory:
     def _is_repeated(self, change: ValueChange, number: int) -> bool:
         """Return whether a change is a no-op, or sets a value again that the healer took back earlier."""
         of_healer = (it for it in self.stable if it.number < number and it.by.author == HEALER)
-        taken_back = [(it.path, it.before) for release in of_healer for it in release.changes]
+        take_backs = (it for it in of_healer if it.by.why != DRIFT_ENDED)
+        taken_back = [(it.path, it.before) for release in take_backs for it in release.changes]
         return change.before == change.after or (change.path, change.after) in taken_back
 
     def _is_secret(self, key: str, *values: Any) -> bool:

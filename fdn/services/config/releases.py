@@ -16,6 +16,7 @@ A rollback undoes what the operator has seen, so it treats the head as follows:
 - Otherwise a new release restores the values of the named release, or of the stable release's parent.
 - Without a number, a release by another writer between two attempts is a `Conflict`. The exception is the healer's
   release directly on top of the one to undo.
+- Without a number, it is also a `Conflict` to undo another author's recent rollback.
 
 Overrides, and edits of `eventual` paths without a majority, bypass the store. They enter this node's `ConfigState`,
 from which the members pull them.
@@ -63,7 +64,8 @@ from fdn.services.config.model import (
     path_of,
     value_at,
 )
-from fdn.services.config.own_settings import LOG_LEVEL
+from fdn.services.config.own_settings import at_next_start
+from fdn.services.config.release_checks import has_applied, refuse_overlap, refuse_second_rollback
 from fdn.services.config.replica import ConfigReplica, masked_text
 from fdn.services.config.requests import ConfigWrite
 from fdn.values.backoff import Backoff
@@ -114,7 +116,7 @@ class Releaser:
         changes, validation = _changes(request), _ChangeValidation()
         # a staged change begins as a trial; `first` is the share of the nodes that try it
         is_staged = request.first is not None or request.watch_s is not None
-        if is_staged and (_at_next_start(changes) or any("@" in key for key in changes)):
+        if is_staged and (at_next_start(changes) or any("@" in key for key in changes)):
             raise BadRequest(
                 "a value for one node, or for the next start, cannot be staged", hint="omit first and watch"
             )
@@ -139,7 +141,7 @@ class Releaser:
                 current = head.stable
                 if current.by.author == HEALER and current.number > request.base:  # the healer's release is no conflict
                     current = await self.read_release(current.parent, request.timeout_s)
-                _refuse_overlap(await self.read_release(request.base, request.timeout_s), current, release)
+                refuse_overlap(await self.read_release(request.base, request.timeout_s), current, release)
             self._check_size(release.values, head.stable.values, "the release")
             if not is_staged:
                 return replace(head, last=release.number, stable=release), [*ended, release]
@@ -193,6 +195,8 @@ class Releaser:
                 head, ended = end_trial(head, False, evidence)
                 if request.release in (None, head.stable.number):
                     return head, ended
+            if request.release is None:
+                refuse_second_rollback(head.stable, request.author, self._port.wall())
             number = head.stable.parent if request.release is None else request.release
             changes = await self._changes_back(head.stable, number, request.timeout_s)
             await self._validate(head, changes, validation, is_stored=True)
@@ -230,7 +234,7 @@ class Releaser:
     async def override(self, request: ConfigWrite) -> dict[str, Any]:
         """Set temporary values on the nodes that answer. This needs no majority."""
         changes, validation = _changes(request), _ChangeValidation()
-        if request.unset or _at_next_start(changes):
+        if request.unset or at_next_start(changes):
             raise BadRequest("an override needs values that take effect at once", hint="use `fdn config set`")
         await self._validate(self._local_head(), changes, validation)
         by, changes, overrides = self._authorship(request, validation), validation.changes(changes), {}
@@ -248,9 +252,8 @@ class Releaser:
         self._add_unreleased(ConfigState(overrides=overrides), changes, by, f"override for {request.ttl_s:g} s")
         # number 0 marks a release that is never stored, and only describes the change in the reply
         release = replace(next_release(self._local_head(), changes, by), number=0)
-        return await self._await_sync(release, validation, [request.node] if request.node else None) | {
-            "state": "override"
-        }
+        row = await self._await_sync(release, validation, [request.node] if request.node else None, is_override=True)
+        return row | {"state": "override"}
 
     async def keep(self, request: ConfigWrite) -> dict[str, Any]:
         """Release the values of the overrides under a path, and end those overrides."""
@@ -464,20 +467,31 @@ class Releaser:
             self._port.journal(key, text, cause=by.why, actor=by.author, level="warning", event="set", paths=[key])
 
     async def _await_sync(
-        self, release: StoredRelease, validation: _ChangeValidation, nodes: Collection[str] | None = None
+        self,
+        release: StoredRelease,
+        validation: _ChangeValidation,
+        nodes: Collection[str] | None = None,
+        *,
+        is_override: bool = False,
     ) -> dict[str, Any]:
         """Wait until the members run the change and have saved it. Return the reply to the write request."""
         replies, missing = await self._replica.request_members("sync", list(validation.replies) or None)
         keys = [it.path for it in release.changes]
         notes = [f"{name} {problem}" for name, problems in replies.items() for problem in problems]
-        notes += [f"{key} takes effect at the next start of each node with a data_dir" for key in _at_next_start(keys)]
+        notes += [f"{key} takes effect at the next start of each node with a data_dir" for key in at_next_start(keys)]
         # a `path@NODE` value takes precedence over the changed path
         notes += [f"{key} hides the new value" for key in release.values if key not in keys and path_of(key) in keys]
         for it in self._replica.state.overrides.values():
             if release.number and path_of(it.path) in keys and not it.dropped and it.ends_at > self._port.wall():
                 notes.append(f"an override hides {it.path} on {', '.join(it.nodes)}")
         silent = sorted(validation.silent | {name for name, reason in missing.items() if reason != "left"})
-        return release_row(release) | {"nodes": sorted(nodes or replies), "silent": silent, "notes": notes}
+        applied = {*(nodes or replies)}
+        if keys and release.state == "stable":
+            doubtful = [name for name, problems in replies.items() if problems]
+            rows = (await self._replica.request_members("describe", doubtful))[0] if doubtful else {}
+            confirmed = {name for name, it in rows.items() if has_applied(release, it, is_override=is_override)}
+            applied &= (replies.keys() - doubtful) | confirmed
+        return release_row(release) | {"nodes": sorted(applied), "silent": silent, "notes": notes}
 
     def _overrides(self, path: str) -> dict[str, ConfigOverride]:
         """Return the overrides under a path by id, including ended ones that were not dropped."""
@@ -549,11 +563,6 @@ def _changes(request: ConfigWrite) -> dict[str, Any]:
     return {request.key(path): value for path, value in (request.values | dict.fromkeys(request.unset, UNSET)).items()}
 
 
-def _at_next_start(keys: Collection[str]) -> list[str]:
-    """Return the keys that take effect only at a node's next start."""
-    return [key for key in keys if key.startswith("fdn.") and path_of(key) != LOG_LEVEL]
-
-
 def _displace_automation(head: ConfigHead, keys: Collection[str], is_staged: bool) -> HeadUpdate:
     """End the automatic activity that an operator's change of `keys` displaces.
 
@@ -570,20 +579,3 @@ def _displace_automation(head: ConfigHead, keys: Collection[str], is_staged: boo
     ):
         return end_trial(head, False, _DISPLACED)
     return head, []
-
-
-def _refuse_overlap(base: StoredRelease, current: StoredRelease, release: StoredRelease) -> None:
-    """Raise `Conflict` if `release` alters a key that has changed between `base` and `current`."""
-    for change in release.changes:
-        now = current.values.get(change.path)
-        if now != base.values.get(change.path) and change.before != change.after:
-            how = (
-                f"release {now.release} by {now.by.author} set it to {masked_text(change.before)}"
-                if now
-                else "it is unset"
-            )
-            raise Conflict(
-                f"{change.path} has changed since release {base.number}: {how}",
-                hint="edit the current release",
-                path=change.path,
-            )

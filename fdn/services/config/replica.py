@@ -161,6 +161,8 @@ class ConfigReplica:
                 # `misfit` is the wire key of a validation error
                 return {"misfit": error.message, "hint": error.hint}
             return {"known": known, "boot": self.port.boot, "busy": bool(request.trial and self.port.samples())}
+        if request.op == "local":
+            return tree.local_values(request.unset)
         if request.op == "drift":
             tree.collect_reads()
             unread = {path: self.port.wall() - at for path, at in tree.saved.read_at.items()}

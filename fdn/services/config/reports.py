@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from fdn.errors import UNANSWERED, NotFound, Unreachable
 from fdn.keys.sealed_secrets import MASK, is_sealed, unseal
 from fdn.services.config.layers import unknown_path_hint
-from fdn.services.config.model import ConfigState, MergeConflict, ValueChange, changes_between, path_of
+from fdn.services.config.model import DRIFT_REPAIR, ConfigState, MergeConflict, ValueChange, changes_between, path_of
 from fdn.services.config.releases import Releaser, release_row
 from fdn.services.config.replica import RECORD, ConfigReplica
 from fdn.services.config.requests import ConfigQuery, ConfigWrite, GetConfig
@@ -172,7 +172,7 @@ class ConfigReports:
             report = await self.drift(query)
         if values := {it["path"]: it["expected"] for it in report["drift"] if it.get("majority")}:
             why, base = request.why or "mend drift with the value of most nodes", self._replica.state.head.stable.number
-            await self._releaser.set(replace(request, values=values, why=why, base=base))
+            await self._releaser.set(replace(request, values=values, why=why + DRIFT_REPAIR, base=base))
             report = await self.drift(query)
         remaining = {(it["node"], it["path"]) for it in report["drift"]}
         fixed = [it for it in before["drift"] if (it["node"], it["path"]) not in remaining]

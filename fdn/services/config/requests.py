@@ -53,7 +53,7 @@ class ConfigRelease(msgspec.Struct, frozen=True):
         evidence: The reason why a trial ended, with its figures.
         changes: Each `path` with `before` and `after`. `msgspec.UNSET` means that the layer has no value.
         conflicts: Each merged `path` with its `policy`, and the values `ours`, `theirs` and `kept`.
-        nodes: The nodes that got the change. Empty in the history.
+        nodes: The nodes that have applied the change. Empty in the history.
         silent: The members that did not answer. They check the change before they apply it.
         notes: Reasons why the change is not in force, or not on the disk, everywhere.
         never_take_back: Whether the author has forbidden the healer to take the release back.
@@ -230,12 +230,13 @@ class ConfigMemberRequest(Request[Any]):
     - "mend": read files and variables again, then act as for "sync".
     - "measure": return the call samples of the trial number `trial`, or of the service `path`.
     - "keys": return the storage keys.
+    - "local": return the values that defaults, files and variables give to the paths `unset`.
 
     `sender` and `record` are the requester's name and gossip record. Before "sync", "describe", "mend" and "measure",
     the member pulls the requester's state if the record shows something new.
     """
 
-    op: Literal["state", "check", "sync", "describe", "drift", "mend", "measure", "keys"]
+    op: Literal["state", "check", "sync", "describe", "drift", "mend", "measure", "keys", "local"]
     sender: str = ""
     record: bytes = b""
     state: ConfigState | None = None

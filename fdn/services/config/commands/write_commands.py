@@ -23,6 +23,7 @@ from fdn.services.config.commands.read_commands import (
     note_incomplete,
     request,
 )
+from fdn.services.config.own_settings import at_next_start
 from fdn.services.config.requests import (
     ConfigWrite,
     DiffConfig,
@@ -230,10 +231,21 @@ def _send_write(invocation: Invocation, change: ConfigWrite) -> None:
     else:
         emit_rows(invocation, row["changes"], "path", "before", "after")
         nodes = ", ".join(row["nodes"]) if 0 < len(row["nodes"]) <= 8 else f"{len(row['nodes'])} nodes"
-        click.echo(printable(_OUTCOMES[row["state"]].format(number=row["number"], nodes=nodes)))
+        click.echo(printable(_outcome(row).format(number=row["number"], nodes=nodes)))
     note_incomplete(row, "" if isinstance(change, OverrideConfig) else "; each checks the change before it applies it")
     for line in row["notes"]:
         note(printable(f"note: {line}"))
+    if not row["nodes"] and not row["silent"]:
+        raise ConfigError("no node has applied the change", hint="`fdn config drift` shows what the nodes run")
+
+
+def _outcome(row: Mapping[str, Any]) -> str:
+    """Return the template of a write's closing line."""
+    if not row["nodes"] and row["state"] != "reverted":
+        return "the change is stored, but no node has confirmed that it runs it"
+    if row["state"] == "stable" and at_next_start([it["path"] for it in row["changes"]]):
+        return "release {number} is stored on {nodes}"
+    return _OUTCOMES[row["state"]]
 
 
 def _parse_assignments(words: Sequence[str]) -> dict[str, str]:

@@ -1,0 +1,57 @@
+"""Checks whether a change of the live configuration undoes another writer's work, and whether a node runs it. Pure."""
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from msgspec import UNSET
+
+from fdn.errors import Conflict
+from fdn.keys.sealed_secrets import unseal
+from fdn.services.config.model import HEALER, StoredRelease
+from fdn.services.config.replica import masked_text
+
+__all__ = ("has_applied", "refuse_overlap", "refuse_second_rollback")
+
+_RECENT_S: Final = 3600.0
+
+
+def refuse_overlap(base: StoredRelease, current: StoredRelease, release: StoredRelease) -> None:
+    """Raise `Conflict` if `release` alters a key that has changed between `base` and `current`."""
+    for change in release.changes:
+        now = current.values.get(change.path)
+        if now != base.values.get(change.path) and change.before != change.after:
+            how = (
+                f"release {now.release} by {now.by.author} set it to {masked_text(change.before)}"
+                if now
+                else "it is unset"
+            )
+            raise Conflict(
+                f"{change.path} has changed since release {base.number}: {how}",
+                hint="edit the current release",
+                path=change.path,
+            )
+
+
+def refuse_second_rollback(stable: StoredRelease, author: str, wall: float) -> None:
+    """Raise `Conflict` if the stable release is a recent rollback by the healer or by another author."""
+    by = stable.by
+    is_rollback = stable.is_rollback or (by.author == HEALER and not by.is_drift_repair)
+    if is_rollback and by.author != author and wall - by.at < _RECENT_S:
+        raise Conflict(
+            f"release {stable.number} is a rollback that {by.author} has made within the last hour",
+            hint=f"nothing has changed; to undo that rollback, run `fdn config rollback {stable.parent}`",
+        )
+
+
+def has_applied(release: StoredRelease, rows: Iterable[Mapping[str, Any]], *, is_override: bool) -> bool:
+    """Return whether one node's rows of `ConfigTree.describe` show all changes of the fields that it declares."""
+    by_path = {row["path"]: row for row in rows}
+    for change in release.changes:
+        path, _, node = change.path.partition("@")
+        row = by_path.get(path)
+        if row is not None and node in ("", row["node"]) and not path.startswith("fdn."):
+            layer = "override" if is_override else "node" if node else "cluster"
+            running = next((it["value"] for it in (row, *row["below"]) if it["layer"] == layer), UNSET)
+            if unseal(running) != unseal(change.after):
+                return False
+    return True

@@ -1,0 +1,126 @@
+"""Released values meet new code, new files and a second operator."""
+
+import asyncio
+from typing import Annotated
+
+import pytest
+
+import fdn
+from fdn.services.config.layers import LayerValue
+from fdn.testing import Cluster, until, virtual
+from tests.unit.fdn.services.config.shop import ask, started
+
+
+class Old(fdn.Config, name="deployed"):
+    batch: int = 16
+    is_on: bool = True
+    limit: int = 1
+    token: str = ""
+
+
+class New(fdn.Config, name="deployed"):
+    batch: Annotated[int, fdn.option(le=64)] = 16
+    is_on: bool = True
+    renamed_limit: int = 1
+    token: fdn.Secret
+
+
+async def deployed(cluster, **released):
+    """Release values under the old class, and return the handles of the old node and of a new one."""
+    old = cluster[0].config(Old)
+    await old.set(**released)
+    new = (await cluster.start()).config(New)
+    await asyncio.sleep(5)
+    return old, new
+
+
+@pytest.mark.parametrize("verb", ["set", "override"])
+@virtual
+async def test_a_change_that_fits_takes_effect_beside_an_older_misfit(verb):
+    async with Cluster(1) as cluster:
+        _, new = await deployed(cluster, batch=256)
+        release = await getattr(new, verb)(is_on=False)
+        assert (new.now.is_on, new.now.batch, release.nodes) == (False, 16, ("n1", "n2"))
+        if verb == "set":
+            await new.rollback()
+            assert new.now.is_on
+
+
+@virtual
+async def test_a_node_that_refuses_a_release_applies_none_of_it_and_is_not_named(monkeypatch):
+    async with Cluster(1) as cluster:
+        old, new = await deployed(cluster, batch=32)
+        monkeypatch.setattr(cluster[1]._config_holder().tree, "check", lambda *_, **__: {})
+        release = await old.set(batch=256, is_on=False)
+        assert (new.now.is_on, new.now.batch, release.nodes) == (True, 32, ("n1",))
+
+
+@virtual
+async def test_a_released_value_without_a_field_is_logged_once(caplog):
+    async with Cluster(1) as cluster:
+        _, new = await deployed(cluster, limit=5)
+        await new.set(batch=2)
+    assert caplog.text.count("release 1: deployed.limit is ignored") == 1
+
+
+@virtual
+async def test_the_stored_values_of_a_field_that_becomes_a_secret_are_sealed():
+    async with Cluster(1) as cluster, cluster.client() as client:
+        await cluster[0].config(Old).set(token="hush-1")
+        old, new = await deployed(cluster, token="hush-2")
+        for key in ("head", "releases/0000000001", "releases/0000000002"):
+            stored = str(await client.call("fdn.kv.get", {"key": f"fdn.config/{key}"}, channel="coordination"))
+            assert ("deployed.token" in stored, "hush" in stored) == (True, False)
+        await new.rollback()
+        assert old.now.token == new.now.token.reveal() == "hush-1"
+
+
+@pytest.mark.parametrize("way", ["numbered", "same user", "an hour later"])
+@virtual
+async def test_a_rollback_does_not_undo_another_users_rollback_by_accident(way):
+    async with started(1) as (cluster, (config,)):
+        await config.set(batch=5)
+        await ask(cluster[0], "rollback", author="ann")
+        with pytest.raises(fdn.Conflict, match="fdn config rollback 1"):
+            await ask(cluster[0], "rollback", author="bob")
+        assert config.now.batch == 1
+        if way == "an hour later":
+            await cluster.advance(3601)
+        author = "ann" if way == "same user" else "bob"
+        await ask(cluster[0], "rollback", author=author, release=1 if way == "numbered" else None)
+        assert config.now.batch == 5
+
+
+def deploy_batch(node, value):
+    tree = node._config_holder().tree
+    read = tree._read_local
+    tree._read_local = lambda schema: read(schema) | {"shop.batch": [LayerValue("file", value, "fdn.toml")]}
+    tree.reload()
+    tree.apply(tree.saved.state)
+
+
+@pytest.mark.parametrize("author", ["healer", "ann"])
+@virtual
+async def test_a_drift_repair_lasts_until_the_local_values_agree(author):
+    async with started() as (cluster, configs):
+        deploy_batch(cluster[2], 4)
+        await ask(cluster[0], "fix", author=author)
+        deploy_batch(cluster[1], 4)
+        await asyncio.sleep(80)
+        assert {it.now.batch for it in configs} == {1}
+        deploy_batch(cluster[0], 4)
+        await until(lambda: {it.now.batch for it in configs} == {4}, 15)
+        await configs[0].set(batch=1)
+        await asyncio.sleep(15)
+        assert {it.now.batch for it in configs} == {1}
+
+
+@virtual
+async def test_a_drift_repair_outlasts_a_short_absence_of_the_differing_node():
+    async with started() as (cluster, configs):
+        deploy_batch(cluster[2], 4)
+        await ask(cluster[0], "fix")
+        await cluster[2].stop()
+        for wait_s, layer in ((30, "cluster"), (60, "default")):
+            await asyncio.sleep(wait_s)
+            assert (await configs[0].explain("batch"))["layer"] == layer
