@@ -607,6 +607,8 @@ class Node(
             self._pools.offer(pooled)
             # Other nodes' `node.map` may then run work in this node's pools.
             self._serve_map()
+        elif is_users:
+            self._offer_unpooled(name, target)
 
     # -- draining and stopping
 

@@ -279,6 +279,8 @@ class Service:
         # A thread that outlives its call keeps its share of `concurrency`, because no further thread starts.
         self.executor = _thread_executor(self.runner, name, min(threads, concurrency)) if threads else None
         self.latest_jobs: dict[Series, Any] = {}  # the queued job of each `latest=` series
+        self.mapped_function: Any = None  # the user's function, whose code `node.map` compares with its own
+        self.has_deadlocked = False  # whether the log has named a wait for the service itself
         self.callees: set[str] = set()  # see `fdn.handlers.callees`
         # Each inline handler gets a copy of this context, which lacks the scope of the code that creates the service.
         context = contextvars.copy_context()

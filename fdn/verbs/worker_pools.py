@@ -145,10 +145,16 @@ class NodeWorkerPoolMethods(PoolOwner):
             return result
         return await (with_lent_slot(result, is_waiting) if is_waiting else result)
 
+    def _offer_unpooled(self, name: str, target: object) -> None:
+        """Let other nodes' `map` learn the version of a function that is served without a pool."""
+        if inspect.isfunction(target):
+            cast("Service", self._dispatcher.service(name)).mapped_function = target
+            self._serve_map()
+
     def _serve_map(self) -> None:
         """Serve `fdn.map`, which runs the chunks of other nodes' `map`.
 
-        Only a node with tasks or pooled services does.
+        Only a node with tasks, pooled services or served functions does.
         """
         if self._dispatcher.service("fdn.map") is not None:
             return
@@ -160,13 +166,17 @@ class NodeWorkerPoolMethods(PoolOwner):
             runs = task is not None and self.settings.section("tasks").runs
             return self._pools.function(name, task if runs else None)
 
+        def unpooled(name: str) -> Any:
+            service = self._dispatcher.service(name)
+            return None if service is None else service.mapped_function
+
         async def answer(body: msgspec.Raw, context: Context) -> Any:
             from fdn.workers.map_service import MapService
 
             # None in a cluster without keys, where every caller is allowed
             access = self._access
             allows = None if access is None else lambda *arguments: access.permissions.denial(*arguments) is None
-            return await MapService(find, allows).handle(body, context)
+            return await MapService(find, allows, unpooled).handle(body, context)
 
         # `fdn.map` itself needs no permission: each function has its own
         check_permission, self._dispatcher.check_access = self._dispatcher.check_access, None

@@ -1,7 +1,8 @@
 """The scheduler of `node.map` and of executors: it finds a function's nodes, and runs chunks of calls on them.
 
 A *chunk* is a batch of calls that one worker runs. It goes to the node with the lowest load per worker, through the
-service `fdn.map`. A *probe* is an empty chunk, whose reply gives the node's number of workers.
+service `fdn.map`. A *probe* is an empty chunk, whose reply gives the node's number of workers, and the digest of its
+code. If some nodes have the caller's code for the function, only those get chunks.
 
 A node is usable while it is in `_slots`. A probe puts it there, and `_exclude` removes it until a later probe succeeds.
 `_acquire` raises the node's count in `_busy`, and `run` lowers it after each attempt.
@@ -42,6 +43,7 @@ from fdn.errors import (
 from fdn.messages.payloads import decode, decoder_for, encode
 from fdn.scopes.background import cancel, done_within, start_task
 from fdn.values import annotations
+from fdn.workers.code_digest import CodeDigest, digest_of
 from fdn.workers.task_options import warn_of_options
 
 if TYPE_CHECKING:
@@ -119,10 +121,13 @@ class ChunkScheduler:
         # by node id: `_slots` counts its workers, and `_busy` its chunks in flight
         self._slots: dict[str, int] = {}
         self._plain: set[str] = set()  # nodes that serve the function without worker processes
+        self._digest = digest_of(function.function, has_variables=True)
+        self._distances: dict[str, int] = {}  # of each probed node's code, also while the node is excluded
         self._busy: dict[str, int] = {}
         # by node id: the earliest time of its next probe; infinite once a probe has begun, until the node is excluded
         self._probe_at: dict[str, float] = {}
         self._probes: set[asyncio.Task[None]] = set()
+        self._first_probes: set[asyncio.Task[None]] = set()
         self._polled_at = -math.inf
         self._last_error: Error | None = None
         self._acquire_lock = asyncio.Lock()
@@ -131,7 +136,7 @@ class ChunkScheduler:
     @property
     def slots(self) -> int:
         """The number of the function's workers on all nodes, as far as it is known."""
-        return sum(self._slots.values()) or 1
+        return sum(self._preferred_slots().values()) or 1
 
     async def run(self, calls: Sequence[Call], begin: Callable[[], bool] = lambda: True) -> list[Any]:
         """Run a chunk, and return a result or an `ItemFailure` for each call.
@@ -228,13 +233,14 @@ class ChunkScheduler:
                 self._poll_members()
                 # queue one more chunk of short calls at the node, so that no worker idles
                 extra_chunk = self.chunk_items > 1
-                free = [node for node, slots in self._slots.items() if self._busy[node] < slots + extra_chunk]
+                preferred = self._preferred_slots()
+                free = [node for node, slots in preferred.items() if self._busy[node] < slots + extra_chunk]
                 if free:
                     node = min(free, key=lambda node: (self._busy[node] + 1) / self._slots[node])
                     self._busy[node] += 1
                     return node
                 # all workers are busy, and the timeout counts only time without any node
-                if self._slots:
+                if preferred or (self._slots and self._is_searching()):
                     gives_up_at = self._loop.time() + self._node.settings.calls.timeout_s
                 elif not self._probes and (self._last_error is None or not self._last_error.transient):
                     self._probe_at, self._polled_at = {}, -math.inf  # an executor's next call probes again
@@ -247,6 +253,24 @@ class ChunkScheduler:
                     raise Unreachable(f"no node with {self._name!r} answers{cause}", hint="see `fdn members`")
                 self._changed.clear()
                 await done_within(_POLL_S, self._changed.wait())
+
+    def _preferred_slots(self) -> dict[str, int]:
+        """Return the workers of the usable nodes whose code is nearest to the caller's."""
+        if self._is_searching():
+            return {}
+        nearest = min(self._distances.values(), default=0)
+        return {node: slots for node, slots in self._slots.items() if self._distances[node] == nearest}
+
+    def _is_searching(self) -> bool:
+        """Return whether no node has the caller's code so far, and a node's first probe is still running."""
+        return bool(self._first_probes) and 0 not in self._distances.values()
+
+    def _admit(self, node: str, slots: int, digest: str) -> None:
+        """Make a node usable. An older release of fdn sends no digest."""
+        self._slots[node] = slots
+        self._distances[node] = self._digest.distance(CodeDigest(*digest.split()[:3])) if self._digest.code else 0
+        if self._distances[node]:
+            _log.info("node %s has another version of %s; nodes with the caller's come first", node, self._name)
 
     def _poll_members(self) -> None:
         """Remove the nodes that accept no work, and probe the new nodes. It runs at most once per `_POLL_S`."""
@@ -261,6 +285,7 @@ class ChunkScheduler:
             nodes &= {it.node for it in instances if it.ready or self._node._directory.is_last_resort(it)}
             if not nodes:
                 self._last_error = Unreachable("no instance is ready")
+        self._distances = {node: it for node, it in self._distances.items() if node in nodes}
         for node in self._slots.keys() - nodes:
             self._exclude(node, Unreachable(f"node {node} takes no more work"))
         for node in nodes - self._slots.keys():
@@ -268,6 +293,8 @@ class ChunkScheduler:
                 self._probe_at[node] = math.inf
                 probe = start_task(self._probe(node, is_service=bool(instances)), self._loop)
                 self._probes.add(probe)
+                if node not in self._busy:
+                    self._first_probes.add(probe)
                 probe.add_done_callback(self._on_probed)
 
     async def _probe(self, node: str, *, is_service: bool) -> None:
@@ -278,12 +305,13 @@ class ChunkScheduler:
             if access and (denied := access.permissions.denial(node, "serve", f"fdn.task.{self._name}")):
                 raise denied
             warn_of_options(self._node._warnings, self._name, reply.get("ignored", ()))
-            self._slots[node] = max(1, int(reply["slots"]))
-        except NotFound:
+            self._admit(node, max(1, int(reply["slots"])), reply.get("digest", ""))
+        except NotFound as error:
+            self._distances.pop(node, None)
             self._probe_at[node] = self._loop.time() + _REPROBE_S
             # the node has the service, but `fdn.map` does not know it, so it gets ordinary calls
             if is_service:
-                self._slots[node] = _PLAIN_SLOTS
+                self._admit(node, _PLAIN_SLOTS, error.facts.get("digest", ""))
                 self._plain.add(node)
         except Error as error:
             self._exclude(node, error)
@@ -291,6 +319,7 @@ class ChunkScheduler:
 
     def _on_probed(self, probe: "asyncio.Task[None]") -> None:
         self._probes.discard(probe)
+        self._first_probes.discard(probe)
         self.on_slots()
         self._changed.set()
 

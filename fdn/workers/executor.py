@@ -64,7 +64,7 @@ class NodeExecutor(concurrent.futures.Executor):
         # `_thread` is the id of the thread that runs the node's loop
         self._loop, self._thread = node._loop, node._thread
         self._local_slots = asyncio.Semaphore(pool.size if pool else 1)
-        self._schedulers: dict[str, ChunkScheduler] = {}
+        self._schedulers: dict[tuple[str, object], ChunkScheduler] = {}
         # each unsettled future, with its task; None until `_begin` has run on the loop
         self._tasks: dict[concurrent.futures.Future[Any], asyncio.Task[None] | None] = {}
         self._lock = threading.Lock()
@@ -208,12 +208,14 @@ class NodeExecutor(concurrent.futures.Executor):
         self, calls: Sequence[tuple[RegisteredFunction, Sequence[Any], Mapping[str, Any]]], begin: Callable[[], bool]
     ) -> list[Any]:
         results: list[Any] = [None] * len(calls)
-        # one chunk for each function name
-        for name, first in {function.name: function for function, _, _ in calls}.items():
-            scheduler = self._schedulers.get(name) or self._schedulers.setdefault(
-                name, ChunkScheduler(self._node, first)
-            )
-            chunk = {at: it.call(args, kwargs) for at, (it, args, kwargs) in enumerate(calls) if it.name == name}
+        # one chunk for each function; an edited function has the same name, and may need other nodes
+        for key, first in {(function.name, function.function): function for function, _, _ in calls}.items():
+            scheduler = self._schedulers.get(key) or self._schedulers.setdefault(key, ChunkScheduler(self._node, first))
+            chunk = {
+                at: it.call(args, kwargs)
+                for at, (it, args, kwargs) in enumerate(calls)
+                if (it.name, it.function) == key
+            }
             # not strict: the scheduler returns no outcomes if the future was cancelled
             for at, outcome in zip(chunk, await scheduler.run(list(chunk.values()), begin), strict=False):
                 if type(outcome) is ItemFailure:

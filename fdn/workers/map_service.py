@@ -1,8 +1,8 @@
 """The system service `fdn.map`: it runs chunks of calls of the functions that this node has registered.
 
 A request is `{name, calls}`, and each call is `[arguments, keywords]`. The function's annotations decode the arguments,
-as they decode a call's payload. A request without calls only queries the number of the function's workers.
-`fdn.workers.chunk_scheduler` sends the requests.
+as they decode a call's payload. A request without calls only queries the number of the function's workers,
+and the digest of its code. `fdn.workers.chunk_scheduler` sends the requests.
 """
 
 import collections
@@ -22,6 +22,7 @@ from fdn.runtime.diagnostics.redaction import redacted
 from fdn.scopes.context import Context
 from fdn.scopes.scope_blocks import warn_in_process
 from fdn.values import annotations
+from fdn.workers.code_digest import digest_of
 from fdn.workers.pool_limits import cores
 from fdn.workers.pooled_handlers import PooledTarget
 
@@ -167,18 +168,27 @@ class MapService:
     Args:
         find: Returns the function of a name, or None.
         allows: Returns whether a peer may perform an action on a subject. None in a cluster without keys.
+        unpooled: Returns the function of a service without a pool, or None.
     """
 
     def __init__(
-        self, find: Callable[[str], MappedFunction | None], allows: Callable[[str, str, str], bool] | None
+        self,
+        find: Callable[[str], MappedFunction | None],
+        allows: Callable[[str, str, str], bool] | None,
+        unpooled: Callable[[str], Any],
     ) -> None:
+        self._unpooled = unpooled
         self._find, self._allows = find, allows
 
     async def handle(self, body: Any, context: Context) -> dict[str, Any]:
         """Run a chunk, and return its results, its errors by index, its seconds, and the number of workers."""
         name = decode(body, _read_name).name
         if (function := self._find(name)) is None:
-            raise NotFound(f"node {context.node!r} has no function {name[:200]!r}", hint="declare it with processes=")
+            raise NotFound(
+                f"node {context.node!r} has no function {name[:200]!r}",
+                hint="declare it with processes=",
+                digest=" ".join(digest_of(self._unpooled(name))),
+            )
         if self._allows is not None and not self._allows(context.caller, "call", function.subject):
             raise Denied(f"{context.caller} may not call {function.subject!r}", hint="`fdn acl ls` lists permissions")
         pool, calls = function.target.pool, function.read(body, context)
@@ -189,4 +199,5 @@ class MapService:
                 error["traceback"] = redacted(error["traceback"])
         # without a pool, the function is an `async def` that runs on the node's loop
         slots = pool.size if pool else cores()
-        return {"results": results, "errors": errors, "seconds": seconds, "slots": slots, "ignored": function.ignored}
+        reply = {"results": results, "errors": errors, "seconds": seconds, "slots": slots, "ignored": function.ignored}
+        return reply if calls else reply | {"digest": " ".join(function.target.code_digest())}

@@ -18,6 +18,7 @@ from fdn.runner.function_executor import FunctionExecutor
 from fdn.runner.function_runner import Runner
 from fdn.runner.run_limits import RunLimits
 from fdn.values import annotations
+from fdn.workers.code_digest import CodeDigest, digest_of
 from fdn.workers.pool_limits import PoolLimits
 
 __all__ = ("ChunkOutcome", "PooledTarget")
@@ -89,6 +90,8 @@ class PooledTarget:
         else:
             make = functools.partial(_identity, target)
         self.functions = _functions_of(target)
+        # Worker processes keep the code and the variables of this moment.
+        self._copied_code = digest_of(self.functions.get(""), has_variables=True) if limits.processes else None
         # `make` returns the object whose methods run: a new instance of a class, or the target itself
         self._run = _PoolFunction(make)
         self._run_limits = RunLimits(limits.timeout)
@@ -97,6 +100,10 @@ class PooledTarget:
             # the keywords of a `WorkerPool`; None runs the calls on threads
             options = limits._asdict() if limits.processes else None
             self.pool = FunctionExecutor(runner, name, threads=limits.threads, pool=options, function=self._run)
+
+    def code_digest(self) -> CodeDigest:
+        """Return the version of the function that the pool runs. It is empty for a class."""
+        return self._copied_code or digest_of(self.functions.get(""))
 
     def make_stub(self) -> Any:
         """Return the stub function or object that the node serves instead of the target."""

@@ -1,0 +1,49 @@
+"""`map` and executors prefer the nodes that have the caller's code."""
+
+import asyncio
+
+import pytest
+
+import fdn
+from fdn.testing import Cluster, virtual
+from fdn.workers.code_digest import digest_of
+
+CELL = """
+app = fdn.App("sweep")
+
+def helper():
+    return {answer}
+
+@app.{decorator}
+async def score(x: int):
+    await asyncio.sleep(0.1)
+    return helper(), HOST
+"""
+
+
+def loaded(decorator, answer, host):
+    module = {"__name__": "sweep", "fdn": fdn, "asyncio": asyncio, "HOST": host}
+    exec(CELL.format(decorator=decorator, answer=answer), module)  # noqa: S102
+    return module
+
+
+@pytest.mark.parametrize("decorator", ["service('score')", "task(name='score', slots=2)"])
+@virtual
+async def test_only_the_nodes_with_the_callers_code_run_it_if_there_are_any(decorator):
+    async with Cluster(1) as cluster:
+        for answer, host in ((1, "old"), (2, "a"), (2, "b")):
+            await cluster.start("", loaded(decorator, answer, host)["app"])
+        await asyncio.sleep(2)
+        executor = cluster[0].executor()
+        for answer, hosts in ((1, {"old"}), (2, {"a", "b"}), (3, {"old", "a", "b"})):
+            score = loaded(decorator, answer, "caller")["score"]
+            assert {host async for _, host in cluster[0].map(score, range(60))} == hosts
+            assert (await asyncio.wrap_future(executor.submit(score, 0)))[1] in hosts
+
+
+def test_workers_with_an_outdated_copy_of_a_notebooks_variable_come_second():
+    module = loaded("service('score')", 1, "before")
+    copied = digest_of(module["score"], has_variables=True)
+    assert digest_of(module["score"], has_variables=True).distance(copied) == 0
+    module["HOST"] = "after"
+    assert digest_of(module["score"], has_variables=True).distance(copied) == 1
