@@ -48,6 +48,7 @@ from fdn.services.log.peer_watchdog import CHECK_LEADER, LogPeerWatchdog
 from fdn.services.log.placement import ReplicaHealth, with_current_names
 from fdn.services.log.problems import describe_outage, store_fault
 from fdn.services.log.records import LogMetadata, node_of
+from fdn.services.log.replaced_voters import ReplacedVoters
 from fdn.services.log.replica_driver import LeaderT, ReplicaDriver
 from fdn.services.log.replication import LogReplica
 from fdn.services.log.settings import StreamingSettings
@@ -148,6 +149,7 @@ class LogsPart(Part, Generic[LeaderT]):
         self.faults: dict[str, int] = {}
         # for each unfit replica of this node's logs, the loop time since which it is unfit
         self._unfit_since: dict[str, float] = {}
+        self._replaced_voters = ReplacedVoters()
         self._repair_timer: asyncio.TimerHandle | None = None
         self._catch_up = CatalogCatchUp(self.catalog, kernel.rng, self._fetch_catalog_page, self.route)
         # until consensus is read, the stored metadata may be of a discarded history
@@ -526,7 +528,7 @@ class LogsPart(Part, Generic[LeaderT]):
         - It is `fit` if it also has no disk problem, and its record has `stores`. Its member must be alive, serving,
           not retiring, and not `unresponsive` to the watchdog. A failover moves a leadership off an unfit store.
         - A replica of this node's logs is `lost` after it has been unfit for `streaming.repair_after_s`, or at once if
-          its node has left or retires. Repair replaces a lost replica.
+          its node has left, retires, or is dead and has lost its vote. Repair replaces a lost replica.
         """
         self._chunks.retain(view.members)
         records = dict(self._decoded({**self.records(view), self._node: _encode(self._record())}, view))
@@ -565,6 +567,8 @@ class LogsPart(Part, Generic[LeaderT]):
         )
         lost = self._lost_replicas(fit)
         left = {node for node, member in view.members.items() if member.status == "left"}
+        if self.settings.follows_votes:
+            left |= self._replaced_voters.among({*map(node_of, self._unfit_since)}, view)
         lost |= {replica for replica in self._unfit_since if node_of(replica) in left or node_of(replica) in retiring}
         health = ReplicaHealth(
             frozenset(stores),

@@ -6,6 +6,7 @@ from fdn.settings.fields import Seconds, duration, within
 __all__ = ("StreamingSettings",)
 
 _MIB = 1024 * 1024
+_REPAIR_AFTER_UNSET_S = float("30")  # a separate object, so that `is` tells it from a 30.0 that the user has set
 
 
 @dataclass(frozen=True)
@@ -20,8 +21,9 @@ class StreamingSettings:
     reserve_bytes: int = within(64 * _MIB, 0, 2**60)
     # Size of the stream store above which the node takes no new events. 0 sets no limit.
     disk_bytes_max: int = within(0, 0, 2**60)
-    # Time for which a copy may be unavailable before the leader replaces it on another node.
-    repair_after_s: Seconds = duration(30.0, 0.1, 30 * 86_400.0)
+    # Time for which a copy may be unavailable before the leader replaces it on another node. If this is not set,
+    # the copies of a dead node move as soon as another member has taken its vote.
+    repair_after_s: Seconds = duration(_REPAIR_AFTER_UNSET_S, 0.1, 30 * 86_400.0)
     # Time without a finished read or write, after which the disk counts as hanging and other copies take over.
     hang_after_s: Seconds = duration(6.0, 1.0, 3600.0)
     # Time of each write from which a disk counts as slow. Its leaderships move if most other copies are far faster.
@@ -42,3 +44,8 @@ class StreamingSettings:
     requests_max: int = within(65_536, 1, 10_000_000)
     # Number of streams above which this node refuses to create another.
     streams_max: int = within(20_000, 1, 1_000_000)
+
+    @property
+    def follows_votes(self) -> bool:
+        """Whether a dead node's copies move with its vote, because `repair_after_s` is not set."""
+        return self.repair_after_s is _REPAIR_AFTER_UNSET_S
