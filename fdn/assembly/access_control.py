@@ -9,7 +9,9 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
+
+import msgspec
 
 from fdn.coordination.key_value.metadata_store import MetadataStore
 from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
@@ -27,11 +29,13 @@ from fdn.runtime.diagnostics.facts import Fact, HandshakeRefused
 from fdn.runtime.links.sessions import Session
 from fdn.settings import Settings
 from fdn.transports.offload import offload
+from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import RefusedCode, Role
 
 __all__ = ("AccessControl",)
 
 _log = logging.getLogger("fdn.access")
+_NODE_KEYS: Final = "node_keys"  # the feature of a client that learns the cluster's node keys
 
 
 class AccessControl:
@@ -120,11 +124,23 @@ class AccessControl:
             A function that stops following the changes.
         """
 
+        def node_keys_notice() -> Envelope:
+            authorized = self.keyring.authorized
+            lines = [str(it) for it in authorized.entries if it.role == "node"]
+            body = {"node": consensus.identity.node, "revision": authorized.revision, "keys": lines}
+            return Envelope(Kind.CORE, "fdn.node_keys", body=msgspec.Raw(msgspec.msgpack.encode(body)))
+
+        def on_client(session: Session) -> None:
+            if _NODE_KEYS in session.hello.features:
+                session.reply(node_keys_notice())
+
         def recheck_keys() -> None:
             control.links.recheck_keys()
+            control.links.send_clients(node_keys_notice(), feature=_NODE_KEYS)
             with contextlib.suppress(RuntimeError):  # the user's loop is closed, so there is nothing to notify
                 self._loop.call_soon_threadsafe(on_changed)
 
+        control.links.on_client = on_client
         watch = KeyWatch(self.keyring, loop, recheck_keys)
         key_sync = AuthorizedSetReplicator(
             self.keyring,

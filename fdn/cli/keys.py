@@ -190,6 +190,7 @@ def push(invocation: Invocation, /, folder: Path | None) -> None:
     with connected(invocation) as client:
         revision = send_request(client, "fdn.keys.put", str(entries))
     write_authorized(keys.path, Authorized(entries.entries, revision, entries.rules.all))
+    keys.forget_former_keys(entries)
     invocation.emit({"revision": revision, "keys": len(entries.entries)})
 
 

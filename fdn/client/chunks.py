@@ -38,12 +38,14 @@ class SizeLimits:
         self.frame_bytes_max = _count(welcome.get("frame_bytes_max")) or _FRAME_BYTES_ASSUMED
         self.body_bytes_max = max(self.frame_bytes_max, _count(welcome.get("body_bytes_max")))
 
-    def refusal(self, size: int) -> BadRequest:
+    def refusal(self, size: int, channel: str) -> BadRequest:
         """Return the error for a body above `body_bytes_max`."""
         return BadRequest(
             f"a body of {size} bytes exceeds {self.body_bytes_max}, "
             "the most that this client's node takes on this channel",
-            hint="send it in parts, as a stream (items=), or raise data.body_bytes_max on every node",
+            hint="split the value, or keep it in a blob or a file and store its name"
+            if channel == "coordination"
+            else "send it in parts, as a stream (items=), or raise data.body_bytes_max on every node",
         )
 
 

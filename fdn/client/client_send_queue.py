@@ -148,7 +148,8 @@ class ClientSendQueue:
         limits: The body sizes that the connected node accepts on this channel.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, channel: str = "data") -> None:
+        self.channel = channel
         self._data: collections.deque[QueuedEnvelope] = collections.deque()
         self._control: collections.deque[QueuedEnvelope] = collections.deque()
         self._data_count = self._data_bytes = 0  # the messages in `_data`, and their bytes
@@ -248,7 +249,7 @@ class ClientSendQueue:
     def check_size(self, body: bytes) -> None:
         """Raise `BadRequest` if a body is larger than the node accepts."""
         if len(body) > self.limits.body_bytes_max:
-            raise self.limits.refusal(len(body))
+            raise self.limits.refusal(len(body), self.channel)
 
     def on_welcome(self, welcome: Mapping[str, Any]) -> list[tuple[QueuedEnvelope, Error]]:
         """Adopt the size limits of a new connection. Drop the queued messages that exceed them, and return those."""
@@ -259,7 +260,7 @@ class ClientSendQueue:
         too_large = [each for each in self._data if len(each.body) > limits.body_bytes_max]
         for each in too_large:
             each.dropped = True
-        return [(each, limits.refusal(len(each.body))) for each in too_large]
+        return [(each, limits.refusal(len(each.body), self.channel)) for each in too_large]
 
     def on_bulk_credit(self, number: int, grant_or_reason: object) -> list[tuple[QueuedEnvelope, Error]]:
         """Handle a CREDIT about transfers, and return the message that it refuses, if any.

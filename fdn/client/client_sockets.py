@@ -94,6 +94,7 @@ class _ChannelSocket:
         self.other_keys: list[bytes] = []  # the authorised node keys that are still untried
         self.rivals: list[_ChannelSocket] = []  # unwatched sockets that try the next node keys meanwhile
         self.first_frame: bytes | None = None  # the first sent frame, the HELLO, which is sent again for each key
+        self.former_pairs = keys.former if keys else []  # the client's own untried key pairs
         if keys is not None:
             self.socket.curve_publickey, self.socket.curve_secretkey = keys.public, keys.secret
         # Whether the socket has refused a frame, and has not become writable since.
@@ -227,6 +228,7 @@ class ClientSockets:
         self._cancel_job = cancel_job
         self._log = log or _log_notice
         self._keys = keys
+        core.connection.on_node_keys = keys.learn if keys else None
         self._blocks = blocks
         self._context: zmq.Context[zmq.Socket[bytes]] | None = None
         connection, probe = core.connection, core.failover.probe_connection
@@ -348,6 +350,13 @@ class ClientSockets:
                 self._try_next_key(channel_socket, name)
                 self._unread.add(name)
                 return
+            elif (
+                event == zmq.EVENT_HANDSHAKE_FAILED_AUTH
+                and type(channel_socket) is _ChannelSocket
+                and channel_socket.former_pairs
+            ):
+                self._try_former_pair(channel_socket, name)
+                return
             else:
                 self._receive_all(channel_socket, name)
                 self._connections[name].on_lost(link.name, self._clock(), _explain(channel_socket, event))
@@ -386,6 +395,18 @@ class ClientSockets:
             channel_socket.connect()
         if channel_socket.first_frame is not None:
             self._links[name].put_back(channel_socket.first_frame)
+
+    def _try_former_pair(self, refused: _ChannelSocket, name: str) -> None:
+        """Retry with the client's key from before a rotation, because the node does not know the new key yet."""
+        successor = _ChannelSocket(refused.socket.context, self._links[name].name, refused.endpoint, self._keys)
+        successor.socket.curve_publickey, successor.socket.curve_secretkey = refused.former_pairs[0]
+        successor.former_pairs = refused.former_pairs[1:]
+        successor.other_keys = [refused.key] if refused.key else []
+        successor.connect()
+        self._close_socket(name, None, 0)
+        self._register(name, successor)
+        if refused.first_frame is not None:
+            self._links[name].put_back(refused.first_frame)
 
     def _dial_rivals(self, channel_socket: _ChannelSocket, name: str) -> None:
         """Begin ZeroMQ's handshake with the next node keys too. A rival sends no HELLO before its turn."""

@@ -193,7 +193,7 @@ class ClientLink:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.send_queue = ClientSendQueue()
+        self.send_queue = ClientSendQueue(name)
         self.allowances = Allowances(are_patterns=name == "events")
         # A placeholder until `on_welcome`.
         self.credit = ConnectionCredit((0, 0), 0)
@@ -340,6 +340,7 @@ class ClientConnection:
         received: The number of received envelopes.
         failed_rounds: The number of failed rounds.
         fallback_cluster: The name to try if the first nodes refuse the cluster's name, or empty.
+        on_node_keys: Takes the node's reports of the cluster's node keys. None for a client without keys.
         changed: Fires when a channel becomes ready or is lost, and when a round has failed.
     """
 
@@ -366,6 +367,7 @@ class ClientConnection:
         self.failed_rounds = 0
         self.changed = Signal()
         self.fallback_cluster = ""
+        self.on_node_keys: Callable[[object], None] | None = None
         self._cluster = self._configured_cluster = cluster
         self._refusals: list[Error] = []  # the failures of the round before `fallback_cluster` was tried
         self._identity = identity
@@ -674,6 +676,8 @@ class ClientConnection:
         }
         if self._reconnect:
             hello["features"].append(_HANDOVER)
+        if self.on_node_keys is not None:
+            hello["features"].append("node_keys")
         # Another node with `handover` learns the name only before a newer message, so that the older ones survive.
         link.is_former_named = link.former is not None and (
             link.former[0] == self.node.get("node") or not self.links["coordination"].has_handover

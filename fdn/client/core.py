@@ -740,6 +740,8 @@ class Core(CoreJobs, ConnectionListener):
             case Kind.CORE if received.to == _WEDGED and channel == "coordination" and self._reconnect:
                 self._wedge = None
                 self._request_members(now)
+            case Kind.CORE if received.to == "fdn.node_keys" and self.connection.on_node_keys is not None:
+                self.connection.on_node_keys(received.body)
             case Kind.CORE if received.to == "fdn.streams":
                 self.stream_changes += 1
                 self.connection.links["events"].has_streams = True

@@ -2,6 +2,7 @@
 
     keys/authorized     the accepted keys, the same on every machine
     keys/NAME.key       NAME's own secret: on its machine only, readable by its user only
+    keys/NAME.former    NAME's secrets from before a rotation, until the new key is pushed
     keys/storage-keys   the keys that encrypt stored secrets: each node's key file has a copy
 
 The thin client imports this module, so it must import no third-party library.
@@ -23,10 +24,21 @@ from fdn.keys.rules import Rule, split_comment
 from fdn.values.text import decode
 from fdn.values.text_files import user_path
 
-__all__ = ("AUTHORIZED", "KeyFile", "KeyFolder", "StorageKey", "read_authorized", "read_key", "write_authorized")
+__all__ = (
+    "AUTHORIZED",
+    "KeyFile",
+    "KeyFolder",
+    "StorageKey",
+    "read_authorized",
+    "read_former_keys",
+    "read_key",
+    "write_authorized",
+)
 
 AUTHORIZED: Final = "authorized"
 _SUFFIX: Final = ".key"
+_FORMER_SUFFIX: Final = ".former"
+_FORMER_KEY: Final = re.compile(r"^([0-9a-f]{64}) ([0-9a-f]{64})$", re.MULTILINE)
 _BYTES_MAX: Final = 16 * 1024 * 1024
 _HEAD: Final = "# Secret. Whoever can read this file can pose as {name}.\n"
 _STORAGE_KEYS: Final = "storage-keys"
@@ -85,6 +97,15 @@ def read_key(path: str | Path) -> KeyFile:
         raise ConfigError(
             f"{path} is not a key file: {error}", hint="make one with `fdn keys issue`", key="key"
         ) from None
+
+
+def read_former_keys(folder: Path, name: str) -> list[tuple[bytes, bytes]]:
+    """Return the public and secret keys of `name` that unpushed rotations have replaced, the newest first."""
+    try:
+        text = _read_secret(folder / f"{name}{_FORMER_SUFFIX}")
+    except ConfigError:
+        return []
+    return [(bytes.fromhex(public), bytes.fromhex(secret)) for public, secret in _FORMER_KEY.findall(text)]
 
 
 def read_authorized(folder: Path) -> Authorized:
@@ -175,6 +196,7 @@ class KeyFolder:
         # valid.
         path = self.path / f"{name}{_SUFFIX}"
         try:
+            self._keep_former_keys(name, {each.key for each in theirs})
             _write_atomically(
                 # The key file has no expiry: only the authorised set states it.
                 path,
@@ -184,6 +206,27 @@ class KeyFolder:
         except OSError as error:
             raise _unusable(path, error) from error
         return path
+
+    def _keep_former_keys(self, name: str, authorized: set[bytes]) -> None:
+        """Save the authorised key pairs of a name whose key file is about to be replaced."""
+        pairs = read_former_keys(self.path, name)
+        with contextlib.suppress(ConfigError):  # the key file may have moved to its machine
+            current = read_key(self.path / f"{name}{_SUFFIX}")
+            pairs.insert(0, (current.entry.key, current.secret))
+        path = self.path / f"{name}{_FORMER_SUFFIX}"
+        if lines := [f"{public.hex()} {secret.hex()}\n" for public, secret in pairs if public in authorized]:
+            _write_atomically(path, _HEAD.format(name=name) + "".join(lines), 0o600)
+        else:
+            path.unlink(missing_ok=True)
+
+    def forget_former_keys(self, pushed: Authorized) -> None:
+        """Delete the former secrets of each name whose present key is in the set that the cluster has accepted."""
+        for name in {path.stem for path in self.path.glob(f"*{_FORMER_SUFFIX}")}:
+            with contextlib.suppress(ConfigError, OSError):
+                present = self.path / f"{name}{_SUFFIX}"
+                is_accepted = not present.exists() or pushed.owner(read_key(present).entry.key)
+                if is_accepted and read_former_keys(self.path, name):
+                    (self.path / f"{name}{_FORMER_SUFFIX}").unlink()
 
     def rotate_storage_key(self) -> list[Path]:
         """Add a storage key, and copy all storage keys into the nodes' key files in this folder. Returns those files.

@@ -5,6 +5,7 @@ with a consumer group, submit tasks and workflows, and call busy actors that set
 Two clients serve one name, and move when their nodes restart. Between the restarts, the status must be `mixed`.
 Across each direction, workflows wait for a signal, and an actor's call is repeated under its id. The configuration gets
 a release after each direction. The last upgrade is confirmed, and followed by one more restart.
+A second cluster, with keys, then rotates each of them under traffic.
 """
 
 import collections
@@ -22,6 +23,7 @@ from fdn.sync import Client
 from fdn.testing import NodeProcess, ProcessCluster, eventually
 from tools.benches.against import unpacked
 from tools.runs import NONE, SOME, RunParser, Targets, report, say
+from tools.soaks.key_rotation import KeyRotation
 from tools.soaks.upgrade_app import BOOKS, Book, book_of, effects, order
 
 __all__ = ("run", "verdict")
@@ -58,6 +60,11 @@ def run(arguments: Sequence[str]) -> int:
     options = parser.parse_args(arguments)
     with unpacked(_ROOT, options.against) as old, ProcessCluster(options.folder) as cluster:
         result = _Rollout(cluster, old, options.seconds, options.ignore).run()
+    with ProcessCluster(options.folder and Path(options.folder) / "rotation") as cluster:
+        rotation = KeyRotation(cluster).run()
+    result["rotation_rounds"] = rotation["rounds"]
+    result["failed_calls"] += len(rotation["failures"])
+    result["failures"] += rotation["failures"][:5]
     return report(options.json, result, verdict(result))
 
 

@@ -166,6 +166,7 @@ class ControlLinks:
         self._paced: set[str] = set()
         self._slow: set[str] = set()  # endpoints at which the last dial timed out
         self._returns = ReturnPaths(loop)
+        self.on_client: Callable[[Session], None] = lambda session: None
         self._sessions = Sessions(
             greeter,
             settings.sessions_max,
@@ -516,6 +517,8 @@ class ControlLinks:
                 self._sessions.close(session)
 
     def _on_session(self, session: Session) -> None:
+        if session.is_client:
+            self.on_client(session)
         if session.is_client or session.lane == DIRECT_LANE:
             return
         identity = session.hello.identity

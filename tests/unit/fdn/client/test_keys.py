@@ -29,3 +29,27 @@ def test_whom_a_client_may_talk_to(tmp_path: Path):
     assert keys.nodes() == [ONE, TWO]  # the last that could be read
     with pytest.raises(ConfigError):
         ClientKeys(path, time.time)
+
+
+@pytest.mark.parametrize(
+    ("reports", "trusted"),
+    [
+        ([("a", 1, [TWO])], [TWO]),
+        ([("a", 2, [TWO]), ("b", 1, [ONE, TWO])], [TWO]),
+        ([("a", 0, [TWO])], [ONE, TWO]),
+        ([("a", 0, [ONE, TWO]), ("a", 0, [TWO]), ("b", 0, [ONE, TWO])], [TWO]),
+        ([("a", 0, [ONE, TWO]), ("b", 0, [ONE])], [ONE, TWO]),
+        ([("a", 1, []), ("a", 1, [b"short"])], [ONE]),
+    ],
+)
+def test_the_clients_of_a_folder_follow_their_nodes_reports_until_the_file_changes(tmp_path: Path, reports, trusted):
+    folder = KeyFolder(tmp_path / "keys")
+    folder.init()
+    path = str(folder.issue(AuthorizedKey("client", "shop", SHOP), b"s" * 32))
+    folder.authorize(AuthorizedKey("node", "n1", ONE))
+    keys = ClientKeys(path, time.time)
+    for node, revision, listed in reports:
+        keys.learn({"node": node, "revision": revision, "keys": [f"node n1 {it.hex()}" for it in listed]})
+    assert keys.nodes() == ClientKeys(path, time.time).nodes() == trusted
+    folder.authorize(AuthorizedKey("node", "n3", THREE))
+    assert keys.nodes() == [ONE, THREE]
