@@ -14,6 +14,8 @@ from typing import Any, Final, TypeVar, dataclass_transform
 __all__ = ("dataclass", "own_annotations")
 
 _T = TypeVar("_T")
+# A pickle holds the fields by position. By class and its earlier number of fields, each field that was not added last.
+_INSERTED_FIELDS: Final = {("DataSettings", 22): "client_window_bytes"}
 
 
 @dataclass_transform(field_specifiers=(dataclasses.field,))
@@ -178,7 +180,15 @@ def _get_state(self: Any) -> list[object]:
 
 
 def _set_state(self: Any, state: list[object]) -> None:
-    for field, value in zip(dataclasses.fields(self), state, strict=False):
+    fields = dataclasses.fields(self)
+    if len(state) < len(fields):  # an earlier release has pickled it
+        for field in fields:
+            default = field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
+            # only counters have been added without a default
+            object.__setattr__(self, field.name, 0 if default is dataclasses.MISSING else default)
+        inserted = _INSERTED_FIELDS.get((type(self).__name__, len(state)))
+        fields = tuple(field for field in fields if field.name != inserted)
+    for field, value in zip(fields, state, strict=False):
         object.__setattr__(self, field.name, value)
 
 

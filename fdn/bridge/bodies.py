@@ -13,6 +13,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from fdn.errors import BadRequest, Error, from_wire
+from fdn.values.arrays import listed
 
 __all__ = (
     "BODIES",
@@ -112,7 +113,7 @@ class BodyFormat:
 
 def _listed(array: Any) -> Any:
     """Encode an array, such as NumPy's, as a list. This is the encoders' hook for unknown types."""
-    return array.tolist()
+    return listed(array)
 
 
 def _to_bytes(payload: Any) -> bytes:

@@ -152,7 +152,11 @@ def jsonable(value: Any) -> Any:
         return list(map(jsonable, value))
     if isinstance(value, float) and not math.isfinite(value):
         return json.dumps(value)
-    return jsonable(value.tolist()) if hasattr(value, "tolist") else value
+    if hasattr(value, "tolist"):
+        from fdn.values.arrays import listed
+
+        return jsonable(listed(value))
+    return value
 
 
 def _key(key: Any) -> str:

@@ -134,6 +134,8 @@ def encode(value: Any) -> bytes:
     if type(value) is bytes and len(value) < _SHORT_BYTES_MAX:  # faster than a packer
         return _SHORT_HEADS[len(value)] + value
     try:
+        if type(value) is bytes and len(value) >= 1 << 16:  # a packer would copy it twice
+            return b"\xc6" + len(value).to_bytes(4) + value  # MessagePack's bin 32
         try:
             packed = _packed(value)
         # The value holds a buffer that is not contiguous.
@@ -144,6 +146,8 @@ def encode(value: Any) -> bytes:
         # Each level of nesting takes at least one byte, so a shorter value cannot be too deep.
         if len(packed) > _DEPTH_MAX and not isinstance(value, (bytes, str)) and not is_array(value):
             _check_depth(packed)
+    except MemoryError:
+        raise BadRequest("the body is too large for this process's memory", hint="send it in parts") from None
     except UnicodeEncodeError as error:
         raise BadRequest(
             f"{error.object!r:.200} cannot be sent: it is not UTF-8",

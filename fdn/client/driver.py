@@ -91,7 +91,7 @@ class Driver:
         may_be_default = bool(seeds) and cluster is DEFAULT_CLUSTER
         has_seeds, seeds = bool(seeds), seeds_of(seeds, os.environ)
         timeout = to_seconds("timeout", timeout, required=True)
-        self.cluster = cluster = cluster_of(cluster, os.environ)
+        self.cluster = cluster = cluster_of(cluster, os.environ, seeds)
         self.key_file = key_file = key_file_of(key_file, os.environ, seeds if has_seeds else ())
         self._is_strict = strict_of(strict, os.environ)
         self._warnings_off = warnings_off_of(warnings_off, os.environ)

@@ -39,10 +39,15 @@ def seeds_of(given: Sequence[str], env: Mapping[str, str]) -> tuple[str, ...]:
     return tuple(map(full_address, given))
 
 
-def cluster_of(given: str | None, env: Mapping[str, str]) -> str:
-    """Return the given cluster name, or else `FDN_CLUSTER`, or else the default name."""
+def cluster_of(given: str | None, env: Mapping[str, str], seeds: Sequence[str] = ()) -> str:
+    """Return the given cluster name, or else `FDN_CLUSTER`, or else the default name.
+
+    For `seeds` in a `ProcessCluster` of this process, the default is that cluster's name.
+    """
     if given is None or given is DEFAULT_CLUSTER:
-        return unquote(env.get("FDN_CLUSTER", "")) or str(DEFAULT_CLUSTER)
+        of_tests = list(getattr(sys.modules.get("fdn.testing.processes"), "_clusters", ()))
+        names = (it.name for it in of_tests for node in it.nodes if node.ready.get("endpoint") in seeds and node.runs)
+        return unquote(env.get("FDN_CLUSTER", "")) or next(names, str(DEFAULT_CLUSTER))
     return given
 
 

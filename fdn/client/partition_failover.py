@@ -95,8 +95,12 @@ class PartitionFailover(ConnectionListener):
 
     @property
     def lost_members(self) -> int:
-        """The number of members from which the client's node has confirmed that it is cut off."""
-        return 0 if self._own_side is None else len(self._own_side.lost)
+        """The number of members from which the client's node has confirmed that it is cut off.
+
+        A side with more voters than lost members has the majority, and lacks its leader only during an election.
+        """
+        side = self._own_side
+        return 0 if side is None or side.size[0] > len(side.lost) else len(side.lost)
 
     def on_notice(self, now: float) -> None:
         """Request the node's side anew, because the node may be cut off, or its side has changed."""

@@ -78,6 +78,7 @@ class QuorumRegisters(Handle):
 
         Raises:
             NoQuorum: Too few replicas answered. `facts["maybe_carried_out"]` tells whether the write may still appear.
+            Overloaded: Too many replicas are full.
             Conflict: Another user has given these registers different replicas.
             BadRequest: The quorum sizes are impossible, or the value is too large.
         """

@@ -430,6 +430,16 @@ class QueuedJobs:
             job.method.admission.on_ended(
                 job.admitted_at, job.deadline_at, job.envelope.deadline_ms / 1000, self._now()
             )
+        cause = ""
+        if (
+            error is not None
+            and job.method.service.callees
+            and job.deadline_at
+            and job.deadline_at - self._now() < _TIME_LEFT_S_MIN
+        ):
+            from fdn.handlers.self_calls import report_self_wait
+
+            cause = report_self_wait(job.method)
         if job.cancelled:
             pass  # no caller waits for a reply
         elif error is None:
@@ -448,7 +458,9 @@ class QueuedJobs:
             self._n_expired += 1
             job.method.counts.expired += 1
             late = DeadlineExceeded(
-                f"{job.envelope.to} did not end before the caller's deadline", hint="give it more time", expired=True
+                f"{job.envelope.to} did not end before the caller's deadline",
+                hint=cause or "give it more time",
+                expired=True,
             )
             if is_call:
                 self._reply_error(job.origin, job.envelope.id, late)

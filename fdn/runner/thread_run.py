@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from fdn.metrics.interpreter_pauses import GIL
 from fdn.metrics.thread_frames import current_frames, frame_attribute
+from fdn.values.text import indented
 from fdn.values.units import format_duration
 from fdn.warnings.problems import Problem
 
@@ -114,7 +115,7 @@ class ThreadRun:
         shown = []
         while frame is not None:
             if not str(frame.f_globals.get("__name__")).startswith(("fdn.runner.", "threading")):
-                shown.append(f"{frame.f_code.co_qualname} ({frame.f_code.co_filename}:{frame.f_lineno})")
+                shown.append(f"{frame.f_code.co_qualname} ({indented(frame.f_code.co_filename)}:{frame.f_lineno})")
             frame = frame_attribute(frame, "f_back")
         if len(shown) > _FRAMES_MAX:  # the outermost frames are the user's
             shown[_FRAMES_MAX // 2 : -_FRAMES_MAX // 2] = ["..."]

@@ -10,6 +10,7 @@ from fdn.metrics.thread_frames import coroutine_of, current_frames, frame_attrib
 from fdn.runner.function_executor import FunctionExecutor
 from fdn.runner.on_thread import on_thread
 from fdn.runtime.diagnostics.inspection import await_chain
+from fdn.values.text import indented
 
 __all__ = ("wait_location",)
 
@@ -30,7 +31,7 @@ def wait_location(runner: "asyncio.Task[Any] | int") -> str:
     ]
     if len(shown) > _FRAMES_MAX:
         shown[_FRAMES_MAX - 1 : -1] = ["..."]
-    return " > ".join(shown)
+    return indented(" > ".join(shown))
 
 
 def _frames_of_task(task: "asyncio.Task[Any]") -> Iterable[FrameType]:

@@ -404,7 +404,7 @@ def unpack_headers(packed: object) -> Mapping[str, str] | None:
         if not isinstance(name, str) or not isinstance(value, str):
             return None
         size += len(name) + len(value)
-    return packed if size <= HEADERS_BYTES_MAX else None
+    return packed.copy() if size <= HEADERS_BYTES_MAX else None  # an event's handlers share its meta
 
 
 def _id_source(size: int) -> Callable[[], bytes]:

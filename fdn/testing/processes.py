@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -31,6 +32,8 @@ _LOG_LINES: Final = 40
 _RECORD_WAIT_MS: Final = 1000  # how long a node may wait for a member's record before it replies
 
 Which = int | str | NodeProcess  # a node, its index in `nodes`, or its name
+# A client without `cluster=` finds the name for its address here.
+_clusters: "weakref.WeakSet[ProcessCluster]" = weakref.WeakSet()
 
 
 class ProcessCluster:
@@ -80,6 +83,7 @@ class ProcessCluster:
         self._all_nodes: list[NodeProcess] = []
         # the processes of `spawn`
         self._commands: list[subprocess.Popen[str]] = []
+        _clusters.add(self)
         if faults:
             self.with_faults()
 

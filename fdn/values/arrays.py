@@ -14,7 +14,7 @@ from fdn.values.imported_modules import imported
 if TYPE_CHECKING:
     import numpy
 
-__all__ = ("copy_array_bytes", "describe", "is_array", "is_array_type", "plain_scalar", "rebuild")
+__all__ = ("copy_array_bytes", "describe", "is_array", "is_array_type", "listed", "plain_scalar", "rebuild")
 
 _DIMENSIONS_MAX: Final = 32
 
@@ -35,9 +35,34 @@ def is_array_type(kind: object) -> bool:
 
 
 def plain_scalar(value: object) -> Any:
-    """Return the Python value of a numpy number or boolean, or None for any other value."""
+    """Return the Python value of a numpy number or boolean, or None for any other value.
+
+    Raises:
+        TypeError: The value is a time span that no `timedelta` equals.
+    """
     numpy = imported("numpy")
-    return value.item() if numpy is not None and isinstance(value, numpy.number | numpy.bool_) else None
+    if numpy is None or not isinstance(value, numpy.number | numpy.bool_):
+        return None
+    plain = listed(value)
+    if isinstance(plain, str):
+        raise TypeError(f"no timedelta equals {plain}; convert it with astype('timedelta64[us]'), or send an array")
+    return plain
+
+
+def listed(value: Any) -> Any:
+    """Return `value.tolist()`, but a time span as a `timedelta`, or else as text with its unit.
+
+    numpy gives a bare integer for nanoseconds, months and years.
+    """
+    if getattr(getattr(value, "dtype", None), "kind", "") != "m":
+        return value.tolist()
+    if value.ndim:
+        return [listed(it) for it in value]
+    if not isinstance(plain := value.item(), int):
+        return plain
+    if value.dtype.str.endswith(("ns]", "ps]", "fs]", "as]")) and (coarse := value.astype("m8[us]")) == value:
+        return coarse.item()
+    return str(value)
 
 
 def describe(array: "numpy.ndarray[Any, Any]") -> tuple[str, tuple[int, ...], str, memoryview]:

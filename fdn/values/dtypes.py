@@ -63,7 +63,8 @@ def write_dtype(dtype: Any, *, is_record_array: bool = False) -> str:
     except ValueError as error:
         raise TypeError(
             f"arrays of dtype {dtype!s:.200} cannot be sent: {error}; "
-            "convert it to numbers, truth values, times, text of a fixed width, or fields of these"
+            "convert it to numbers, truth values, times in a plain unit such as [m], "
+            "text of a fixed width, or fields of these"
         ) from None
     return _EXTENDED + text
 

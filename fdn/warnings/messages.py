@@ -62,7 +62,7 @@ HEADERS_NOT_FORWARDED: Final = WarningKind(
 )
 PUBLISHED_WHILE_CUT_OFF: Final = WarningKind(
     id="published_while_cut_off",
-    harm="A client publishes through a node that has lost its leader, or at least half of the members. "
+    harm="A client publishes through a node that has lost its majority, or at least half of the members. "
     "Subscribers on the lost members miss the event, and the client stays at that node.",
     remedy="store the subject in a durable stream, or connect the client to another node",
 )

@@ -149,7 +149,12 @@ class EventualDriver:
         refused = self._replica.stats().ignored + self._future_entries
         self.on_message(sender, bytearray(body))
         if self._replica.stats().ignored + self._future_entries > refused:
-            raise Overloaded("this replica has refused entries", hint="compare the `replicas` settings and the clocks")
+            settings = self._settings
+            raise Overloaded(
+                f"this replica has refused entries; it has replicas.bytes_max={settings.effective_bytes_max()}, "
+                f"replicas.parts_max={settings.parts_max} and replicas.value_bytes_max={settings.value_bytes_max}",
+                hint="raise the limit that the data exceeds, or else compare the clocks",
+            )
         if self._last_write is not None:
             await asyncio.shield(self._last_write)
 

@@ -41,6 +41,7 @@ _BACKOFF_S: Final = 0.05  # before a request to a replica is retried
 _ATTEMPT_S: Final = 1.0  # the timeout of one attempt
 # The interval between two rounds of hinted handoff.
 _HAND_OVER_S: Final = 1.0
+_FULL_HINT: Final = "raise replicas.registers_max, replicas.hints_max or replicas.bytes_max"
 _REPLICAS_MAX: Final = 1024  # each replica costs a task, and receives the names of all replicas
 _PAGE_BYTES: Final = 256 * 1024
 _PAGE_KEYS: Final = 2000
@@ -195,9 +196,7 @@ class Registers:
         try:
             self._copies.check(request.key, request.owner, request.value)
         except CopiesFull as error:
-            raise Overloaded(
-                str(error), hint="raise replicas.registers_max, replicas.hints_max or replicas.bytes_max"
-            ) from None
+            raise Overloaded(str(error), hint=_FULL_HINT, full=True) from None
         if request.replicas:
             self._replica_sets[request.name] = frozenset(request.replicas)
         write = self._persist(Copy(_space(request.owner), request.key.encode(), request.stamp, request.value))
@@ -224,6 +223,7 @@ class Registers:
 
         Raises:
             NoQuorum: Too few replicas replied in time. The error names the silent replicas and the reasons.
+            Overloaded: Too many replicas are full for a quorum.
             Conflict: Other callers have named different replicas.
             BadRequest: The quorum is invalid, or the value is too large.
         """
@@ -290,6 +290,8 @@ class Registers:
                 run.errors[step.replica] = error.message
                 # The request for a stand-in, or None to retry the same node.
                 instead = operation.failed(step)
+                if instead is None and error.facts.get("full"):
+                    run.on_full(step.replica)
                 if instead is None:
                     await asyncio.sleep(_BACKOFF_S)
                 else:
@@ -329,6 +331,16 @@ class _PendingQuorumOperation:
         self.done = done
         self.ends_at = ends_at
         self.errors: dict[str, str] = {}
+        self._full: set[str] = set()
+
+    def on_full(self, replica: str) -> None:
+        """Note that a replica has no room, and fail the operation if the other replicas are too few."""
+        self._full.add(replica)
+        request = self.request
+        full = sorted(self._full.intersection(self.operation.missing))
+        if len(request.replicas) - len(full) < (request.w or len(request.replicas) // 2 + 1):
+            message = f"{request.name}/{request.key}: no room on {', '.join(full)}: {self.errors[replica]}"
+            settle(self.done, Overloaded(message, hint=_FULL_HINT, maybe_carried_out=self.operation.may_have_written))
 
     def failure(self) -> NoQuorum:
         """Return the error for the waiting caller."""

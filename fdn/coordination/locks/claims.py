@@ -242,19 +242,25 @@ class ClaimService(abc.ABC):
             return DeadlineExceeded(f"{spec} was not acquired in time", hint="pass a longer timeout=")
         queue = queues[0]
         holders = ", ".join(queue.owners.get(claim.session, "?") for claim in queue.holders)
+        hint = f"pass a longer timeout=, or list the holders with `fdn {spec.kind} ls`"
         match spec.kind:
             case "barrier" if not holders:
                 why = f"{queue.waits - queue.absent} of {queue.size} were there"
                 if queue.absent:
                     why += f", and {queue.absent} had disconnected"
+                if parties := sorted(claim.party for claim in queue.waiting if claim.party):
+                    why += f"; the parties that have arrived are {', '.join(parties)}"
             case "queue":
                 # `waits` counts the waiters, including this caller.
                 why = f"the queue is empty, {queue.waits - 1} others wait"
             case _:
                 why = f"{holders or 'nobody'} has it, {queue.waits - 1} others wait"
+                waiters = {queue.owners.get(claim.session) for claim in queue.waiting}
+                if spec.kind != "barrier" and any(queue.owners.get(it.session, "") in waiters for it in queue.holders):
+                    hint = f"the holder also waits: do not nest a hold, which is not reentrant; else {hint}"
         return DeadlineExceeded(
             f"{spec} was not acquired in time: {why}",
-            hint=f"pass a longer timeout=, or list the holders with `fdn {spec.kind} ls`",
+            hint=hint,
             holders=holders,
         )
 

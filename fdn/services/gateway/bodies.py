@@ -33,7 +33,7 @@ import msgspec
 from fdn.errors import BadRequest, Error
 from fdn.messages.pydantic_models import schemas_in
 from fdn.services.schema.json_schema import REF, Schema, referenced_definitions
-from fdn.values.arrays import is_array
+from fdn.values.arrays import is_array, listed
 from fdn.values.json_numbers import WrittenNumber, read_number
 from fdn.warnings.kinds import Warn
 from fdn.warnings.values import NUMBER_BECOMES_NULL
@@ -176,7 +176,7 @@ def write_json(value: Any) -> bytes:
 
 def _to_json(value: Any) -> Any:
     if is_array(value):
-        return value.tolist()
+        return listed(value)
     if isinstance(value, float):
         return float(value)
     raise TypeError(f"it holds a {type(value).__name__}")

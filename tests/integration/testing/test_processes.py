@@ -11,6 +11,7 @@ import psutil
 import pytest
 
 import fdn
+from fdn.sync import Client
 from fdn.testing import ProcessCluster, eventually, first_line
 
 APP = "tests.integration.apps:app"
@@ -95,3 +96,9 @@ def test_no_node_outlives_a_parent_that_is_killed() -> None:
     for path in sorted(home.rglob("*"), reverse=True):
         path.rmdir() if path.is_dir() else path.unlink()
     home.rmdir()
+
+
+def test_a_client_without_a_cluster_name_reaches_the_tests_cluster(cluster):
+    (node,) = cluster(1)
+    with Client(node.endpoint, timeout=60) as client:
+        assert [it.name for it in client.members()] == ["n1"]

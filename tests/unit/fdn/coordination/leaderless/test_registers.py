@@ -81,9 +81,8 @@ async def test_refuses_what_does_not_fit():
             await node.quorum("carts", [f"n{it}" for it in range(15_000)]).read("a")
         with pytest.raises(BadRequest, match="value_bytes_max"):
             await node.quorum("carts", THREE).write("a", bytes(101))
-        with pytest.raises(NoQuorum) as failed:
+        with pytest.raises(Overloaded, match="1 keys already"):
             await node.quorum("carts", THREE).write("b", b"", timeout=1)
-        assert "1 keys already" in failed.value.hint
         with pytest.raises(Overloaded):
             await (await node._parts.load("leaderless")).handle_request(
                 "fdn.quorum.store", {"key": "c", "stamp": [1, 1], "value": b""}
