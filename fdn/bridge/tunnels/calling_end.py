@@ -289,12 +289,16 @@ class CallingEnd(ListeningEnd):
         raise Unreachable(f"the bridge of the client's other sockets does not offer {name}", hint="see its log")
 
     async def _probe(self, target: str, wanted: str) -> Greeting | None:
+        call = _Call(self, target, wanted)
         with contextlib.suppress(Error):
-            async with contextlib.aclosing(_Call(self, target, wanted)) as call:
+            async with contextlib.aclosing(call):
                 await call.greet()
                 await self._send_hello(call)
                 await call.next_reply()  # a cancelled call would count as an error of the service
                 return call.server
+        known = self._servers.get(wanted)
+        if known and call.server and call.server.end != wanted and call.server.place == known.greeting.place:
+            known.succeeded.set()
         return None
 
     def _target_of(self, server: Greeting) -> str:

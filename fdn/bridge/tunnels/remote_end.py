@@ -5,6 +5,7 @@ together with its legs, while both nodes go on serving. Otherwise it is *silent*
 """
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Callable
 from typing import Final
@@ -35,6 +36,7 @@ class RemoteEnd:
         carried_at: The time at which a leg has last carried its heartbeat or bytes.
         heard_at: The time of its last sign of life.
         heard: Set at each sign of life.
+        succeeded: Set when another bridge has appeared at its place since its last sign of life.
         verdict: The task that judges a lost leg, or None.
     """
 
@@ -45,6 +47,7 @@ class RemoteEnd:
         self.carried_at = self.heard_at = end.loop.time()
         self.heard = asyncio.Event()
         self.heard.set()
+        self.succeeded = asyncio.Event()
         self.verdict: asyncio.Task[None] | None = None
         self._end = end
         self._steady_from = 0.0
@@ -119,6 +122,7 @@ class RemoteEnd:
 
     async def challenge(self) -> None:
         """Close all connections unless a heartbeat arrives in time, because a new bridge has this end's place."""
+        self.succeeded.set()
         heard_at = self.heard_at
         while self.connections and self.heard_at == heard_at and not self.is_silent:  # noqa: ASYNC110
             await asyncio.sleep(_BEAT_S / 10)
@@ -134,6 +138,7 @@ class RemoteEnd:
             self._steady_from = self._end.loop.time() + _UNSTEADY_S
         self.heard_at = self._end.loop.time()
         self.heard.set()
+        self.succeeded.clear()
         self._silent_s = 0.0
 
     async def _count_silence(self) -> None:
@@ -150,7 +155,9 @@ class RemoteEnd:
         ping = f"fdn.node.ping@{self.greeting.location.node}"
         if not await self._gets_reply(ping):
             return
-        await asyncio.sleep(_GRACE_S + _GRACE_ROUND_TRIPS * (now() - begun_at))
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_GRACE_S + _GRACE_ROUND_TRIPS * (now() - begun_at)):
+                await self.succeeded.wait()
         are_nodes_well = self.heard_at == heard_at and await self._gets_reply(ping) and await self._are_nodes_serving()
         has_legs = any(it.leg is not None for it in self.connections)
         if are_nodes_well and not has_legs and self.heard_at == heard_at and leg.route == self.route:
