@@ -1,5 +1,6 @@
 """Typed values of the key-value store. They are JSON, except that `bytes` and `str` are stored as they are."""
 
+import contextlib
 import functools
 import math
 from collections.abc import Callable
@@ -13,9 +14,11 @@ from fdn.messages.encoding import is_lazy_text
 from fdn.messages.lossy_values import stored_changes
 from fdn.messages.post_decode import completing
 from fdn.messages.pydantic_models import decodable, dump_model, is_model, is_path, load_stored
+from fdn.messages.renamed_fields import renamed_fields
 from fdn.values.arrays import plain_scalar
 from fdn.values.raw_values import bytes_of
 from fdn.warnings.kinds import Warn
+from fdn.warnings.state import KEY_FIELD_RENAMED
 
 __all__ = ("encode_kv_value", "kv_value_decoder")
 
@@ -48,8 +51,8 @@ def encode_kv_value(value: Any, kind: Any, warn: Warn | None = None) -> bytes:
     return data
 
 
-def kv_value_decoder(kind: Any) -> Callable[[str, bytes], Any]:
-    """Return the function that decodes a key's value as `kind`.
+def kv_value_decoder(kind: Any, warn: Warn | None = None) -> Callable[[str, bytes], Any]:
+    """Return the function that decodes a key's value as `kind`. `warn` gets a field that seems renamed.
 
     Raises:
         BadRequest: `kind` cannot be decoded. The returned function raises it for a value that does not match `kind`.
@@ -58,14 +61,25 @@ def kv_value_decoder(kind: Any) -> Callable[[str, bytes], Any]:
 
     def decode_row(key: str, data: bytes) -> Any:
         try:
-            return decode(data)
+            value = decode(data)
         except _CODEC_ERRORS as error:
             raise BadRequest(
                 f"the value of {key!r} is not a {_name(kind)}: {error}",
                 hint="read it without a type, or give new fields a default",
             ) from error
+        if warn is not None and kind not in (bytes, str, dict, Any) and b"{" in data:
+            _report_renaming(data, value, warn)
+        return value
 
     return decode_row
+
+
+def _report_renaming(data: bytes, value: Any, warn: Warn) -> None:
+    with contextlib.suppress(Exception):  # a model's serializer may raise anything, and the read has succeeded
+        if _encode(value) != data and (found := next(renamed_fields(msgspec.json.decode(data), value), None)):
+            kind, unknown, defaulted = found
+            detail = f"the stored field {unknown} is not declared, and {defaulted} starts from its default"
+            warn(KEY_FIELD_RENAMED, f"a key of the type {_name(kind)}", detail)
 
 
 def _decoder(kind: Any) -> Callable[[bytes], Any]:

@@ -15,6 +15,7 @@ __all__ = (
     "EVENT_ID_REUSED",
     "GROUP_SKIPS_EVENTS",
     "JOBLIB_IGNORES_THREADS",
+    "KEY_FIELD_RENAMED",
     "LOOP_ACKNOWLEDGES",
     "MAP_IGNORES_OPTIONS",
     "OUTBOX_NAME_SHARED",
@@ -82,6 +83,12 @@ UPDATE_DROPS_FIELDS: Final = WarningKind(
     harm="`kv.update` cannot keep stored fields that its type lacks. Either it replaces their item of a list while "
     "other items move, or an alias or validator would prefer them to the new value.",
     remedy="declare the stored fields, or keep the items in a dict",
+)
+KEY_FIELD_RENAMED: Final = WarningKind(
+    id="key_field_renamed",
+    harm="A typed key's value has a field that its class lacks, and lacks a declared field. "
+    "After a renaming, the new field starts from its default.",
+    remedy="keep the stored name as the field's alias, or rewrite the stored values",
 )
 TXN_IGNORES_FIELD: Final = WarningKind(
     id="txn_ignores_field",

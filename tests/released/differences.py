@@ -19,11 +19,17 @@ _FULL_REGISTERS = {
         "test_registers.py::test_refuses_what_does_not_fit",
     ],
 }
+_GRACE_OF_STEPS = {
+    "A cancellation interrupted a step with `undo=` at once, and lost its effect. The step gets 30 s to finish.": [
+        "test_workflow_changes.py::test_a_step_that_finishes_as_its_workflow_is_cancelled_is_undone",
+    ],
+}
 # By the first eight digits of a release's commit: each reason, and its tests.
 # A name without `[CASE]` stands for all cases.
 DIFFERENCES = {
     "44a80b53": {
         **_FULL_REGISTERS,
+        **_GRACE_OF_STEPS,
         "The test looks for a test of each runbook, and one that uses inner names is left out.": [
             "test_runbooks.py::test_every_runbook_has_a_test",
         ],
@@ -41,6 +47,7 @@ DIFFERENCES = {
     },
     "ae4fae5b": {
         **_FULL_REGISTERS,
+        **_GRACE_OF_STEPS,
         **_HINT_FOR_BIND,
         "`strict` refused a correct program: a new loop after one that no error has ended. That only warns.": [
             "test_blocking_warnings.py::test_blocking_nodes_and_clients_are_told",
@@ -79,6 +86,7 @@ DIFFERENCES = {
     },
     "ac953b2b": {
         **_FULL_REGISTERS,
+        **_GRACE_OF_STEPS,
         **_HINT_FOR_BIND,
         "The test lists all commands, or all that one class lacks. So each addition fails it.": [
             "test_every_command.py::test_every_command_has_a_plan",
@@ -102,6 +110,7 @@ DIFFERENCES = {
     },
     "7d94a01a": {
         **_FULL_REGISTERS,
+        **_GRACE_OF_STEPS,
         **_HINT_FOR_BIND,
         "The healer judged a release without a control group, and so took coincidence for cause.": [
             "test_healer.py::test_a_release_stays_back_only_if_the_failing_code_reads_it_and_recovers",

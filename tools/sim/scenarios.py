@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from tools.sim import eventual_scenarios, line_scenarios, raft_scenarios, register_scenarios, swim_scenarios
+from tools.sim.cancel_scenario import CANCELS
 from tools.sim.crowd_study import CROWD
 from tools.sim.cut_study import CUTS
 from tools.sim.hyparview_study import HYPARVIEW
@@ -14,6 +15,7 @@ from tools.sim.program_scenario import PROGRAMS
 from tools.sim.raft_deaths import RAFT_DEATHS
 from tools.sim.replay_scenario import REPLAY
 from tools.sim.report import Scenario
+from tools.sim.signature_scenario import SIGNATURES
 from tools.sim.sites_study import SITES
 from tools.sim.study import Study
 from tools.sim.swim_study import SWIM
@@ -30,6 +32,8 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         *eventual_scenarios.SCENARIOS,
         PROGRAMS,
         REPLAY,
+        SIGNATURES,
+        CANCELS,
     )
 }
 

@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from fdn.consensus.machine import Add, Compare, Delete, Get, Guard, Put
     from fdn.coordination.key_value.updates import KvUpdater
     from fdn.system_requests.typed import Port
+    from fdn.warnings.kinds import Warn
 
 __all__ = ("Compacted", "Consistency", "Guarding", "KvMethods")
 
@@ -124,7 +125,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
             max_age: The maximum staleness of a `local` read.
             timeout: The time limit. None uses `calls.timeout_s`, or the client's timeout.
         """
-        decode = None if returns is None else _decoder(returns)
+        decode = None if returns is None else _decoder(returns, self._port.warnings.warn)
         entries = (await self._read({"key": valid_text("the key", key)}, timeout, consistency, max_age))["rows"]
         if not entries:
             return None
@@ -188,7 +189,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
             max_age: The maximum staleness of a `local` read.
             timeout: The time limit for each page.
         """
-        decode = None if returns is None else _decoder(returns)
+        decode = None if returns is None else _decoder(returns, self._port.warnings.warn)
         read = functools.partial(self._read, timeout=timeout, consistency=consistency, max_age=max_age)
         found = [page async for page in pages(read, prefix, start, limit)]
         entries = [entry for page in found for entry in page["rows"]]
@@ -549,7 +550,7 @@ def _oversized_result(error: BadRequest) -> Any:
     return AttributeDict(error.facts)
 
 
-def _decoder(returns: Any) -> Callable[[str, bytes], Any]:
+def _decoder(returns: Any, warn: "Warn") -> Callable[[str, bytes], Any]:
     from fdn.messages.kv_codec import kv_value_decoder  # here, because it loads msgspec
 
-    return kv_value_decoder(returns)
+    return kv_value_decoder(returns, warn)

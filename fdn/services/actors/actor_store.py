@@ -158,8 +158,9 @@ class ActorStore:
             if row != prefix + after and size < _PAGE_BYTES:
                 state = self._table.get(f"s/{row[2:]}") or b""
                 record = _decode_record(value)
-                # one further column with the alarms if `has_alarms`, otherwise none
-                alarms = [[(it.method, it.args) for it in record.alarms.values()]] * has_alarms
+                # two further columns, with the alarms and their parameter lists, if `has_alarms`, otherwise none
+                stored = record.alarms.values()
+                alarms = [[(it.method, it.args) for it in stored], [it.parameters for it in stored]] * has_alarms
                 page.append((row.removeprefix(prefix), record.version, state, *alarms))
                 size += len(state) + len(value)
         return page

@@ -124,7 +124,12 @@ class ActorContext:
         declared.decode(declared.name_arguments(packed, {}), checks=False)  # validate now, as when the alarm fires
         headers = dict(scope.headers) if (scope := get_scope()) is not None and scope.headers else None
         alarm = ActorAlarm(
-            called, packed, max(due, effects.now), headers=headers, is_constrained=effects.is_constrained
+            called,
+            packed,
+            max(due, effects.now),
+            headers=headers,
+            is_constrained=effects.is_constrained,
+            parameters=declared.parameter_list if args else "",
         )
         if not name and called not in effects.alarms:
             effects.unnamed[called] = alarm

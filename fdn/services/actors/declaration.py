@@ -22,6 +22,7 @@ from fdn.services.actors.context import ActorContext
 from fdn.services.actors.state_codec import StateCodec
 from fdn.values import annotations
 from fdn.values.durations import Duration, to_seconds
+from fdn.values.stored_arguments import parameter_list, rebind
 from fdn.warnings.kinds import Warn
 
 __all__ = ("ActorClass", "ActorMethod", "declare")
@@ -36,6 +37,7 @@ class ActorMethod:
 
     Attributes:
         injected: The types of the parameters that fdn supplies, by name.
+        parameter_list: The names that an alarm stores with its arguments.
         waits: Whether the method is an `async def`, or wraps one.
         returns: The type of the result.
     """
@@ -52,6 +54,8 @@ class ActorMethod:
         self.injected = {it.name: hints[it.name] for it in parameters if _is_injected(hints.get(it.name))}
         taken = [it for it in parameters if it.name not in self.injected]
         self._positions = [it.name for it in taken if it.kind is it.POSITIONAL_OR_KEYWORD]
+        keywords = [it.name for it in taken if it.kind is it.KEYWORD_ONLY]
+        self.parameter_list = parameter_list([*self._positions, "*", *keywords] if keywords else self._positions)
         self.required = {it.name for it in taken if it.default is it.empty}
         self._types = {it.name: _decodable(f"{target}({it.name})", hints.get(it.name, Any)) for it in taken}
         decoders = {name: decoder_for(kind, checks=True) for name, kind in self._types.items()}
@@ -82,6 +86,14 @@ class ActorMethod:
             )
         # In the order of the signature, so that equal calls have equal checksums for deduplication.
         return {name: bytes(named[name]) for name in self._types if name in named}
+
+    def name_stored(self, args: Sequence[bytes], parameters: str) -> dict[str, bytes]:
+        """Return the arguments of an alarm, which were stored for the parameter list `parameters`, by name.
+
+        Raises:
+            BadRequest: An argument is missing, or has lost its parameter.
+        """
+        return self.name_arguments(*rebind(args, {}, parameters, self.parameter_list))
 
     def decode(
         self, arguments: Mapping[str, bytes], *, checks: bool = True, warn: Warn = warn_in_process

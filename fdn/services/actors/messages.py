@@ -99,6 +99,7 @@ class ActorAlarm(msgspec.Struct, frozen=True, omit_defaults=True):
     error: str = ""
     headers: dict[str, str] | None = None  # the headers of the call that set the alarm
     is_constrained: bool = False  # as in `TurnEffects`; version 0.3.0 stores False
+    parameters: str = ""  # the names for `args`; see `fdn.values.stored_arguments`
 
     def displaces(self, earlier: "ActorAlarm | None") -> bool:
         """Return whether `earlier` is a different call, which this alarm would drop and not merely postpone."""

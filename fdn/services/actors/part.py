@@ -453,7 +453,8 @@ class ActorsPart(Part):
         states = [(key, version, state) for key, version, state, *_ in page if state]
         has_alarms = all(len(it) > 3 for it in page)
         alarms = [(it[0], method, args) for it in page for method, args in it[3]] if has_alarms else None
-        return SavedStates(states, (number, page[-1][0]) if page else (number + 1, ""), alarms)
+        names = [each for it in page if len(it) > 4 for each in it[4]]
+        return SavedStates(states, (number, page[-1][0]) if page else (number + 1, ""), alarms, names)
 
     @responds_to(MoveActor)
     async def _move(self, request: MoveActor) -> str:

@@ -7,7 +7,8 @@ Invariant: each saved state has first been decoded once, so a call cannot store 
 
 A stored field that the class's type lacks is never dropped silently:
 
-- A top-level field goes into `LoadedState.unknown`, and each save writes it back.
+- A top-level field goes into `LoadedState.unknown`, and each save writes it back. It is reported as undeclared if
+  its version is older, or if the state also lacks a declared field, as after a renaming.
 - A nested field of an older version leaves the state. `StateNotes.undeclared` keeps its path and value, until a later
   migration runs.
 - A nested field of the same version makes the load fail with `VersionMismatch`, because a save would erase it.
@@ -32,6 +33,7 @@ from fdn.messages.encoding import to_encodable
 from fdn.messages.payloads import DECODE_ERRORS, PLAIN, decoder_for
 from fdn.messages.post_decode import completing
 from fdn.messages.pydantic_models import adapter_of, decodable, is_model, load_stored, schemas_in
+from fdn.messages.renamed_fields import defaulted_fields
 from fdn.services.actors.messages import pack
 from fdn.services.actors.type_notes import SCALARS, TypeNote, decode_writable, describe, drop_outdated, restore
 from fdn.values.annotations import hints_of
@@ -124,14 +126,14 @@ class StateCodec:
             message = f"the state of actor {actor} has version {version}, and version {self._version} cannot read it"
             raise Corrupt(f"{message}: {type(error).__name__}: {error}", hint=hint, actor=actor) from error
         state.unknown, erased = _dropped_fields(stored, state.value, actor)
-        if is_older:
+        if erased and not is_older:
+            message = f"the state of actor {actor} has the field {min(erased)}, which this node's class would erase"
+            raise VersionMismatch(message, hint=hint, actor=actor)
+        if is_older or notes.undeclared or (state.unknown and defaulted_fields(PLAIN.decode(stored), state.value)):
             # Keep the earlier nested fields with their values. Top-level fields stay in `unknown`, so only their names
             # are noted.
             nested = {path: value for path, value in notes.undeclared.items() if "." in path or "[" in path}
             notes.undeclared = nested | erased | dict.fromkeys(map(str, state.unknown))
-        elif erased:
-            message = f"the state of actor {actor} has the field {min(erased)}, which this node's class would erase"
-            raise VersionMismatch(message, hint=hint, actor=actor)
         if notes.types is not None:
             self._needs_notes = True
             if stored is not unmigrated and drop_outdated(notes.types, PLAIN.decode(unmigrated), PLAIN.decode(stored)):

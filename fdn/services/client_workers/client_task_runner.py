@@ -35,6 +35,7 @@ from fdn.services.tasks.requests import TaskProgress
 from fdn.services.tasks.worker.execution import limits_of
 from fdn.services.tasks.worker.task_runner import HeldRun, RunInterrupted, RunnerHost, TaskRunner
 from fdn.transports.parcel import Body
+from fdn.values.stored_arguments import parameter_list, rebind
 from fdn.warnings.work import SCHEDULE_STOPPED
 
 __all__ = ("LOCAL_OPTIONS", "ClientTaskRunner", "WorkerOffer", "read_offer", "refuse_unknown")
@@ -125,6 +126,22 @@ def read_offer(name: str, options: Mapping[str, Any], now: float) -> WorkerOffer
     return WorkerOffer(definition, wire.slots, wire.packed, now)
 
 
+def _positional_call(packed: bytes, stored: str, declared: str) -> tuple[list[msgspec.Raw], dict[str, msgspec.Raw]]:
+    """Return stored arguments in the order of a worker's `parameters`, which may list only the first ones.
+
+    Raises:
+        BadRequest: An argument has no position. The worker's language may lack keywords, so none becomes a keyword.
+    """
+    args, kwargs = split_arguments(packed)
+    if not declared:
+        return args, kwargs
+    with contextlib.suppress(BadRequest):
+        if len(moved := rebind(args, kwargs, stored, f"{declared},*-")[0]) == len(args):
+            return moved, kwargs
+    text = f"the task was stored for the parameters ({stored[:300]}), and its worker takes ({declared[:300]})"
+    raise BadRequest(text, hint="add parameters only at the end, and retry the task", no_retry=True)
+
+
 class ClientTaskRunner(TaskRunner):
     """A runner that executes tasks on connected clients. The newest worker sets the options, and each adds slots.
 
@@ -197,8 +214,10 @@ class ClientTaskRunner(TaskRunner):
         # Prefer a worker with usable capacity, and then the lowest share of slots in use.
         worker = min(free, key=lambda it: (it.running >= it.capacity(slots[it]), it.running / slots[it]))
         body: dict[str, Any] = {"id": grant.id, "attempt": grant.runs + 1}
+        parameters = parameter_list(self.offers[worker].definition.policy().parameters)
         if self.offers[worker].is_packed:
             body["packed"] = packed
+            body["parameters"] = grant.parameters
             body["constrained"] = grant.is_constrained
             body["takes_arguments"] = True
             body["priority"] = grant.priority
@@ -207,7 +226,7 @@ class ClientTaskRunner(TaskRunner):
             if grant.is_unvalidated:
                 body["unvalidated"] = True
         else:
-            body["args"], body["kwargs"] = split_arguments(packed)
+            body["args"], body["kwargs"] = _positional_call(packed, grant.parameters, parameters)
         given = WorkerRun(
             body=body,
             result_bytes_max=self._host.settings.value_bytes_max,
@@ -228,6 +247,7 @@ class ClientTaskRunner(TaskRunner):
             if error.facts.pop("has_arguments", False) is True:
                 # the worker has streamed new arguments for the retry, which `_next_arguments` reads
                 error.facts["retry_arguments"] = given.chunks
+                error.facts["retry_parameters"] = parameters
             raise
         return msgspec.Raw(result)
 
@@ -238,15 +258,15 @@ class ClientTaskRunner(TaskRunner):
             context = TaskContext(on_progress=functools.partial(self._on_progress, run))
             context.progress(progress.done, progress.total, progress.message)
 
-    def _next_arguments(self, error: BaseException, packed: bytes) -> bytes:
+    def _next_arguments(self, error: BaseException, packed: bytes, grant: TaskGrant) -> tuple[bytes, str]:
         """Return the new arguments that the worker has sent for a retry, or empty bytes to keep the present ones."""
-        if (arguments := error.facts.pop("retry_arguments", None) if isinstance(error, Error) else None) is None:
-            return b""
+        if not isinstance(error, Error) or (arguments := error.facts.pop("retry_arguments", None)) is None:
+            return b"", ""
         try:
             split_arguments(arguments)
         except (TypeError, ValueError, RecursionError) as cause:
             raise BadRequest(f"the arguments of the worker's retry cannot be read: {cause}") from None
-        return within_limit(bytes(arguments))
+        return within_limit(bytes(arguments)), str(error.facts.pop("retry_parameters", ""))
 
     def _failure_report(self, grant: TaskGrant, error: BaseException, *, may_retry: bool) -> RunReport:
         is_final = isinstance(error, Error) and error.facts.pop("no_retry", False) is True

@@ -119,6 +119,7 @@ class TaskWorker(ServedName):
         await self._confirm(job)  # the loop may have been blocked during the first request
         try:
             warn = client._warnings.warn if body.get("unvalidated") else None
+            body["packed"] = definition.signature.rebind(body["packed"], body.get("parameters", ""))
             values = definition.signature.read(body["packed"], checks=body.get("constrained", False), warn=warn)
         except Error as error:
             raise _not_retryable(error) from None

@@ -16,22 +16,26 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
+from fdn.errors import BadRequest
 from fdn.messages.legacy_encodings import legacy_variants
 from fdn.services.tasks.canonical_values import COMPARED_BYTES_MAX, canonical, plain_value, read_shape
 from fdn.services.tasks.records import HEADER, QueuePolicy, TaskRecord
-from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewTask
+from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewSchedule, NewTask
+from fdn.values.stored_arguments import rebind
 
 __all__ = (
     "NO_ARGUMENTS",
     "RawArguments",
     "apply_declared_times",
     "arguments_digest",
+    "as_declared",
     "canonical_key",
     "conflicting_id",
     "has_equal_arguments",
     "key_digests",
     "legacy_encodings",
     "needs_file",
+    "rebind_packed",
     "split_arguments",
     "unique_key",
 )
@@ -45,14 +49,33 @@ _NIL: Final = b"\xc0"
 split_arguments: Final = msgspec.msgpack.Decoder(RawArguments).decode
 
 
+def rebind_packed(packed: bytes, stored: str, current: str) -> bytes:
+    """Return arguments that were stored for the parameter list `stored` as those of the list `current`.
+
+    Raises:
+        BadRequest: An argument has lost its parameter.
+    """
+    if not stored or stored == current:
+        return packed
+    return msgspec.msgpack.encode(rebind(*split_arguments(packed), stored, current))
+
+
+def as_declared(task: TaskRecord | NewTask | NewSchedule, policy: QueuePolicy, packed: bytes = b"") -> bytes:
+    """Return a task's arguments, or their file's content `packed`, as the declared function takes them if it does."""
+    try:
+        return rebind_packed(packed or task.packed, task.parameters, policy.parameter_list)
+    except BadRequest:
+        return packed or task.packed
+
+
 def has_equal_arguments(known: TaskRecord | NewTask, task: NewTask, policy: QueuePolicy) -> bool:
     """Return whether two submissions have equal arguments, whether they pass them by position or by name."""
     if known.file is not None or task.file is not None:
         return _digest_of(known) == _digest_of(task)
     if known.packed == task.packed:
         return True
-    values = _values(known.packed, policy, ())
-    return values == _values(task.packed, policy, ()) or any(
+    values = _values(as_declared(known, policy), policy, ())
+    return values == _values(as_declared(task, policy), policy, ()) or any(
         values == _values(it, policy, ()) for it in legacy_encodings(task, policy)
     )
 
@@ -66,7 +89,7 @@ def legacy_encodings(task: NewTask, policy: QueuePolicy) -> Iterator[bytes]:
         return
     shapes = read_shape(policy.shape).fields
     with contextlib.suppress(ValueError, TypeError, RecursionError):  # such a value is compared by its bytes
-        named = {str(key): it for key, it in _by_name(task.packed, policy).items()}
+        named = {str(key): it for key, it in _by_name(as_declared(task, policy), policy).items()}
         # A value with a shape stays encoded, so that `legacy_variants` leaves it alone.
         values = [it if key in shapes else msgspec.msgpack.decode(it) for key, it in named.items()]
         for former in legacy_variants(values, task.filled, _LEGACY_ENCODINGS_MAX):
@@ -98,7 +121,8 @@ def needs_file(task: TaskRecord | NewTask, policy: QueuePolicy, parameters: tupl
     # A key over all parameters reads the file only if it is small enough to compare. A larger one counts by its digest.
     if task.file is None or not parameters:
         return task.file is not None and task.file.size <= COMPARED_BYTES_MAX
-    return any(key in parameters and bytes(it) == _NIL for key, it in _by_name(task.packed, policy).items())
+    outline = _by_name(as_declared(task, policy), policy)
+    return any(key in parameters and bytes(it) == _NIL for key, it in outline.items())
 
 
 def key_digests(record: TaskRecord, packed: bytes, policy: QueuePolicy) -> tuple[str, str]:

@@ -136,7 +136,7 @@ class CountQueues(_Message, tag="count"):
 class SteerTasks(_Message, tag="steer"):
     """Cancels or retries tasks. The reply lists the ids of the changed tasks."""
 
-    action: Literal["cancel", "retry"]
+    action: Literal["cancel", "retry", "cancel_after_run"]
     ids: list[str]
     order: str = ""
     accepts: list[str] | None = None
@@ -214,6 +214,7 @@ class TaskGrant(msgspec.Struct, array_like=True, gc=False):
     has_bare_keys: bool = False
     is_constrained: bool = False
     is_unvalidated: bool = False
+    parameters: str = ""
 
 
 class PullReply(msgspec.Struct, array_like=True):
@@ -239,6 +240,7 @@ class RunReport(msgspec.Struct, array_like=True, gc=False):
         had_others: With `crashed`: the dead process may have run other tasks too, as a node does.
         id: The task's id, if the run has lasted so long that its node may have been declared dead.
         arguments: With `retry`: the stored arguments of the later runs, or empty. Version 0.4.0 ignores them.
+        parameters: The names for the new arguments of `retry` or `restarted`.
     """
 
     token: int
@@ -265,6 +267,7 @@ class RunReport(msgspec.Struct, array_like=True, gc=False):
     had_others: bool = False
     id: str = ""
     arguments: bytes = b""
+    parameters: str = ""
 
 
 class ReportRuns(_Message, tag="report"):
@@ -366,6 +369,7 @@ class StepPage(msgspec.Struct, omit_defaults=True):
     now: float = 0.0
     packed: bytes = b""
     file: StoredFile | None = None
+    parameters: str = ""
 
 
 class RecordSteps(_Message, tag="record"):
@@ -389,6 +393,7 @@ class RecordSteps(_Message, tag="record"):
     exposed: dict[str, WorkflowReply] | None = None
     answers: dict[str, WorkflowReply] = {}  # the replies to the updates whose handlers were interrupted, by id
     timers: dict[str, tuple[int, float]] = {}  # adds to `WorkflowRow.timers`
+    unsettled: dict[str, str] | None = None  # replaces `WorkflowRow.unsettled`; None before version 0.6.0
 
 
 class RecordRuns(_Message, tag="records"):
@@ -466,6 +471,7 @@ class EndChild(_Message, tag="child"):
     state: Literal["succeeded", "failed"]
     packed: bytes
     is_too_large: bool = False
+    is_interrupted: bool = False  # whether a cancellation has stopped the run of a plain task
 
 
 class RequestChildRelease(_Message, tag="parent"):

@@ -386,6 +386,8 @@ class TasksPart(Part):
         message = messages.SteerTasks(
             name, "cancel" if is_cancel else "retry", _trimmed(request.ids), self._request_id(request)
         )
+        if isinstance(request, requests.CancelTasks) and request.after_run:
+            message.action = "cancel_after_run"
         if isinstance(request, requests.RetryTasks) and await self._exists():
             return list(await self._send_with_warnings(message, request.accepts))
         return await self._collect(message, list[str])

@@ -34,6 +34,7 @@ _ERRORS_IN_A_ROW_MIN: Final = 10
 _EXCESS_EXPIRIES_MIN: Final = 10
 # The most rows that one check reads, so a reported count may be a lower bound.
 _COUNTED_MAX: Final = 1000
+_EFFECTS_SHOWN_MAX: Final = 5
 # A schedule is late after this time and `_LATE_PERIODS` of its periods, or else after `tasks.backlog_s`.
 _LATE_S_MIN: Final = 30.0
 _LATE_PERIODS: Final = 2
@@ -241,7 +242,21 @@ def _workflow_problems(queue: TaskQueue, settings: TaskSettings) -> Iterator[Pro
             look=f"fdn task ls {name} --state scheduled --error parked",
             numbers={"parked_workflows": len(parked)},
         )
-    if skipping := [it for it in map(store.get, store.workflows.marked("x", _COUNTED_MAX)) if it and it.error]:
+    skipping = [it for it in map(store.get, store.workflows.marked("x", _COUNTED_MAX)) if it and it.error]
+    if interrupted := [it for it in store.workflows.marked("e", _COUNTED_MAX) if store.get(it)]:
+        count = len({*interrupted, *(it.id for it in skipping)})
+        effects = {text: it for it in reversed(interrupted) for text in store.workflows.remaining_effects(it)}
+        reasons = [f"in {it}, {text}" for text, it in effects.items()][-_EFFECTS_SHOWN_MAX:]
+        reasons += [f"{it.id} was {error_text(it.error).partition(': ')[2]}" for it in skipping[:1]]
+        yield Problem(
+            kind="workflow_undo_skipped",
+            subject=name,
+            sentence=f"{counted(count, 'workflow')} named {name} may have left effects that were not undone",
+            reason="; ".join(reasons),
+            look=f"fdn task show {interrupted[0]} --name {name}",
+            numbers={"workflows": count},
+        )
+    elif skipping:
         yield Problem(
             kind="workflow_undo_skipped",
             subject=name,

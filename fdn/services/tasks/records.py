@@ -29,6 +29,7 @@ A space stands for `SEPARATOR`. A stamp is a time in microseconds since 1970, as
 `fdn.services.tasks.decisions.workflow_store` lists the rows of workflows.
 """
 
+import functools
 import hashlib
 from collections.abc import Collection
 from typing import Annotated, Final, Literal
@@ -36,6 +37,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from fdn.services.tasks.requests import StoredFile, TaskProgress, TaskState, WorkflowReply
+from fdn.values.stored_arguments import parameter_list
 
 __all__ = (
     "BEFORE",
@@ -46,6 +48,7 @@ __all__ = (
     "NEVER",
     "SEPARATOR",
     "STAMP_DIGITS",
+    "UNDO",
     "UPDATE",
     "LapsedRun",
     "ParentLink",
@@ -76,7 +79,10 @@ _WARNING_CHARACTERS_MAX: Final = 500
 FIRED_TIMERS_MAX: Final = 200  # bounded, because they are in the workflow's head, which each step rewrites
 FORMER: Final = "former/"  # a step that an operator has run again, and whose earlier effect is not undone yet
 MARKER: Final = "marker:"  # the result of `flow.patched`
+# The prefix of the key of an undo. The undo of an abandoned step has the kind `step`, because the workflow goes on.
+UNDO: Final = "undo/"
 UPDATE: Final = "update="  # the prefix of the name and the id of a signal that carries an update
+_parameter_list: Final = functools.lru_cache(maxsize=1024)(parameter_list)
 
 
 class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -132,6 +138,11 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
         # The declared priority matters only under `ordered`. Its tuple keeps a priority of 0 unequal to False.
         limits = self.concurrency, self.key_gap_s, self.is_ordered and (self.priority,), self.is_fair
         return (self.per, self.per_default, self.parameters, self.shape, *limits) if self.per else ()
+
+    @property
+    def parameter_list(self) -> str:
+        """The function's parameters as stored work names them. A client worker declares only the positional ones."""
+        return _parameter_list(self.parameters if self.takes is None else self.takes)
 
     @property
     def has_schedule(self) -> bool:
@@ -294,6 +305,8 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
             death has proved false.
         options: The options of the submission, by their names in `submit`; None from version 0.3.0.
         merges: The number of submissions from outside its named group that have merged into the task.
+        parameters: The names for the positional arguments, or empty; see `fdn.values.stored_arguments`.
+        is_last_run: Whether the task is cancelled if its present run does not end it.
     """
 
     id: str
@@ -345,6 +358,8 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     options: dict[str, float | str | bool] | None = None
     merges: int = 0
     is_unvalidated: bool = False
+    parameters: str = ""
+    is_last_run: bool = False
 
     @property
     def entered_position(self) -> str:
@@ -401,6 +416,7 @@ class WorkflowRow(msgspec.Struct, omit_defaults=True):
         is_constrained: The record's field, for the reader of an exported history. It is not stored.
         warnings: The first warnings about the workflow's code.
         cleanup: The step that the code would call if it were cancelled at its current wait, as in a `finally` block.
+        unsettled: The names of the steps with an undo that may have an effect without a stored result, by entry key.
     """
 
     submitted_at: float = 0.0
@@ -441,6 +457,7 @@ class WorkflowRow(msgspec.Struct, omit_defaults=True):
     is_constrained: bool = False
     warnings: tuple[str, ...] = ()
     cleanup: str = ""
+    unsettled: dict[str, str] = {}
 
     def add_warning(self, text: str) -> bool:
         """Add a warning. Return False if it is already listed, or if the list is full."""
@@ -527,6 +544,8 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
     @property
     def title(self) -> tuple[str, str]:
         """The kind and the name that users see."""
+        if self.key.startswith(UNDO):
+            return "undo", self.name
         is_update = self.kind == "signal" and self.name.startswith(UPDATE)
         return ("update", self.name.removeprefix(UPDATE)) if is_update else (self.kind, self.name)
 
@@ -551,6 +570,11 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
         """Whether the entry is a child with an undo, which may succeed although it is being cancelled."""
         return self.kind == "child" and self.has_undo
 
+    @property
+    def outlasts_cancellation(self) -> bool:
+        """Whether the entry is a step with an undo, or the undo of an abandoned step. Both may finish."""
+        return self.kind == "step" and (self.has_undo or self.key.startswith(UNDO))
+
     def is_lost_with(self, race: str) -> bool:
         """Return whether the entry still waits inside a race, and so loses when that race is decided."""
         return self.state == "waiting" and self.key.startswith(f"{race}/")
@@ -564,11 +588,12 @@ class WorkflowExport(msgspec.Struct):
     packed: bytes
     head: WorkflowRow
     steps: list[StepRow]
+    parameters: str = ""
 
 
 def owed_undos(steps: Collection[StepRow]) -> list[StepRow]:
     """Return the entries of a history whose compensation has not succeeded."""
-    done = {it.key for it in steps if it.kind == "undo" and it.state == "succeeded"}
+    done = {it.key for it in steps if it.key.startswith(UNDO) and it.state == "succeeded"}
     return [it for it in steps if it.has_undo and it.has_effect and f"undo/{it.key}" not in done]
 
 

@@ -82,6 +82,7 @@ _SUBMIT: Final = Permission("call", "fdn.task.{name}")
 _READ: Final = Permission("read", "fdn.task/{name}")
 _WRITE: Final = Permission("write", "fdn.task/{name}")
 _Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=1e10)]
+_Parameters: TypeAlias = Annotated[str, msgspec.Meta(max_length=INLINE_BYTES_MAX)]
 _Ids: TypeAlias = Annotated[list[str], msgspec.Meta(max_length=PAGE_MAX)]
 # the ids of the warnings that the sender accepts; see `fdn.services.tasks.warning_rejections`
 _Warnings: TypeAlias = Annotated[list[str], msgspec.Meta(max_length=64)] | None
@@ -121,6 +122,7 @@ class NewTask(msgspec.Struct, omit_defaults=True):
         expires_at: The time from which no run begins, in seconds since 1970.
         group_size: The number of tasks that the submitter knew of in this task's named group.
         filled: The defaults that the submitter has filled into received dataclasses. An equal task may lack them.
+        parameters: The names for the positional arguments, or empty; see `fdn.values.stored_arguments`.
     """
 
     id: str = ""
@@ -140,6 +142,7 @@ class NewTask(msgspec.Struct, omit_defaults=True):
     expires_at: _Seconds = 0.0
     group_size: Annotated[int, msgspec.Meta(ge=0)] = 0
     filled: Annotated[list[FilledDefault], msgspec.Meta(max_length=FILLED_MAX)] = []
+    parameters: _Parameters = ""
 
     @property
     def needs_upgrade(self) -> bool:
@@ -158,6 +161,7 @@ class NewSchedule(msgspec.Struct, omit_defaults=True):
     every_s: _Seconds = 0.0
     is_checked: bool = False
     headers: dict[str, str] | None = None
+    parameters: _Parameters = ""
 
 
 class GroupPage(msgspec.Struct):
@@ -312,10 +316,14 @@ class CountTasks(Request[list[TaskCounts]]):
 
 @request("fdn.task.cancel", _WRITE, "deduplicated", audited=True)
 class CancelTasks(IdempotentTaskRequest[list[str]]):
-    """Cancels those of the tasks that have not ended, and returns their ids."""
+    """Cancels those of the tasks that have not ended, and returns their ids.
+
+    With `after_run`, a running task is cancelled only if its present run does not end it.
+    """
 
     name: str
     ids: _Ids
+    after_run: bool = False
 
 
 @request("fdn.task.retry", _WRITE, "deduplicated", audited=True)

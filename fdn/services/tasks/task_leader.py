@@ -76,6 +76,11 @@ _REQUEST_ID_PREFIXES: Final[dict[type, str]] = {
     messages.SetPause: "SetPause",
     messages.SteerTasks: "SteerTasks",
 }
+_CHANGES: Final[dict[str, Callable[[TaskQueue, str, float], bool]]] = {
+    "cancel": TaskQueue.cancel,
+    "cancel_after_run": TaskQueue.cancel_after_run,
+    "retry": TaskQueue.retry,
+}
 _Reply: TypeAlias = "asyncio.Future[bytes]"
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(messages.ToTaskLeader).decode
@@ -328,14 +333,14 @@ class TaskLeader:
                 return [counts_of(each, now) for each in selected]
             case messages.SteerTasks():
                 self._authorize(sender, "write", f"fdn.task/{name}")
-                is_early = message.action == "cancel" and self._loop.time() < self._pulls_known_at
+                is_early = message.action != "retry" and self._loop.time() < self._pulls_known_at
                 if is_early and queue is not None and any(map(queue.may_skip_undos, message.ids)):
                     # The requester retries after `NotLeader`, and by then the nodes may have pulled.
                     raise NotLeader(f"the new leader of {name} does not know yet whether a node runs it")
                 if message.action == "retry" and queue and any(queue.is_expired(it, now) for it in message.ids):
                     detail = "a retry runs a task after its expires="
                     self._reject_or_warn(message.accepts, f"task {name}", EXPIRED_TASK_RETRIED, detail)
-                change = TaskQueue.cancel if message.action == "cancel" else TaskQueue.retry
+                change = _CHANGES[message.action]
                 return [task_id for task_id in message.ids if queue is not None and change(queue, task_id, now)]
             case messages.DropQueue():
                 self._authorize(sender, "write", f"fdn.task/{name}")
@@ -386,13 +391,16 @@ class TaskLeader:
                 self._authorize(sender, "call", f"fdn.task.{name}")
                 if (refusal := self._table.refusal) is not None:
                     raise refusal
-                self._queue(name).scheduler.put(message.schedule, now)
+                queue = self._queue(name)
+                queue.name_arguments([message.schedule])
+                queue.scheduler.put(message.schedule, now)
             case messages.ChangeSchedule():
                 self._authorize(sender, "write", f"fdn.task/{name}")
                 return queue is not None and queue.scheduler.remove(message.id)
             case messages.LoadSchedules():
-                page = [] if queue is None else queue.scheduler.page(message.after, _SCHEDULES_MAX)
-                return [schedule_info(name, it) for it in page]
+                if queue is None:
+                    return []
+                return [schedule_info(queue.store, it) for it in queue.scheduler.page(message.after, _SCHEDULES_MAX)]
             case messages.LoadGroup():
                 return GroupPage() if queue is None else self._group(queue, message)
         return None
@@ -426,6 +434,7 @@ class TaskLeader:
                 page.now = now
                 if message.has_arguments:
                     page.packed, page.file = record.packed, record.file
+                    page.parameters = record.parameters
                 return page
             case messages.ReportWorkflowNote():
                 self._authorize(sender, "serve", f"fdn.task.{name}")
@@ -633,6 +642,8 @@ class TaskLeader:
         # A node's id is its name, a hyphen and a suffix.
         if nodes := sorted(node.rpartition("-")[0] for node in store.runners):
             raise Conflict(f"node {nodes[0]} runs task {store.name}", hint="remove the task from its app first")
+        queue.cancel_scheduled_runs(self._wall())
+        self._complete_waits(store.name, queue)
         if queue.unfinished or store.held:
             raise Conflict(f"task {store.name} has unfinished tasks", hint="cancel them first")
         for state in ENDED:

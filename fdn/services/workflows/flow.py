@@ -27,7 +27,7 @@ from fdn.runner.argument_copies import own_copies
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition, definition_of, is_limited_task, valid_task_name
 from fdn.services.tasks.face.submission import new_task
-from fdn.services.tasks.records import BEFORE, MARKER, NEVER, UPDATE, StepRow
+from fdn.services.tasks.records import BEFORE, MARKER, NEVER, UNDO, UPDATE, StepRow
 from fdn.services.tasks.requests import STEP_BYTES_MAX, NewTask, WorkflowReply
 from fdn.services.tasks.value_encoding import pack_arguments, pack_value
 from fdn.services.tasks.worker.context_registry import register_context
@@ -158,13 +158,20 @@ class Flow:
         known = self._replay.find(call)
         if undo_before is not None:
             await self._register_undo_before(call, undo_before, policy)
-        if self._replay.is_cancelled(call):
-            await self._replay.await_canceller(call)
+        was_cancelled = self._replay.is_cancelled(call)
         try:
+            if was_cancelled:
+                await self._replay.await_canceller(call)
+                was_cancelled = False
             row = await self._run_attempts(call, known, step, values, raises)
         except asyncio.CancelledError:
-            self._replay.note_cancelled(call)
+            if not was_cancelled:
+                self._replay.note_cancelled(call)
+            self._replay.abandon(call)
             raise
+        if row.has_undo and (undone := self._history.steps.get(UNDO + row.key)) and undone.kind == "step":
+            reason = f"the code uses the result of the step {row.name}, which was cancelled and undone"
+            await self._replay.park(reason, "resume, which runs the step again", is_mismatch=True)
         return await self._outcome(call, row, signature.read_result, raises)
 
     async def sleep(self, duration: Duration) -> None:
@@ -523,6 +530,10 @@ class Flow:
                 attempt.arguments = display_arguments(values)
                 undo = self._replay.undos.get(call)
                 replaced = replaced_arguments(known.packed) if known else b""
+                try:
+                    with_replaced(step, values, replaced)
+                except BadRequest as error:
+                    await self._replay.park(f"in the step {step.name}, {error.message}", error.hint, is_mismatch=True)
                 work = functools.partial(self._attempt, attempt, step, values, undo, raises, replaced)
                 known = await self._replay.perform(attempt, work)
         finally:
@@ -576,7 +587,8 @@ class Flow:
             detail = "flow.step calls the function directly, without the limits of its @app.task"
             self._replay.warn(STEP_IGNORES_LIMITS, f"step {step.name}", detail)
         assert self._workers is not None  # only a rehearsal has no workers
-        return await self._workers.call(step, *signature.call_with(values), context)
+        on_start = functools.partial(self._replay.note_started, row) if row.has_undo else None
+        return await self._workers.call(step, *signature.call_with(values), context, on_start)
 
     async def _undo_at_once(self, row: StepRow, undo: TaskDefinition, result: Any) -> str:
         """Undo a step whose result cannot be stored, while that result is still in memory.
@@ -590,6 +602,23 @@ class Flow:
         except Exception as error:
             return f"the result of the step {row.name} cannot be stored, and its undo has failed: {error!r:.200}"
         row.is_undone = True
+        return ""
+
+    async def _undo_abandoned(self, undo: Undo, done: StepRow, row: StepRow) -> str:
+        """Run the attempts of an abandoned step's undo beside the workflow's code, and put the outcome into `row`."""
+        assert undo.read is not None
+        attempt = msgspec.structs.replace(row, kind="undo")
+        while attempt.state == "waiting":
+            await asyncio.sleep(attempt.due_at)
+            replaced = replaced_arguments(attempt.packed) if attempt.attempts else b""
+            attempt.attempts += 1
+            await self._attempt(
+                attempt, undo.step, _undo_arguments(undo.step, undo.read(done.packed)), None, (), replaced
+            )
+        row.state = attempt.state
+        row.packed = attempt.packed
+        row.attempts = attempt.attempts
+        row.started_at = attempt.started_at
         return ""
 
     async def _outcome(self, call: Call, row: StepRow, read: Callable[[bytes], Any], raises: ErrorClasses = ()) -> Any:

@@ -4,6 +4,7 @@ The workflow's tasks queue their new calls, writes and waits here. `Replay._driv
 is idle, and takes the first case that applies:
 
 - Writes are queued: store a batch.
+- An abandoned step has succeeded: start its undo; see `fdn.services.workflows.unsettled_steps`.
 - The code has ended, restarts, must be undone or is to be parked: wait for the running steps, and then finish.
 - The workflow's timeout has expired: wait for the running steps with an undo, and stop the run.
 - New calls are queued: check and start them, once the cancelled steps have cleaned up.
@@ -41,7 +42,7 @@ from fdn.scopes.background import cancel, start_task
 from fdn.services.tasks import messages
 from fdn.services.tasks.decisions.parked_tasks import parked_error
 from fdn.services.tasks.messages import RunReport, StepPage, TaskGrant
-from fdn.services.tasks.records import BEFORE, StepRow, WorkflowRow, owed_undos
+from fdn.services.tasks.records import BEFORE, UNDO, StepRow, WorkflowRow, owed_undos
 from fdn.services.tasks.requests import STEP_BYTES_MAX, NewTask, TaskEnd
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.value_encoding import join_file_chunks
@@ -52,7 +53,9 @@ from fdn.services.workflows.hazards import ambiguous_keys, replaced_by, swallowe
 from fdn.services.workflows.history_cursor import FlowCursor
 from fdn.services.workflows.pending_timers import has_timer
 from fdn.services.workflows.rehearsal import Rehearsal
+from fdn.services.workflows.step_errors import unpack_error
 from fdn.services.workflows.steps import define_step, name_of
+from fdn.services.workflows.unsettled_steps import GRACE_S, UnsettledSteps
 from fdn.services.workflows.waits import OpenWaits
 from fdn.services.workflows.warning_reporter import FlowWarningReporter
 from fdn.services.workflows.workflow_pass import Body, Undo, Work, WorkflowPass, is_cause, undo_key
@@ -123,6 +126,7 @@ class Replay(WorkflowPass):
         self._starts: list[tuple[Call, asyncio.Future[None]]] = []
         self._writes: list[tuple[StepRow, NewTask | None, asyncio.Future[None]]] = []
         self._unstored: dict[str, StepRow] = {}  # finished steps with an undo that the leader has not stored yet
+        self._unsettled = UnsettledSteps(f"{name} {grant.id}")
         self._waits = OpenWaits()
         self._step_tasks: dict[asyncio.Task[str], StepRow] = {}  # the tasks that run a step's function
         self._stopping: set[asyncio.Task[str]] = set()  # cancelled step tasks; new steps wait for their clean-up
@@ -156,7 +160,7 @@ class Replay(WorkflowPass):
 
     async def admit(self, call: Call) -> StepRow | None:
         key = call.row.key
-        if not self._can_start_now():
+        if call.row.has_undo or not self._can_start_now():
             # Sort by ordinal: waits that a race has removed arrive here in another order in a replay than in the first
             # run.
             bisect.insort(self._starts, (call, future := self._new_future()), key=lambda it: it[0].number)
@@ -176,16 +180,17 @@ class Replay(WorkflowPass):
         return self.history.steps.get(step.key)
 
     async def perform(self, step: StepRow, work: Work) -> StepRow | None:
-        future, context = self._new_future(), contextvars.copy_context()
-        context.run(owner_var.set, None)
-        task = start_task(work(), context=context)
-        task.add_done_callback(functools.partial(self._on_step_done, future), context=context)
-        self._step_tasks[task] = step
+        task = self._start_step(step, work, future := self._new_future())
         try:
             await self._await_future(future)
         except asyncio.CancelledError:  # the branch continues at once, as it will in a replay
-            if not self._is_unloaded and task.cancel() and not step.races:
-                self._stopping.add(task)
+            if not self._is_unloaded and not task.done():
+                if step.key in self._unsettled.running:
+                    self._unsettled.interrupt_later(task, step)
+                else:
+                    task.cancel()
+                if not step.races:
+                    self._stopping.add(task)
             raise
         return self.history.steps.get(step.key)
 
@@ -206,6 +211,16 @@ class Replay(WorkflowPass):
             detail = "the history has no room for another cancellation, so a replay may run the step"
             self.warn(CANCELLED_STEP_RUNS, f"step {call.row.name}", detail)
 
+    def note_started(self, step: StepRow) -> None:
+        self._unsettled.on_start(step)
+
+    def abandon(self, call: Call) -> None:
+        key, unsettled = call.row.key, self._unsettled
+        unsettled.announced.pop(key, None)
+        if key in unsettled.begun and call in self.undos and not self._is_unloaded:
+            unsettled.abandoned[key] = call
+            self.wake_driver()
+
     def warn(self, kind: WarningKind, part: str, detail: str) -> None:
         self._reporter.warn(self.id, self.history.head, kind, part, detail)
 
@@ -217,10 +232,20 @@ class Replay(WorkflowPass):
             self._has_cleanup = True
             self._reporter.note_cleanup(self.id, self._token, name_of(work))
 
+    def _start_step(self, step: StepRow, work: Work, future: "asyncio.Future[None]") -> "asyncio.Task[str]":
+        context = contextvars.copy_context()
+        context.run(owner_var.set, None)
+        task = start_task(work(), context=context)
+        task.add_done_callback(functools.partial(self._on_step_done, future), context=context)
+        self._step_tasks[task] = step
+        return task
+
     def _on_step_done(self, future: "asyncio.Future[None]", task: "asyncio.Task[str]") -> None:
         """Queue the write of a step whose function has ended, or pass on its cancellation, error or reason to park."""
         step = self._step_tasks.pop(task)
         self._stopping.discard(task)
+        self._unsettled.running.discard(step.key)
+        self._unsettled.announced.pop(step.key, None)
         self.wake_driver()
         if task.cancelled():
             future.cancel()
@@ -231,14 +256,23 @@ class Replay(WorkflowPass):
             self._request_park(
                 park_reason, "remove the cause and resume, which repeats the step with its key", is_mismatch=False
             )
-        else:
-            if step.has_undo and step.state == "succeeded":
-                self._unstored[step.key] = step
+        elif not step.outlasts_cancellation:
             self._writes.append((step, None, future))
+        elif step.state == "succeeded":
+            self._unstored[step.key] = step
+            self._writes.append((step, None, future))
+        elif not step.has_undo:
+            text = "workflow %s %s: the undo %s of a cancelled step has failed: %s"
+            _log.warning(text, self.name, self.id, step.name, unpack_error(step.packed, ()), extra={"task": self.name})
+        else:
+            if not task.cancelling():
+                self._unsettled.on_failure(step, is_cancelled=future.cancelled() or self._has_timed_out)
+            if not future.cancelled():  # a cancelled step gets no further attempt
+                self._writes.append((step, None, future))
 
     # -- called by the runner
 
-    async def run(self, body: Body) -> Any:
+    async def run(self, body: Body, is_node_stopping: Callable[[], bool]) -> Any:
         """Return the workflow's result. After an error or a cancellation, run the compensations first.
 
         Raises:
@@ -292,12 +326,7 @@ class Replay(WorkflowPass):
             if self._limit_timer is not None:
                 self._limit_timer.cancel()
             self._warn_of_edits()
-            if not self.is_loaded:
-                await self._unload(*tasks, *self._step_tasks)
-            if self._unstored:  # a cancellation came before these results were stored
-                await self._send_request(
-                    messages.RecordSteps(self.name, self._token, [*self._unstored.values()], build=self.build)
-                )
+            await self._end_run(tasks, is_node_stopping)
 
     def freeze(self, on_callback: Callable[[], None]) -> None:
         """Freeze a waiting workflow until `resume`. Any other wake-up cancels its code, and calls `on_callback`."""
@@ -317,6 +346,7 @@ class Replay(WorkflowPass):
         if not (has_no_other_run and is_unchanged):
             return False
         self.history.head, self._token = head, grant.token
+        self._unsettled.load(head.unsettled)
         if await self._watch_limit(page.now) or self._is_unloaded or self._has_timed_out:
             return False
         self._scheduler.on_frozen = None
@@ -329,6 +359,65 @@ class Replay(WorkflowPass):
             await self._unload(self._body)
 
     # -- completion, parking and undos
+
+    async def _end_run(self, code: "list[asyncio.Task[Any]]", is_node_stopping: Callable[[], bool]) -> None:
+        """Unload the code unless it stays cached, and give the leader the last news of the steps with an undo."""
+        unsettled = self._unsettled
+        unsettled.announced.clear()
+        spared = (
+            [] if is_node_stopping() else [it for it, row in self._step_tasks.items() if row.key in unsettled.running]
+        )
+        if not (unsettled.running or self._unstored or unsettled.needs_record(self.history.steps)):
+            if not self.is_loaded:
+                await self._unload(*code, *self._step_tasks)
+            return
+        if not self.is_loaded:
+            self._cancel(*code, *(it for it in self._step_tasks if it not in spared))
+        settling = start_task(self._settle(code, spared))
+        # A run that has learnt of its cancellation from a reply is cancelled once more, by the revocation.
+        while not settling.done():
+            try:
+                await asyncio.wait([settling])
+            except asyncio.CancelledError:
+                if is_node_stopping():
+                    cancel(settling, *spared)
+                    raise
+        settling.result()
+
+    async def _settle(self, code: "list[asyncio.Task[Any]]", spared: "list[asyncio.Task[str]]") -> None:
+        """Let the steps in `spared` finish if the workflow is being cancelled, and store their results."""
+        if spared:
+            for task in filter(self._step_tasks.__contains__, spared):
+                self._unsettled.interrupt_later(task, self._step_tasks[task])
+            with contextlib.suppress(TimeoutError, Error):
+                # After any other revocation, another node may already repeat the steps.
+                if not (await asyncio.wait_for(self._load_page(_AFTER_ALL_KEYS), GRACE_S)).head.is_cancelling:
+                    cancel(*spared)
+        if not self.is_loaded:
+            await self._unload(*code, *self._step_tasks)
+        if self._unstored or self._unsettled.needs_record(self.history.steps):
+            message = messages.RecordSteps(self.name, self._token, [*self._unstored.values()], build=self.build)
+            message.unsettled = self._unsettled.for_record(self.history.steps)
+            await self._send_request(message)
+            self._unsettled.confirm()
+
+    def _undo_abandoned(self) -> None:
+        """Start the undo of each abandoned step that has succeeded, unless the whole workflow is about to be undone."""
+        assert self.flow is not None
+        assert self._body is not None
+        unsettled, steps = self._unsettled, self.history.steps
+        if self._must_undo or self._is_undoing or _error_of(self._body):
+            return
+        for key in [it for it in unsettled.abandoned if it not in unsettled.running]:
+            undo = self.undos[unsettled.abandoned.pop(key)]
+            if (done := steps.get(key)) is None or not done.has_effect or UNDO + key in steps:
+                continue
+            row = StepRow(UNDO + key, "step", undo.step.name)
+            unsettled.on_start(msgspec.structs.replace(row, name=done.name))
+            (unawaited := self._new_future()).cancel()
+            task = self._start_step(row, functools.partial(self.flow._undo_abandoned, undo, done, row), unawaited)
+            if not done.races:
+                self._stopping.add(task)
 
     async def _watch_limit(self, now: float) -> bool:
         """Return whether the workflow's timeout has expired. If not, set a timer that ends this run when it does."""
@@ -407,7 +496,9 @@ class Replay(WorkflowPass):
             unread = (it for it in self.history.unmatched.values() if (it.kind, it.state) == ("signal", "succeeded"))
             if returned := [it.key for it in unread if it.sequence <= self.history.head.accepted]:
                 await self._record(returned=returned)
-            raise RunInterrupted(RunReport(self._token, "restarted", self._restart_arguments or b""))
+            assert self.flow is not None
+            names = self.flow._workflow.signature.parameter_list
+            raise RunInterrupted(RunReport(self._token, "restarted", self._restart_arguments or b"", parameters=names))
 
     def _check_determinism(self, new: Iterable[Call] = (), reason: str = "") -> None:
         """Park the workflow if unchanged code skips an entry of its history. Only log the skips that are harmless."""
@@ -490,6 +581,7 @@ class Replay(WorkflowPass):
         self.history = FlowCursor(page.head, steps, self.build, page.now)
         if page.head.build:
             self._follows_other_build = page.head.build != self.build
+        self._unsettled.load(page.head.unsettled)
         self.size = page.head.size
         self.visible.labels.update(page.head.labels)
         return page.now
@@ -507,6 +599,8 @@ class Replay(WorkflowPass):
             await self._run_until_idle()
             is_replayed = self._must_undo and not self._is_undoing
             restarts = self._restart_arguments is not None and not self._is_undoing
+            if self._unsettled.abandoned and not self._writes:
+                self._undo_abandoned()
             if self._writes:
                 await self._flush()
             elif task.done() or is_replayed or restarts or self._park_reason:
@@ -517,7 +611,7 @@ class Replay(WorkflowPass):
                 else:
                     return
             elif self._has_timed_out and not self._is_undoing:  # timed out; the next run does the undos
-                if not any(it.has_undo for it in self._step_tasks.values()):  # a step with an undo may finish first
+                if not any(it.outlasts_cancellation for it in self._step_tasks.values()):
                     raise RunInterrupted(RunReport(self._token, "stopped"))
                 await self._changed.wait()
             elif self._starts and not self._stopping:
@@ -567,6 +661,8 @@ class Replay(WorkflowPass):
         """Extend the base method with a fast path: start the new calls that need no decision of the driver."""
         if not self._starts or self._turns or not self._can_fast_start(len(self._starts)):
             return super()._on_idle()
+        if any(call.row.has_undo for call, _ in self._starts):
+            return super()._on_idle()
         self._is_lagging = False
         if self._fire_timer():
             return True
@@ -593,7 +689,7 @@ class Replay(WorkflowPass):
             self._has_ended() or self._park_reason or self._must_undo or self._is_undoing or self._has_timed_out
         )
         is_due = self._writes or self._stopping or self._may_have_changes() or self._scheduler.timers.unsent
-        return continues and not (is_due or self.history.unmatched or self._is_full(added))
+        return continues and not (is_due or self._unsettled.abandoned or self.history.unmatched or self._is_full(added))
 
     def _is_full(self, added: int) -> bool:
         limits = self._settings
@@ -619,8 +715,10 @@ class Replay(WorkflowPass):
             hint = "raise the setting and resume; flow.restart continues with an empty history"
             self._request_park(reason, hint, is_mismatch=False)
         if not self._park_reason and any(call.function for call, _ in starts):
+            rows = (call.row for call, future in starts if call.is_attempting and not future.done())
+            self._unsettled.announced |= {it.key: it.name for it in rows if it.has_undo and it.key not in self._adopted}
             await self._send_changes()
-        if self._scheduler.timers.unsent:
+        if self._scheduler.timers.unsent or self._unsettled.needs_record(steps):
             await self._record()
         for _, future in () if self._park_reason else starts:
             if not future.done():
@@ -646,7 +744,8 @@ class Replay(WorkflowPass):
         if not history.ahead() and not any(map(history.with_same_name, suspect)):
             self._check_determinism(new)
         for call in new:
-            if (old := replaced_by(call, history)) is not None and old.key in self._omitted:
+            old = None if call.row.key in self._adopted else replaced_by(call, history)
+            if old is not None and old.key in self._omitted:
                 self._replacing.setdefault(old.key, call.row)
             is_inserted = self._approved.get(call.row.key, False)
             history.place(call, "inserted" if is_inserted else "astray" if history.is_astray() else "")
@@ -745,9 +844,11 @@ class Replay(WorkflowPass):
         fields["limit_s"] = 0.0 if self._is_undoing else self._limit_s
         if self._body is not None:
             fields["timers"], self._scheduler.timers.unsent = self._scheduler.timers.unsent, {}
+        fields["unsettled"] = self._unsettled.for_record(self.history.steps)
         message = messages.RecordSteps(self.name, self._token, build=self.build, has_undo=bool(self.undos), **fields)
         if (reply := await self._send_request(message)) is None:  # the grant is revoked
             raise RunInterrupted(RunReport(self._token, "stopped"))
+        self._unsettled.confirm()
         return msgspec.convert(reply, _ROWS)
 
 

@@ -43,7 +43,11 @@ class StepBatcher:
         """
         if len(message.steps) != 1 or message.children or self._loop.time() < self._resumes_at:
             return None
-        if message.steps[0].has_undo or len(message.steps[0].packed) > _RESULT_BYTES_MAX:
+        if (
+            message.steps[0].has_undo
+            or message.steps[0].outlasts_cancellation
+            or len(message.steps[0].packed) > _RESULT_BYTES_MAX
+        ):
             return None  # sent alone, so that even a stopping node stores a step that has an undo
         if not 0 < len(self._open) < _STEPS_MAX:
             self._open = []

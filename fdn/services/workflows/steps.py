@@ -6,8 +6,6 @@ import inspect
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
 from fdn.errors import BadRequest, Error, from_wire, to_wire
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
@@ -17,7 +15,7 @@ from fdn.runner.slots import HeldSlots, Slots
 from fdn.scopes.process_exits import contain_exits
 from fdn.services.tasks.context import RetryAfter, TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition, define_task
-from fdn.services.tasks.face.retries import replaced_values, retry_arguments_refusal, stored_values, within_limit
+from fdn.services.tasks.face.retries import pack_values, replaced_values, retry_arguments_refusal, stored_values
 from fdn.services.tasks.face.signature import TaskSignature
 from fdn.services.tasks.records import StepRow
 from fdn.services.tasks.worker.execution import limits_of
@@ -101,9 +99,14 @@ class StepWorkers:
         self._blocked: dict[str, asyncio.Future[Any]] = {}
 
     async def call(
-        self, step: TaskDefinition, args: tuple[Any, ...], kwargs: dict[str, Any], context: TaskContext
+        self,
+        step: TaskDefinition,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        context: TaskContext,
+        on_start: Callable[[], None] | None = None,
     ) -> Any:
-        """Return a step's result, or raise its error. The timeout begins when a worker is free."""
+        """Return a step's result, or raise its error. When a worker is free, `on_start` and the timeout begin."""
         # `context.id` is the step's stable key, its idempotency key. Wait for the thread of an earlier attempt.
         if context.id in self._blocked and self._workflow.limits.concurrency:
             await asyncio.wait([self._blocked[context.id]])
@@ -121,6 +124,8 @@ class StepWorkers:
             if self._host.runner.hooks:
                 supplied = tuple(step_signature(step.name, step.function).supplied)
                 about._note(rule=step.retry_rule(context.attempt - 1), supplied=supplied)
+            if on_start is not None:
+                on_start()
             return await contain_exits(executor.run(about, step.function, args, kwargs, limits))
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) is None or task.cancelling():
@@ -150,7 +155,7 @@ class StepWorkers:
                 if not self._host.takes_retry_arguments():
                     raise retry_arguments_refusal()
                 earlier = stored_values(signature, replaced) if replaced else {}
-                replaced = within_limit(msgspec.msgpack.encode(earlier | values))
+                replaced = pack_values(signature, earlier | values)
         except Error as refusal:
             row.packed = pack_error(refusal)
             return

@@ -200,6 +200,12 @@ class WorkflowPass:
     def note_cancelled(self, call: Call) -> None:
         """Record that a step was cancelled before the code received its outcome."""
 
+    def note_started(self, step: StepRow) -> None:
+        """Record that the function of a step with an undo is being called."""
+
+    def abandon(self, call: Call) -> None:
+        """Arrange the undo of a step whose result the code will never receive."""
+
     def is_cancelled(self, call: Call) -> bool:
         """Return whether a step must `await_canceller`, because an earlier run has cancelled it."""
         return self._scheduler.timers.is_cancelled(call.row.key)

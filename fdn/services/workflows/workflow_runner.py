@@ -68,7 +68,8 @@ class WorkflowRunner(TaskRunner):
             replay.flow = Flow(replay, self._definition, self._steps, supply, run.grant.is_constrained)
             try:
                 warn = self._host.warnings.warn if run.grant.is_unvalidated and not replay.history.steps else None
-                arguments = self._signature.read(packed, checks=run.grant.is_constrained, warn=warn)
+                rebound = self._signature.rebind(packed, run.grant.parameters)
+                arguments = self._signature.read(rebound, checks=run.grant.is_constrained, warn=warn)
             except BadRequest as error:
                 if replay.history.steps:
                     raise
@@ -86,7 +87,7 @@ class WorkflowRunner(TaskRunner):
             self._name, run.grant, self._build, settings, self._send_request, self._reporter, self._definition.limit_s
         )
         try:
-            return await replay.run(play)
+            return await replay.run(play, lambda: self._is_leaving or self._is_closed)
         finally:
             # Cache the pass, unless the node drains, a step's thread still runs, or the run follows a crash.
             if replay.is_loaded and self._takes_more and run.holding.blocked is None and run.probation is None:

@@ -33,6 +33,9 @@ class Invoice(msgspec.Struct):
 @app.task
 async def bill(invoice: Invoice) -> None: ...
 
+@app.task
+async def pay(fee: int = 0) -> None: ...
+
 app.stream("invoices", ["invoices.>"])
 
 @app.subscribe("invoices.new", durable="books")
@@ -48,6 +51,9 @@ class Account:
     async def open(self, me: fdn.ActorContext) -> None:
         self.state = Wallet(500)
         me.alarm(self.remind, after="1d")
+        me.alarm(self.debit, 30, after="1d")
+
+    async def debit(self, fee: int = 0) -> None: ...
 
     async def remind(self) -> None: ...
 
@@ -70,6 +76,9 @@ EDITS = {
     ("cents", "balance"): ["actor states Account"],
     ("remind", "notify"): ["alarms Account"],
     ("remind(self)", "remind(self, text: str)"): ["alarms Account"],
+    ("customer: str = ''", "site: str = '', customer: str = ''"): ["schedules report"],
+    ("fee: int = 0", "discount: int = 0, fee: int = 0"): ["waiting tasks pay", "alarms Account"],
+    ("fee: int = 0", "fee: int = 0, discount: int = 0"): [],
     ("watch", "observe"): ["children watch"],
     ("port: int", "port: str"): ["children watch"],
 }
@@ -93,6 +102,7 @@ def test_each_edit_names_the_stored_work_that_it_breaks(tmp_path, monkeypatch, c
             client.tasks.schedule("report", ("ann",), id="ann", cron="0 5 * * *")
             client.submit("bill", {"amount": 5}, after="1d")
             client.tasks.schedule("bill", ({"amount": 5},), id="rent", cron="0 5 1 1 *")
+            client.submit("pay", 30, after="1d")
             client.publish("invoices.new", {"amount": 5})
             client.spawn("watch", 80)
             eventually("the workflow waits", lambda: order.info().waits_for)

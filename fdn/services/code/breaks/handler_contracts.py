@@ -24,7 +24,7 @@ from fdn.services.code.name_resolution import CodeLookup, reaches, seen_callers
 from fdn.services.code.requests import CodeCaller, NodeApps
 from fdn.services.code.shapes import ANY, NONE, RenamedField, WireShape, shape_mismatches
 
-__all__ = ("handler_breaks", "payload_mismatches", "renamed_field")
+__all__ = ("handler_breaks", "moved_argument", "payload_mismatches", "renamed_field")
 
 
 def payload_mismatches(payload: WireShape, contract: Contract) -> list[str]:
@@ -56,6 +56,17 @@ def renamed_field(running: Collection[Contract], new: Contract) -> str:
     """Return a sentence if a handler's stored requests would still decode, but lose a renamed field; else ""."""
     versions = (it for it in running if (it.kind, it.name) == (new.kind, new.name))
     return next((str(it) for old in versions for it in _request_changes(old, new) if isinstance(it, RenamedField)), "")
+
+
+def moved_argument(running: Collection[Contract], new: Contract, count: int) -> str:
+    """Return a sentence if one of a call's `count` positional arguments would reach another parameter; else ""."""
+    after = [it.name for it in new.parameters]
+    for old in (it for it in running if (it.kind, it.name) == (new.kind, new.name)):
+        before = [it.name for it in old.parameters]
+        for was, name in zip(before[:count], after, strict=False):
+            if was != name and (was in after or name in before):  # anything else is a renaming
+                return f"{was} is passed by position, and {name} takes that position"
+    return ""
 
 
 def handler_breaks(

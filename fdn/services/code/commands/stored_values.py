@@ -11,6 +11,7 @@ value that decodes: a renamed field, or a removed handler.
 import asyncio
 import contextlib
 import functools
+import itertools
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
@@ -23,7 +24,7 @@ from fdn.messages.encoding import encode_inline
 from fdn.messages.payloads import PLAIN, decode, signature_of
 from fdn.services.actors.requests import ReadActorStates, SavedStates
 from fdn.services.code.breaks.findings import BuildBreak, BuildReport
-from fdn.services.code.breaks.handler_contracts import payload_mismatches, renamed_field
+from fdn.services.code.breaks.handler_contracts import moved_argument, payload_mismatches, renamed_field
 from fdn.services.code.commands.code_queries import some_names
 from fdn.services.code.contracts import Contract
 from fdn.services.code.name_resolution import reaches
@@ -123,7 +124,8 @@ class StoredValueCheck:
             for task in page.tasks:
                 if task.id not in known:  # a task that changes its state meanwhile may be listed twice
                     known.add(task.id)
-                    yield task.id, (reason := (declared and _task_decode_error(task, *declared)) or loss)
+                    reason = (declared and _task_decode_error(task, *declared)) or loss
+                    yield task.id, (reason := reason or self._moved("task", name, task.args))
                     if declared is not None and declared[1].is_workflow and not reason:
                         replayable.append(msgspec.structs.replace(task, args=[], kwargs={}))
             if not page.next:
@@ -169,7 +171,13 @@ class StoredValueCheck:
                 yield counts.schedule, "" if declared else f"{_GONE}; `fdn task forget` deletes the schedule"
             for it in self._client.tasks.schedules(name) if counts.schedules else ():
                 packed = encode_inline((it.args, it.kwargs))
-                yield it.id, (declared and _decode_error(functools.partial(declared[1].signature.read, packed))) or loss
+                reason = declared and _decode_error(functools.partial(declared[1].signature.read, packed))
+                yield it.id, reason or loss or self._moved("task", name, it.args)
+
+    def _moved(self, kind: str, name: str, args: Sequence[Any]) -> str:
+        """Return why the new build breaks the positional call that has stored some work, or an empty string."""
+        new = (it for it, _ in self._new if (it.kind, it.name) == (kind, name))
+        return next((moved_argument(self._running, it, len(args)) for it in new), "")
 
     def _state_verdicts(self, name: str, declared: Any, alarms: list[_Verdict]) -> Iterator[_Verdict]:
         """Yield a verdict on each saved state of an actor class. Append the verdicts on its alarms to `alarms`."""
@@ -179,8 +187,10 @@ class StoredValueCheck:
             page = send_request(self._client, ReadActorStates(name, page.next, has_alarms=True))
             if page.alarms is None:
                 self._report.unchecked.append(f"the alarms of {name}: {_TOO_OLD}")
-            for key, method, args in page.alarms or ():
-                alarms.append((key, _alarm_decode_error(declared, method, args)))
+            lists = itertools.chain(page.alarm_parameters, itertools.repeat(""))
+            for (key, method, args), parameters in zip(page.alarms or (), lists, strict=False):
+                reason = _alarm_decode_error(declared, method, args, parameters)
+                alarms.append((key, reason or self._moved("actor", f"{name}.{method}", args)))
             for key, version, state in page.states:
                 if declared is None or not declared.is_saved:
                     yield key, _GONE if declared is None else "the new class has no state"
@@ -274,10 +284,10 @@ def _task_decode_error(task: TaskInfo, contract: Contract, declared: Any) -> str
     )
 
 
-def _alarm_decode_error(declared: Any, name: str, args: list[bytes]) -> str:
+def _alarm_decode_error(declared: Any, name: str, args: list[bytes], parameters: str) -> str:
     if declared is None or (method := declared.methods.get(name)) is None:
         return f"the new build does not have the method {name}"
-    return _decode_error(lambda: method.decode(method.name_arguments(args, {})))
+    return _decode_error(lambda: method.decode(method.name_stored(args, parameters)))
 
 
 def _decode_error(read: Callable[[], object]) -> str:

@@ -23,14 +23,15 @@ __all__ = ("keep_merged_child", "may_be_retried", "notify_parent", "release_chil
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
-def notify_parent(store: TaskStore, record: TaskRecord, head: WorkflowRow) -> None:
-    """Send a child's outcome to its parent workflow, if it has one."""
+def notify_parent(store: TaskStore, record: TaskRecord, head: WorkflowRow, *, was_held: bool = False) -> None:
+    """Send a child's outcome to its parent workflow, if it has one. `was_held` means that a run has just stopped."""
     if head.parent is None:
         return
     what, file = f"the child {store.name} {record.id}", record.result_file
     end = messages.EndChild(head.parent.name, head.parent, "failed", record.error)
     if record.state == "cancelled":
         end.packed = _encode(to_wire(Cancelled(f"{what} was cancelled")))
+        end.is_interrupted = was_held and not head.is_workflow
     elif _is_too_large(record):
         end.is_too_large = True
         end.packed = _encode(to_wire(BadRequest(f"the result of {what} exceeds {STEP_BYTES_MAX // 1024} KiB")))

@@ -38,6 +38,7 @@ def grant_of(record: TaskRecord, settings: TaskSettings) -> TaskGrant:
         start_at=record.start_at,
         is_constrained=record.is_constrained,
         is_unvalidated=record.is_unvalidated and not (record.is_checked or record.errors or record.crashes),
+        parameters=record.parameters,
     )
     if record.crashes:
         # A task may kill its node only after the probation. So lengthen the probation until it covers the crash.

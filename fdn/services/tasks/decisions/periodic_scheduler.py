@@ -155,6 +155,10 @@ class PeriodicScheduler:
             schedule.due_at = next_due(timing_of(schedule.given), schedule.due_at, now)
         self._index(schedule, True)
 
+    def has_submitted(self, record: TaskRecord) -> bool:
+        """Return whether a task is a run of a stored schedule, or the last run of the declared one."""
+        return bool(record.schedule) or record.id == self._store.row.scheduled_id
+
     def on_end(self, record: TaskRecord, now: float) -> None:
         """Resume the stored schedule that an ended task has held up, if there is one."""
         if self._store.get_row(_LAST, record.schedule) == record.id.encode():
@@ -174,6 +178,7 @@ class PeriodicScheduler:
         """
         policy = self._store.row.policy
         task = NewTask(packed=given.packed, is_checked=given.is_checked, headers=given.headers)
+        task.parameters = given.parameters
         if policy.expires_s:
             lifetime_s = policy.expires_s + (policy.debounce_s or 0.0)
             latest_at = last_due(timing, due_at, now)

@@ -33,6 +33,7 @@ from fdn.services.tasks.arguments import arguments_digest, conflicting_id, has_e
 from fdn.services.tasks.decisions.child_tasks import notify_parent, retain_for_parent
 from fdn.services.tasks.decisions.clock_correction import FutureTimeCorrector
 from fdn.services.tasks.decisions.crashes import SUSPECT_FROM_STRIKES, count_crash, grant_of, reset_crashes
+from fdn.services.tasks.decisions.declared_names import name_arguments, name_early_work
 from fdn.services.tasks.decisions.false_deaths import HolderGracePeriods, record_lapsed_run, refute_death
 from fdn.services.tasks.decisions.ignored_options import ignored_for_known_id, ignored_for_new_ids, submitted_options
 from fdn.services.tasks.decisions.parked_tasks import is_mismatch_error, parked_error
@@ -43,7 +44,7 @@ from fdn.services.tasks.decisions.unique_keys import UniqueKeys, debounced_until
 from fdn.services.tasks.decisions.write_buffer import PendingRows
 from fdn.services.tasks.messages import PullReply, PullTasks, RunReport
 from fdn.services.tasks.records import NEVER, QueuePolicy, TaskRecord, WorkflowRow, stamp_of
-from fdn.services.tasks.requests import ENDED, INLINE_BYTES_MAX, NewTask, TaskState
+from fdn.services.tasks.requests import ENDED, INLINE_BYTES_MAX, NewSchedule, NewTask, TaskState
 from fdn.services.tasks.schedules import CLOCK_AHEAD_S
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.value_encoding import outline_of
@@ -157,6 +158,7 @@ class TaskQueue:
             BadRequest: A task names a file that is incomplete.
             Error: `refusal`, if a task is new.
         """
+        self.name_arguments(tasks)
         store, new = self.store, dict[str, NewTask]()
         for task in tasks:
             known = new.get(task.id) or store.get(task.id)
@@ -184,6 +186,10 @@ class TaskQueue:
         }
         return {key: task_id for key, task_id in stored.items() if task_id != key}
 
+    def name_arguments(self, work: Iterable[NewTask | NewSchedule]) -> None:
+        """Give the declared parameter names to new work whose submitter lacks the function."""
+        name_arguments(work, self.policy, (it.pull for it in self.pullers.values() if it.pull.slots))
+
     def cancel(self, task_id: str, now: float, *, may_skip: bool = True, error: Error | None = None) -> bool:
         """Cancel a task, and return whether it was unfinished.
 
@@ -204,6 +210,25 @@ class TaskQueue:
         if was_ready:
             self._keys.unblock(record.key)
         return True
+
+    def cancel_after_run(self, task_id: str, now: float) -> bool:
+        """Cancel a task, but let its present run end. Return whether the task was unfinished."""
+        if (record := self.store.get(task_id)) is None or record.state != "running":
+            return self.cancel(task_id, now)
+        record.is_last_run = True
+        self.store.touch(record)
+        return True
+
+    def cancel_scheduled_runs(self, now: float) -> None:
+        """Cancel the unfinished tasks if schedules have submitted them all, and none has a history."""
+        store = self.store
+        if store.held or not 0 < self.unfinished <= store.row.schedules + 1:
+            return
+        records = [*store.oldest("scheduled", self.unfinished), *store.oldest("waiting", self.unfinished)]
+        if all(self.scheduler.has_submitted(it) and not store.workflows.head(it.id).is_workflow for it in records):
+            for record in records:
+                self.cancel(record.id, now)
+                self._checkpoint()
 
     def may_skip_undos(self, task_id: str) -> bool:
         """Return whether a cancellation would skip a workflow's undos, because no known node has the code."""
@@ -272,7 +297,10 @@ class TaskQueue:
             elif record.stamp not in listed:
                 self._release(record, "waiting", now)
         reply.revoked += [token for token in pull.running if not self._is_valid(node, token)]
+        is_undeclared = not self.store.row.policy_at
         self.granter.open(node, Puller(pull, reply, now), now)
+        if is_undeclared and self.store.row.policy_at:
+            name_early_work(self.store, self.scheduler, now)
         return True
 
     def report(self, node: str, report: RunReport, now: float) -> bool:
@@ -310,6 +338,7 @@ class TaskQueue:
                 record.first_arguments = record.first_arguments or self._digest_of(record)
                 self.store.files.delete(record.file)
                 self._put_arguments(record, report.arguments, now)
+                record.parameters = report.parameters
             if report.outcome == "retry":
                 self.store.tally("retried")
                 self._keys.retain_key(record)
@@ -360,6 +389,7 @@ class TaskQueue:
             raise BadRequest(f"the value of the signal {message.signal} is not MessagePack: {error}") from None
         if message.reopens and (message.start is None or message.start.file is not None):
             raise BadRequest("reopen= needs start=, with arguments of up to 16 KiB", hint="such as start=()")
+        self.name_arguments(filter(None, [message.start]))
         if message.start is not None and self.store.get(message.id) is None:
             self.add([message.start], now, None)
         if (record := self.store.get(message.id)) is None:
@@ -423,12 +453,14 @@ class TaskQueue:
         if head.is_suspended:
             record.error = report.packed
             self.granter.on_suspended(record.id)
+            workflows.review_unsettled(record.id, head, now)
         if report.outcome == "parked":
             record.error, due_at = report.packed, NEVER
             workflows.mark("p", record.id, True)
         elif report.outcome == "restarted":
             self.store.files.delete(record.file)
             self._put_arguments(record, report.packed, now)
+            record.parameters = report.parameters
             record.is_checked = True  # the workflow's own function has checked the new arguments
             workflows.restart(record.id, head, now)
             if self.policy.per and self._keys.key_of(record) != record.key:
@@ -552,6 +584,10 @@ class TaskQueue:
     def _end_workflow(self, record: TaskRecord, head: WorkflowRow) -> None:
         """Finish a task that has a workflow row: record skipped undos, notify its parent, and release its `per` key."""
         workflows, key = self.store.workflows, head.key
+        workflows.review_unsettled(record.id, head, record.finished_at, is_final=True)
+        if record.state == "cancelled" and head.unsettled:
+            text = f"cancelled without the undos of {', '.join(dict.fromkeys(head.unsettled.values()))}"
+            record.error = _encode(to_wire(Error(text, hint="check these interrupted steps, and undo them by hand")))
         if record.state == "cancelled" and (skipped := workflows.owed_undo_names(record.id)):
             names = ", ".join(dict.fromkeys(skipped))
             hint = "undo these steps by hand, or resume(undo=True)"
@@ -721,6 +757,7 @@ class TaskQueue:
             record.unique = str(task.unique or "")
             record.debounced_at = 0.0 if task.debounce_s is None else now
         record.packed, record.file = task.packed, task.file
+        record.parameters = task.parameters
         record.headers = task.headers
         record.is_checked = task.is_checked
         record.is_unvalidated = record.is_constrained and not task.is_checked
@@ -844,9 +881,13 @@ class TaskQueue:
             self._index(record)
         else:
             if record.state in ENDED and (head := self.store.workflows.find(record.id)) is not None:
-                notify_parent(self.store, record, head)
+                notify_parent(self.store, record, head, was_held=True)
             self._transition(record, state if record.state == "running" else record.state, now, due_at)
         self._keys.unblock(record.key)
+        if record.is_last_run:
+            record.is_last_run = False
+            self.store.touch(record)
+            self.cancel(record.id, now, may_skip=False)
         self._checkpoint()
 
     def _succeed(self, record: TaskRecord, report: RunReport, now: float) -> None:

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.services.tasks.arguments import needs_file
+from fdn.services.tasks.arguments import as_declared, needs_file
 from fdn.services.tasks.decisions.task_files import TaskFiles
 from fdn.services.tasks.decisions.time_index import TimeIndex
 from fdn.services.tasks.decisions.workflow_store import WorkflowStore
@@ -153,11 +153,10 @@ class TaskStore:
 
         The arguments' file is read only if the record's outline may lack a value.
         """
-        return (
-            self.files.content(task.file)
-            if task.file and needs_file(task, self.row.policy, parameters)
-            else task.packed
-        )
+        policy = self.row.policy
+        if task.file and needs_file(task, policy, parameters):
+            return as_declared(task, policy, self.files.content(task.file))
+        return as_declared(task, policy)
 
     def at(self, position: str) -> TaskRecord | None:
         """Return the record for a position in the index of a state, or None."""

@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from fdn.errors import RemoteError, from_wire
+from fdn.services.tasks.arguments import as_declared
 from fdn.services.tasks.decisions.periodic_scheduler import StoredSchedule, timing_of
 from fdn.services.tasks.decisions.task_queue import TaskQueue
 from fdn.services.tasks.decisions.task_store import TaskStore
@@ -60,13 +61,13 @@ def info_of(store: TaskStore, record: TaskRecord, *, is_full: bool) -> TaskInfo:
     """Describe a task. `is_full` adds the arguments, the result and the traceback."""
     details: dict[str, Any] = {}
     if is_full:
-        details["args"], details["kwargs"] = _plain(record.packed) or ([], {})
+        details["args"], details["kwargs"] = _plain(as_declared(record, store.row.policy)) or ([], {})
         details["result"] = _plain(record.result)
         details["traceback"] = str((_plain(record.error) or {}).get("traceback", ""))
     # `head` is the task's `WorkflowRow`. Most plain tasks have none.
     if (head := store.workflows.find(record.id)) is not None:
         details["labels"] = head.labels
-        details["warnings"] = [*head.warnings] if is_full else []
+        details["warnings"] = [*head.warnings, *store.workflows.remaining_effects(record.id)] if is_full else []
         details["unread"] = store.workflows.inbox.counts(record.id) if is_full and head.unread else {}
         details["waits_for"] = head.awaited if head.is_suspended and record.state == "scheduled" else []
     return TaskInfo(
@@ -234,12 +235,12 @@ def options_of(policy: QueuePolicy) -> list[str]:
     return [text for text, is_set in options.items() if is_set]
 
 
-def schedule_info(name: str, schedule: StoredSchedule) -> TaskSchedule:
+def schedule_info(store: TaskStore, schedule: StoredSchedule) -> TaskSchedule:
     """Describe a stored schedule."""
-    args, kwargs = _plain(schedule.given.packed) or ([], {})
+    args, kwargs = _plain(as_declared(schedule.given, store.row.policy)) or ([], {})
     return TaskSchedule(
         id=schedule.given.id,
-        name=name,
+        name=store.name,
         schedule=_timing_text(timing_of(schedule.given)),
         args=args,
         kwargs=kwargs,

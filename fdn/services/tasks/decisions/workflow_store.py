@@ -12,6 +12,7 @@ workflows in some condition.
 | `p/NAME ID` | none; marks a parked task, which waits for other code or for an operator |
 | `l/NAME ID` | none; marks a workflow near the size limit of its history |
 | `x/NAME ID` | none; marks a workflow that was cancelled without its undos |
+| `e/NAME ID` | the names of a workflow's interrupted steps, whose effects may remain; also a mark |
 | `t/NAME ID` | none; marks a workflow that is suspended under a timer of `asyncio` |
 | `m/NAME ID` | none; marks a suspended workflow with an unread message that seems misspelt |
 
@@ -38,6 +39,7 @@ from fdn.services.tasks.records import (
     BEFORE,
     FORMER,
     SEPARATOR,
+    UNDO,
     ParentLink,
     StepRow,
     WorkflowRow,
@@ -64,6 +66,7 @@ _CACHED_HISTORIES_MAX: Final = 1024  # histories in the cache of keys
 _CACHED_KEYS_MAX: Final = 16
 # The fraction of a history's limits at which its workflow gets the mark "l".
 _WARNING_SHARE: Final = 0.8
+_FORMER_EFFECT_S: Final = 86_400.0  # time for which a workflow that goes on names a step under a `_dated_key`
 _encode = msgspec.msgpack.Encoder().encode
 _decode_head = msgspec.msgpack.Decoder(WorkflowRow).decode
 _decode_step = msgspec.msgpack.Decoder(StepRow).decode
@@ -83,7 +86,7 @@ class WorkflowStore:
     def __init__(self, name: str, rows: PendingRows, settings: TaskSettings) -> None:
         self._name, self._rows, self._settings = name, rows, settings
         self._is_used = bool(self._key_suffixes("w", limit=1))  # while false, plain tasks need no reads here
-        self._marks = {it for it in "plxtm" if self.marked(it, 1)}  # the marks that some workflow may have
+        self._marks = {it for it in "plxtme" if self.marked(it, 1)}  # the marks that some workflow may have
         self.inbox = WorkflowInbox(name, rows)
         self.ended_with_unread: list[tuple[str, dict[str, int]]] = []
         self.outbox: list[messages.ToTaskLeader] = []
@@ -121,6 +124,28 @@ class WorkflowStore:
         """Return the names of the steps that a workflow has yet to undo."""
         head = self.find(task_id)
         return [it.name for it in owed_undos(self._steps(task_id))] if head is not None and head.has_undo else []
+
+    def review_unsettled(self, task_id: str, head: WorkflowRow, now: float, *, is_final: bool = False) -> None:
+        """Mark a workflow that has unsettled steps although none runs. Until `is_final`, a retry may settle a step."""
+        names = []
+        for key in [*head.unsettled]:
+            step = self._step(task_id, key)
+            is_expired = key.startswith(FORMER) and key < _dated_key(now - _FORMER_EFFECT_S, "")
+            if is_expired or (step is not None and step.state == "succeeded"):
+                del head.unsettled[key]
+            elif is_final or step is None or step.state != "waiting":
+                names.append(head.unsettled[key])
+        row = _encode([*dict.fromkeys(names)]) if names else None
+        if row is not None:
+            self._marks.add("e")
+        if "e" in self._marks and self._rows.get(self._key("e", task_id)) != row:
+            self._rows.put(self._key("e", task_id), row)
+
+    def remaining_effects(self, task_id: str) -> list[str]:
+        """Return a sentence for each step of a workflow that was neither completed nor undone."""
+        row = self._rows.get(self._key("e", task_id)) if "e" in self._marks else None
+        names = msgspec.msgpack.decode(row) if row else []
+        return [f"the effect of the cancelled step {it} may remain, because it was not undone" for it in names]
 
     def retrying(self) -> list[tuple[str, StepRow]]:
         """Return the steps and undos that have failed several times and wait for a retry, with their workflows' ids."""
@@ -167,6 +192,8 @@ class WorkflowStore:
             head.build, head.built_from = message.build, head.sequence
         if message.limit_s:
             head.began_at = head.began_at or now
+        if message.unsettled is not None:
+            head.unsettled = message.unsettled | _dated(head)
         if message.labels is not None:
             head.labels = message.labels
         if message.exposed is not None:
@@ -217,11 +244,19 @@ class WorkflowStore:
         return stored
 
     def record_late(self, task_id: str, message: messages.RecordSteps, now: float) -> bool:
-        """Store the steps with an undo that have succeeded in a cancelled run. Return whether one was new."""
-        done = (it for it in message.steps if it.has_undo and it.attempts and it.state == "succeeded")
+        """Store the steps with an undo that have succeeded in a cancelled run, and the undos of abandoned steps.
+
+        Return whether an entry was new.
+        """
+        done = (it for it in message.steps if it.outlasts_cancellation and it.attempts and it.state == "succeeded")
         late = [it for it in done if (known := self._step(task_id, it.key)) is None or known.state == "waiting"]
         if late:
             self.record(task_id, messages.RecordSteps(self._name, message.token, late, build=message.build), now)
+        # No step starts after this reply, so the run can only settle steps.
+        if message.unsettled is not None and (head := self.head(task_id)).unsettled:
+            names = {*head.unsettled.values()}
+            head.unsettled = {key: it for key, it in message.unsettled.items() if it in names} | _dated(head)
+            self.save(task_id, head)
         return bool(late)
 
     def signal(self, message: messages.DeliverSignal, now: float) -> None:
@@ -272,6 +307,8 @@ class WorkflowStore:
         head = self.head(link.id)
         ended = msgspec.structs.replace(known, state=message.state, packed=message.packed, is_read=False)
         ended.is_too_large = message.is_too_large
+        if message.is_interrupted and known.has_undo and known.name not in _dated(head).values():
+            head.unsettled[_dated_key(now, known.name)] = known.name
         self._put(link.id, head, ended, now, known)
         self.save(link.id, head)
         return True
@@ -332,12 +369,17 @@ class WorkflowStore:
         start = min((it.sequence for it in steps if it in named or it.key in undone), default=math.inf)
         has_undos = any(it.kind == "undo" for it in steps)
         owed = {it.key for it in owed_undos(steps)}
+        # An abandoned step that was undone loses both its entries, but no later step depends on it.
+        abandoned = {it.key.removeprefix(UNDO) for it in steps if it.kind == "step" and it.key.startswith(UNDO)}
+        undone |= abandoned
+        head.unsettled = _without_succeeded(head.unsettled, steps)
         removed, kept = list[StepRow](), list[StepRow]()
         for step in steps:
             # `head.causes` has the keys of the entries whose errors failed the workflow.
             is_cause = step.key in head.causes and (not is_parked or (step.place == "inserted" and not has_undos))
             is_stuck = step.kind == "undo" and step.state == "failed"
             is_repeated = step.sequence >= start and (step.key not in owed or step in named)
+            is_repeated |= step.key.removeprefix(UNDO) in abandoned
             (removed if is_cause or is_stuck or is_repeated else kept).append(step)
         for step in removed:
             self._remove(task_id, head, step)
@@ -360,13 +402,17 @@ class WorkflowStore:
         renewed |= {it.key for it in removed if it.is_undone}
         if is_upgraded:
             renewed |= _keep_origins(head, steps, removed, renewed)
-        _renew_stable_keys(head, renewed, [it.key for it in steps if it.kind != "undo"], is_upgraded=is_upgraded)
+        _renew_stable_keys(head, renewed, [it.key for it in steps if it.title[0] != "undo"], is_upgraded=is_upgraded)
         for mark in "px":
             self.mark(mark, task_id, False)
         return True
 
     def restart(self, task_id: str, head: WorkflowRow, now: float) -> None:
         """Empty a workflow's history, as `flow.restart` requests. Unread signals and the `per` key stay."""
+        self.review_unsettled(task_id, head, now, is_final=True)
+        # The next round uses the same entry keys, so each name moves to a key with the time.
+        keys = {it: key if key.startswith(FORMER) else _dated_key(now, it) for key, it in head.unsettled.items()}
+        head.unsettled = {key: it for it, key in keys.items()}
         for step in self._steps(task_id):
             self._remove(task_id, head, step)
         self.inbox.sweep(task_id, head, now, self._settings.signal_ids_keep_s)
@@ -388,7 +434,7 @@ class WorkflowStore:
             return None
         start = self.inbox.reopen(task_id, head, reopen_keys)
         self.restart(task_id, head, now)
-        kept = ("round", "sequence", "unread", "restarted", "swept_at", "reopened")
+        kept = ("round", "sequence", "unread", "restarted", "swept_at", "reopened", "unsettled")
         self.save(task_id, WorkflowRow(**{name: getattr(head, name) for name in kept}))
         return start
 
@@ -400,6 +446,7 @@ class WorkflowStore:
             self.inbox.delete(task_id)
             self._rows.put(self._key("w", task_id), None)
             self.mark("x", task_id, False)
+            self.mark("e", task_id, False)
 
     # -- internals
 
@@ -507,6 +554,20 @@ class WorkflowStore:
         return [step]
 
 
+def _dated_key(at: float, name: str) -> str:
+    """Return the key for an unsettled step that no run can settle. Such keys sort by their time."""
+    return f"{FORMER}{at:012.0f}/{name}"
+
+
+def _dated(head: WorkflowRow) -> dict[str, str]:
+    return {key: it for key, it in head.unsettled.items() if key.startswith(FORMER)}
+
+
+def _without_succeeded(names: dict[str, str], steps: list[StepRow]) -> dict[str, str]:
+    succeeded = {it.key for it in steps if it.state == "succeeded"}
+    return {key: it for key, it in names.items() if key not in succeeded}
+
+
 def _describe_wait(step: StepRow) -> str:
     """Describe an awaited entry for users, such as `signal picked_up`."""
     kind, name = step.title
@@ -521,7 +582,7 @@ def _keep_origins(head: WorkflowRow, steps: list[StepRow], removed: list[StepRow
 
     Return the entry keys of the origins that are dropped because their steps are in `renewed`.
     """
-    calls = [it for it in steps if it.kind == "step" and not it.key.startswith((BEFORE, FORMER))]
+    calls = [it for it in steps if it.kind == "step" and not it.key.startswith((BEFORE, FORMER, UNDO))]
     gone = {it.key for it in removed} - renewed
     # calls equal to these keep their order, and so need no origin
     in_place = {it.identity for it in calls if it.key not in gone}

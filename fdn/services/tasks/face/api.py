@@ -375,7 +375,7 @@ class Tasks(TaskNameMethods):
         """Delete the schedule, the counters and the finished tasks of a name that no app declares any more.
 
         Raises:
-            Conflict: A node runs the task, or a task is unfinished.
+            Conflict: A node runs the task, or a task is unfinished that no schedule has submitted.
         """
         for each in await self._queue_names(name):
             await self._sender.send_request(ForgetTaskName(each))

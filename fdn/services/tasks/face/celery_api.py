@@ -64,12 +64,13 @@ class AsyncResult(Generic[_R]):
 
     Args:
         id: The task's id.
+        app: Celery's parameter, which has no effect.
 
     Attributes:
         id: The task's id.
     """
 
-    def __init__(self, id: str | int | uuid.UUID) -> None:
+    def __init__(self, id: str | int | uuid.UUID, *, app: object = None) -> None:
         self.id: str = valid_task_id(id)
         # the function or the name; empty until the name was looked up in the cluster
         self._task: Callable[..., Any] | str = ""
@@ -89,7 +90,7 @@ class AsyncResult(Generic[_R]):
         return self.id
 
     def __eq__(self, other: object) -> bool:
-        return self.id == other.id if isinstance(other, AsyncResult) else NotImplemented
+        return self.id == str(other) if isinstance(other, AsyncResult | str) else NotImplemented
 
     def __hash__(self) -> int:
         return hash(self.id)
@@ -143,11 +144,13 @@ class AsyncResult(Generic[_R]):
     ) -> None:
         """Cancel the task, and return when that is stored. As in Celery, only `terminate=True` stops a running task.
 
-        The other parameters are Celery's, and have no effect.
+        Otherwise the present run ends, and no retry follows. The other parameters are Celery's, and have no effect.
         """
         run = self._run()
-        if terminate or run_at_once(run.status) != "running":
+        if terminate:
             run_at_once(run.cancel)
+        else:
+            run_at_once(run._cancel_after_run)
 
     @property
     def state(self) -> str:
@@ -163,6 +166,11 @@ class AsyncResult(Generic[_R]):
     def result(self) -> _R | Exception | None:
         """The result or the error of an ended task, and None before its end."""
         return self.get(propagate=False) if self.ready() else None
+
+    @property
+    def traceback(self) -> str | None:
+        """The traceback of the task's last error, or None."""
+        return run_at_once(self._run()._traceback) or None
 
     def ready(self) -> bool:
         """Return whether the task has ended."""

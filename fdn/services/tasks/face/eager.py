@@ -35,6 +35,7 @@ from fdn.services.tasks.value_encoding import pack_value
 from fdn.sync.blocking import call_blocking, run_at_once
 from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration
+from fdn.values.exception_reports import traceback_text
 from fdn.values.imported_modules import imported
 from fdn.warnings.log import WarningLog
 
@@ -80,6 +81,9 @@ class _EagerRun(TaskRun[Any]):
 
     async def status(self) -> TaskState:
         return self.task.state
+
+    async def _traceback(self) -> str:
+        return traceback_text(self.task.error) if self.task.error and self.task.state == "failed" else ""
 
     async def cancel(self) -> bool:
         if self.task.state != "waiting":
@@ -171,7 +175,7 @@ class EagerPort(Port):
     def _call(self, task: EagerTask, definition: TaskDefinition, new: NewTask, runner: Runner) -> Any:
         """Return the result of the first attempt that succeeds."""
         signature = definition.signature
-        packed = new.packed
+        packed = signature.rebind(new.packed, new.parameters)
         submitted_at = time.time()
         while True:
             context = TaskContext(task.id, task.name, task.attempts + 1)

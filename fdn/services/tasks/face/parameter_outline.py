@@ -4,7 +4,8 @@ Such an *outline* has the parameters' names and kinds, but no types. It travels 
 """
 
 import inspect
-from collections.abc import Collection, Sequence
+
+from fdn.values.stored_arguments import fits_parameters
 
 __all__ = ("fits_parameters", "outline_parameters")
 
@@ -18,17 +19,3 @@ def outline_parameters(signature: inspect.Signature) -> tuple[str, ...]:
         stars = "*" * (it.kind is it.VAR_POSITIONAL) + "**" * (it.kind is it.VAR_KEYWORD)
         outline.append(stars + it.name + "=" * (it.default is not it.empty))
     return tuple(outline)
-
-
-def fits_parameters(outline: Sequence[str], positional: int, keywords: Collection[str]) -> bool:
-    """Return whether a function with the outline `outline` accepts `positional` arguments and these keywords."""
-    places = next((place for place, it in enumerate(outline) if it.startswith("*")), len(outline))
-    takes_any_number = any(it.count("*") == 1 and it != "*" for it in outline)
-    takes_any_keyword = any(it.startswith("**") for it in outline)
-    if positional > places and not takes_any_number:
-        return False
-    names = [it.removesuffix("=") for it in outline]
-    filled = min(positional, places)
-    if any(it in names[:filled] or (it not in names and not takes_any_keyword) for it in keywords):
-        return False
-    return all(it.startswith("*") or it.endswith("=") or it in keywords for it in outline[filled:])

@@ -13,16 +13,26 @@ from fdn.errors import BadRequest, Conflict
 from fdn.services.tasks.arguments import split_arguments
 from fdn.services.tasks.context import RetryAfter
 from fdn.services.tasks.requests import STEP_BYTES_MAX
+from fdn.values.stored_arguments import current_name
 from fdn.values.units import format_size
 
 if TYPE_CHECKING:
     from fdn.services.tasks.face.definition import TaskDefinition
     from fdn.services.tasks.face.signature import TaskSignature
 
-__all__ = ("RetryRule", "next_arguments", "replaced_values", "retry_arguments_refusal", "stored_values", "within_limit")
+__all__ = (
+    "RetryRule",
+    "next_arguments",
+    "pack_values",
+    "replaced_values",
+    "retry_arguments_refusal",
+    "stored_values",
+    "within_limit",
+)
 
 _decode_request: Final = msgspec.msgpack.Decoder(tuple[list[msgspec.Raw] | None, dict[str, msgspec.Raw] | None]).decode
 _decode_values: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
+_PARAMETERS: Final = "*"  # the key of the parameter list among stored values; no parameter has this name
 _VARIADIC: Final[dict[object, Any]] = {
     inspect.Parameter.VAR_POSITIONAL: tuple[msgspec.Raw, ...],
     inspect.Parameter.VAR_KEYWORD: dict[str, msgspec.Raw],
@@ -70,10 +80,25 @@ def replaced_values(signature: "TaskSignature", error: BaseException) -> dict[st
     return values
 
 
+def pack_values(signature: "TaskSignature", values: dict[str, Any]) -> bytes:
+    """Return the stored form of a result of `replaced_values`, or raise `BadRequest` if it is too large."""
+    return within_limit(msgspec.msgpack.encode(values | {_PARAMETERS: signature.parameter_list}))
+
+
 def stored_values(signature: "TaskSignature", packed: bytes) -> dict[str, Any]:
-    """Decode a stored result of `replaced_values`. Skip the parameters that the function no longer has."""
+    """Decode a result of `pack_values`. A value of version 0.5.0 whose parameter is gone is skipped.
+
+    Raises:
+        BadRequest: A value has lost its parameter.
+    """
     kinds = {key: _VARIADIC.get(it.kind) for key, it in signature.stored.parameters.items()}
-    known = ((key, raw) for key, raw in _decode_values(packed).items() if key in kinds)
+    values = _decode_values(packed)
+    if (names := values.pop(_PARAMETERS, None)) is not None:
+        lists = msgspec.msgpack.decode(names), signature.parameter_list
+        values = {key if key in kinds else current_name(key, *lists): raw for key, raw in values.items()}
+        if moved := values.keys() - kinds.keys():
+            raise BadRequest(f"a stored argument of a retry has moved into {min(moved)}", hint="restore its parameter")
+    known = ((key, raw) for key, raw in values.items() if key in kinds)
     return {key: msgspec.msgpack.decode(raw, type=kinds[key]) if kinds[key] else raw for key, raw in known}
 
 

@@ -24,10 +24,12 @@ from fdn.messages.type_descriptions import describe
 from fdn.messages.validators import decode_validated
 from fdn.runner.run_hooks import node_classes
 from fdn.scopes.context import Context
-from fdn.services.tasks.arguments import split_arguments
+from fdn.services.tasks.arguments import rebind_packed, split_arguments
 from fdn.services.tasks.context import TaskContext
+from fdn.services.tasks.face.parameter_outline import outline_parameters
 from fdn.services.tasks.face.value_shapes import shape_of
 from fdn.values import annotations
+from fdn.values.stored_arguments import parameter_list
 from fdn.warnings.kinds import Warn
 
 __all__ = ("TaskSignature",)
@@ -43,6 +45,7 @@ class TaskSignature:
 
     Attributes:
         stored: The signature that a submitter sees.
+        parameter_list: The names that stored work carries; see `fdn.values.stored_arguments`.
         supplied: The annotation of each parameter that fdn supplies, by name.
         texts: The parameters that take only a `str`.
         is_judged: Whether a parameter has validators that run only on new input, not on stored arguments.
@@ -64,6 +67,7 @@ class TaskSignature:
         self.stored = self._full_signature.replace(
             parameters=[it for it in parameters.values() if it.name not in self.supplied]
         )
+        self.parameter_list = parameter_list(outline_parameters(self.stored))
         self._hints = hints
         kinds = {key: _with_default(hints.get(key, Any), it.default) for key, it in self.stored.parameters.items()}
         self._decoders = {key: self._decoder(key, kind) for key, kind in kinds.items()}
@@ -107,6 +111,17 @@ class TaskSignature:
             if is_opaque
             else hashlib.blake2b(text.encode(errors="replace"), digest_size=8).hexdigest()
         )
+
+    def rebind(self, packed: bytes, parameters: str) -> bytes:
+        """Return arguments that were stored for the parameter list `parameters` as those of this function.
+
+        Raises:
+            BadRequest: An argument has lost its parameter.
+        """
+        try:
+            return rebind_packed(packed, parameters, self.parameter_list)
+        except BadRequest as error:
+            raise self._arguments_error(error.message) from None
 
     def read(self, packed: bytes, *, checks: bool = False, warn: Warn | None = None) -> dict[str, Any]:
         """Decode stored arguments, and return them by parameter, each with its annotated type.

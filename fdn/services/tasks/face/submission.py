@@ -118,6 +118,7 @@ def new_task(
         _drop_marks(task, name, warn)
     if definition is not None:
         _check(task, definition.signature, args, kwargs, warn if checks else None)
+        task.parameters = definition.signature.parameter_list if args else ""
     elif checks and (has_timestamp(task.packed) or not _PLAIN.issuperset(map(type, (*args, *kwargs.values())))):
         report_changes(warn, f"the arguments of task {name}", (args, kwargs), None)
     if (scope := scope_var.get()) is not None:

@@ -10,7 +10,6 @@ from typing import Any
 
 from fdn.errors import UNANSWERED, BadRequest, ConfigError, Denied, Error
 from fdn.services.tasks.face.definition import definition_of, read_timing
-from fdn.services.tasks.face.parameter_outline import fits_parameters
 from fdn.services.tasks.face.submission import new_task, valid_arguments, valid_task_id
 from fdn.services.tasks.face.task_sender import TaskSender
 from fdn.services.tasks.requests import (
@@ -27,6 +26,7 @@ from fdn.services.tasks.requests import (
 from fdn.system_requests.handle import Handle
 from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration
+from fdn.values.stored_arguments import fits_parameters
 
 __all__ = ("TaskNameMethods",)
 
@@ -101,6 +101,7 @@ class TaskNameMethods(Handle):
             raise BadRequest(f"the arguments of a schedule of {name} exceed 16 KiB", hint="pass a key to the data")
         given = NewSchedule(valid_task_id(id), new.packed, timing.cron, timezone, timing.every_s, new.is_checked)
         given.headers = new.headers
+        given.parameters = new.parameters
         try:
             await self._sender.send_request(PutSchedule(name, given))
         except BadRequest:

@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import logging
 import math
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
 
 __all__ = ("TaskRun",)
 
+_log = logging.getLogger("fdn.services.tasks.api")
 _R = TypeVar("_R")
 _T = TypeVar("_T")
 _POLL_S_MAX: Final = 20.0  # the longest wait of one long poll for an update or a query
@@ -264,7 +266,7 @@ class TaskRun(Handle, Generic[_R]):
             raise Conflict(f"the leader of {self.name} exports no history", hint="upgrade all nodes to version 0.3.0")
         packed = first.packed if first.file is None else await self._sender.download(self.name, first.file)
         steps = [step for page in pages for step in page.steps]
-        return msgspec.msgpack.encode(WorkflowExport(self.name, self.id, packed, first.head, steps))
+        return msgspec.msgpack.encode(WorkflowExport(self.name, self.id, packed, first.head, steps, first.parameters))
 
     async def steps(self) -> list[StepInfo]:
         """Return the history of a workflow, ordered by start time."""
@@ -307,6 +309,19 @@ class TaskRun(Handle, Generic[_R]):
             return _plain(reply.packed) if returns is Any else decoder_of(returns).decode(reply.packed)
         except DECODE_ERRORS as error:
             raise BadRequest(f"the answer to {what} does not fit returns=: {error}") from None
+
+    async def _traceback(self) -> str:
+        return (await self.info()).traceback
+
+    async def _cancel_after_run(self) -> None:
+        """Cancel the task, but let its present run end."""
+        if await self.status() != "running":
+            await self.cancel()
+            return
+        try:
+            await self._sender.send_request(CancelTasks(self.name, [self.id], after_run=True))
+        except BadRequest:
+            _log.warning("task %s %s runs, and keeps its retries; upgrade all nodes to 0.6.0", self.name, self.id)
 
     async def _change(self, kind: type[CancelTasks | RetryTasks]) -> bool:
         """Cancel or retry the task, and return whether it has changed. Raise `NotFound` for an unknown task."""

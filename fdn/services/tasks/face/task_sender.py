@@ -62,7 +62,7 @@ _BACKOFF_S: Final = 0.2
 _LOST_NODES_MAX: Final = 3
 _OLD_NODE_S: Final = 60.0  # time for which requests omit a field, after a node of an earlier release has refused it
 # the fields that older nodes refuse, each with the default value that keeps it off the wire
-_NEWER_FIELDS: Final = {"order": "", "accepts": None}
+_NEWER_FIELDS: Final = {"order": "", "accepts": None, "parameters": ""}
 # With more background tasks than this, new polls are delayed, and no early wait is sent.
 _POLLS_UNPACED: Final = 256
 # A poll is followed by a sleep if more ids remain than `_IDS_UNPACED`, plus `_IDS_PER_END` for each outcome.
@@ -112,6 +112,8 @@ class TaskSender:
         accepts: list[str] = []
         if hasattr(request, "accepts"):
             request.accepts = accepts if now >= self._omitted_until["accepts"] else None
+        if now < self._omitted_until["parameters"]:
+            _omit(request, "parameters")
         ends_at = now + (timeout_s or self._port.timeout_s)
         self._port.declare_retried(request.NAME)
         losses = itertools.count(1)
@@ -136,7 +138,7 @@ class TaskSender:
             except BadRequest as error:
                 if (field := unknown_field(error)) not in _NEWER_FIELDS:
                     raise
-                setattr(request, field, _NEWER_FIELDS[field])
+                _omit(request, field)
                 self._omitted_until[field] = self._port.steady() + _OLD_NODE_S
             except Conflict as error:
                 accept_warning(error, accepts, self._port.warnings)
@@ -300,6 +302,14 @@ class TaskSender:
                 _settle(future, failure)
 
 
+def _omit(request: Request[Any], field: str) -> None:
+    """Keep a field of a request, or of its submissions, off the wire."""
+    inner = (getattr(request, it, None) for it in ("start", "schedule"))
+    for owner in (request, *getattr(request, "tasks", ()), *inner):
+        if hasattr(owner, field):
+            setattr(owner, field, _NEWER_FIELDS[field])
+
+
 def _submission(name: str, tasks: list[NewTask]) -> SubmitTasks:
     return (EnqueueTasks if any(task.needs_upgrade for task in tasks) else SubmitTasks)(name, tasks)
 
@@ -334,6 +344,7 @@ def _batches(tasks: Sequence[NewTask]) -> Iterator[tuple[int, int]]:
         if place - start == PAGE_MAX or size > _BATCH_BYTES_MAX:
             yield start, place
             start, size = place, 0
-        size += len(task.packed) + (len(msgspec.msgpack.encode(task.filled)) if task.filled else 0)
+        size += len(task.packed) + len(task.parameters)
+        size += len(msgspec.msgpack.encode(task.filled)) if task.filled else 0
     if tasks:
         yield start, len(tasks)

@@ -141,6 +141,7 @@ class TaskRunner:
         self._pulling: asyncio.Task[None] | None = None
         self._background = TaskSet(f"fdn-task-{self._name}")
         self._is_closed = False
+        self._is_leaving = False
         # Identifies this node's code, so that the leader can offer a task that does not fit it to other builds.
         self._build = self._signature.digest()
         self._origin = definition.origin
@@ -192,6 +193,7 @@ class TaskRunner:
         if self._pulling is None:
             return
         self._takes_more = False
+        self._is_leaving = True
         self._pulling.cancel()
         for run in self._held.values():
             if not run.is_ending:
@@ -558,7 +560,9 @@ class TaskRunner:
 
     def _read(self, packed: bytes, grant: TaskGrant) -> dict[str, Any]:
         warn = self._host.warnings.warn if grant.is_unvalidated else None
-        return self._signature.read(packed, checks=grant.is_constrained, warn=warn)
+        return self._signature.read(
+            self._signature.rebind(packed, grant.parameters), checks=grant.is_constrained, warn=warn
+        )
 
     def _invoke(self, run: HeldRun, scope: Scope, values: dict[str, Any], packed: bytes) -> Awaitable[Any]:
         """Call the function. `values` are its stored arguments, read from `packed`."""
@@ -613,16 +617,22 @@ class TaskRunner:
         If those arguments cannot be stored, the task fails: it must not be retried with the old ones.
         """
         try:
-            if (arguments := self._next_arguments(error, packed)) and not self._host.takes_retry_arguments():
+            arguments, parameters = self._next_arguments(error, packed, grant)
+            if arguments and not self._host.takes_retry_arguments():
                 raise retry_arguments_refusal()
         except Error as refusal:
             return self._failure_report(grant, refusal, may_retry=False)
         report = self._failure_report(grant, error, may_retry=True)
-        report.arguments = arguments if report.outcome == "retry" else b""
+        if arguments and report.outcome == "retry":
+            report.arguments = arguments
+            report.parameters = parameters
         return report
 
-    def _next_arguments(self, error: BaseException, packed: bytes) -> bytes:
-        return next_arguments(self._definition, error, packed)
+    def _next_arguments(self, error: BaseException, packed: bytes, grant: TaskGrant) -> tuple[bytes, str]:
+        """Return the new arguments of a retry, which are empty without a change, and their parameter list."""
+        if isinstance(error, RetryAfter):
+            packed = self._signature.rebind(packed, grant.parameters)
+        return next_arguments(self._definition, error, packed), self._signature.parameter_list
 
     def _failure_report(self, grant: TaskGrant, error: BaseException, *, may_retry: bool) -> RunReport:
         """Log an error, and return its report: `crashed`, `retry` with a backoff, or `failed`."""

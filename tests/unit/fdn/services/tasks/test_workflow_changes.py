@@ -491,7 +491,7 @@ async def test_a_step_that_finishes_as_its_workflow_is_cancelled_is_undone(befor
         run = await cluster[0].submit("order")
         await cluster.advance(2)
         await run.cancel()
-        await cluster.advance(2)
+        await cluster.advance(32)  # the step returns only when it is interrupted
         info = await run.info()
     assert (info.state, info.error) == ("cancelled", "")
     assert effects == (["charge", "refund late", "refund payment"] if before else ["refund late"])

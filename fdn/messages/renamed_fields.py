@@ -1,0 +1,49 @@
+"""Detection of a renamed field: a stored record has a field that its class lacks, and lacks one that it declares."""
+
+import dataclasses
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+__all__ = ("defaulted_fields", "renamed_fields")
+
+
+def defaulted_fields(stored: Mapping[str, Any], value: Any) -> list[str]:
+    """Return the fields of a decoded record that have their default because the plain value `stored` lacks them."""
+    given = getattr(value, "model_fields_set", ())  # a model's alias or validator may have read a former name
+    return [key for key, attribute in _fields_of(value).items() if key not in stored and attribute not in given]
+
+
+def renamed_fields(stored: Any, value: Any) -> Iterator[tuple[type, str, str]]:
+    """Yield the class, an unknown field and a defaulted field of each such record in `value`, at any depth."""
+    pairs: Any = ()
+    if isinstance(stored, list) and isinstance(value, list | tuple):
+        pairs = zip(stored, value, strict=False)
+    elif isinstance(stored, dict) and isinstance(value, dict):
+        pairs = ((stored.get(str(key)), it) for key, it in value.items())
+    elif isinstance(stored, dict) and (fields := _fields_of(value)):
+        tag = value.__struct_config__.tag_field if isinstance(value, msgspec.Struct) else None
+        # A computed field, or an extra field of a model, is an attribute without a declaration.
+        unknown = [key for key in stored if key not in fields and key != tag and not _is_kept(value, key)]
+        if unknown and (defaulted := defaulted_fields(stored, value)):
+            yield type(value), unknown[0], defaulted[0]
+        pairs = ((stored.get(key), getattr(value, attribute, None)) for key, attribute in fields.items())
+    for plain, typed in pairs:
+        if isinstance(plain, dict | list):
+            yield from renamed_fields(plain, typed)
+
+
+def _is_kept(value: Any, key: str) -> bool:
+    kept = (*getattr(value, "model_fields_set", ()), *getattr(type(value), "model_computed_fields", ()))
+    return key in kept
+
+
+def _fields_of(value: Any) -> dict[str, str]:
+    """Return the attributes of a record by their stored names. Any other value has none."""
+    if isinstance(value, msgspec.Struct):
+        return dict(zip(value.__struct_encode_fields__, value.__struct_fields__, strict=True))
+    if dataclasses.is_dataclass(value):
+        return {it.name: it.name for it in dataclasses.fields(value)}
+    declared = getattr(type(value), "model_fields", {}).items()
+    return {it.serialization_alias or name: name for name, it in declared if not it.exclude}

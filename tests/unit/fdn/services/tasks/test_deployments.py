@@ -1,0 +1,283 @@
+"""Stored work meets new signatures and cancellations, in the cases that `sim signatures` and `sim cancels` omit."""
+
+import asyncio
+import contextlib
+from typing import Any
+
+import msgspec
+import pydantic
+import pytest
+
+import fdn
+from fdn.messages.kv_codec import kv_value_decoder
+from fdn.services.client_workers.client_task_runner import _positional_call
+from fdn.services.tasks.requests import SubmitTasks
+from fdn.testing import Cluster, virtual
+from fdn.values.stored_arguments import rebind
+
+effects: list[Any] = []
+
+
+@pytest.fixture(autouse=True)
+def _no_effects():
+    effects.clear()
+
+
+@pytest.mark.parametrize(
+    ("stored", "current", "expected"),
+    [
+        ("", "b,a", ([1, 2], {})),
+        ("*args,**kwargs", "a,*args", ([1, 2], {})),
+        ("a,b", "a,*,b", ([1], {"b": 2})),
+        ("a,b", "a,*rest", ([1, 2], {})),
+        ("a,*rest", "x,*more", ([1, 2], {})),
+        ("a,*rest", "a,flag,*rest", None),
+        ("a,b,*rest", "a,*rest", None),
+        ("a,b,*,c", "a,c", None),
+        ("a,b", "a,**more", None),
+    ],
+)
+def test_variadic_and_keyword_parameters_take_only_their_own_values(stored, current, expected):
+    with contextlib.nullcontext() if expected else pytest.raises(fdn.BadRequest):
+        assert rebind([1, 2], {}, stored, current) == expected
+
+
+def test_a_worker_in_another_language_gets_positions_or_nothing():
+    packed = msgspec.msgpack.encode(([1, 2], {}))
+    for declared, expected in (("", [1, 2]), ("a", [1, 2]), ("b,a", [2, 1])):
+        assert [*map(msgspec.msgpack.decode, _positional_call(packed, "a,b", declared)[0])] == expected
+    with pytest.raises(fdn.BadRequest, match="its worker takes"):
+        _positional_call(packed, "a,b", "a,new,b")
+
+
+def releases() -> tuple[fdn.App, Any, fdn.App, Any]:
+    old, new = fdn.App(), fdn.App()
+
+    @old.task(name="pay", concurrency=1, per="user")
+    async def before(fee: int, user: str, note: str = "") -> None: ...
+
+    @new.task(name="pay", concurrency=1, per="user")
+    async def after(user: str, fee: int, note: str = "") -> None:
+        effects.append(fee)
+        await asyncio.sleep(1)
+        effects.append(user)
+
+    return old, before, new, after
+
+
+@pytest.mark.parametrize("worker", ["node", "client"])
+@virtual
+async def test_keys_duplicates_and_large_arguments_follow_the_names(worker):
+    _, before, new, after = releases()
+    async with Cluster(1) as cluster, cluster.client() as client:
+        runs = [await client.submit(before, fee, "ann", "x" * size, id=fee) for fee, size in ((1, 0), (2, 20_000))]
+        await (cluster.start("new", new, stateless=True) if worker == "node" else client.work(after))
+        for run in runs:
+            await run.result(timeout=30)
+        await client.submit(after, "ann", 1, "", id=1)
+    assert effects == [1, "ann", 2, "ann"]
+
+
+@virtual
+async def test_a_submission_before_the_first_declaration_gets_its_names():
+    old, _, new, _ = releases()
+    async with Cluster(1) as cluster:
+        run = await cluster[0].submit("pay", 1, "ann", after="1h")
+        for name, app in (("old", old), ("new", new)):
+            await cluster.start(name, app, stateless=True)
+            await asyncio.sleep(1)
+        await cluster.stop("old")
+        await run.retry()
+        await run.result(timeout=30)
+    assert effects == [1, "ann"]
+
+
+@virtual
+async def test_a_node_that_refuses_the_names_gets_the_submission_without_them(monkeypatch):
+    def from_client(cls, payload):
+        effects.append("parameters" in payload["tasks"][0])
+        if effects[-1]:
+            raise fdn.BadRequest("fdn.task.submit has the unknown field `parameters`", reason="unknown_field")
+        return cls.from_payload(payload)
+
+    monkeypatch.setattr(SubmitTasks, "from_client", classmethod(from_client))
+    async with Cluster(1) as cluster, cluster.client() as client:
+        for _ in range(2):
+            await client.submit(releases()[1], 1, "ann")
+    assert effects == [True, False, False]
+
+
+class Renamed(pydantic.BaseModel):
+    balance: int = 0
+
+
+class Aliased(pydantic.BaseModel):
+    balance: int = pydantic.Field(0, validation_alias="cents")
+
+
+class Tagged(msgspec.Struct, tag_field="cents", tag=5):
+    added: int = 0
+
+
+@pytest.mark.parametrize(("kind", "warnings"), [(Renamed, 1), (Aliased, 0), (Tagged, 0)])
+def test_only_a_lost_field_of_a_key_is_reported(kind, warnings):
+    kv_value_decoder(list[kind], lambda *warning: effects.append(warning))("key", b'[{"cents":5}]')
+    assert len(effects) == warnings
+
+
+@pytest.mark.parametrize(("fails", "state"), [(True, "cancelled"), (False, "succeeded")])
+@virtual
+async def test_a_revoked_task_ends_its_run_and_is_not_retried(fails, state):
+    app = fdn.App()
+
+    @app.task(retries=5)
+    async def remind() -> None:
+        await asyncio.sleep(2)
+        effects.append("run")
+        if fails:
+            raise fdn.RetryAfter(0)
+
+    async with Cluster(1, app=app) as cluster:
+        run = await cluster[0].submit(remind)
+        await asyncio.sleep(1)
+        await run._cancel_after_run()
+        await asyncio.sleep(5)
+        assert (await run.status(), effects) == (state, ["run"])
+
+
+def test_celerys_spellings_work():
+    assert fdn.AsyncResult("one", app=fdn.App()) == "one"
+    assert fdn.RetryAfter(countdown=3).pause_s == 3
+    with pytest.raises(fdn.BadRequest, match="pause"):
+        fdn.RetryAfter()
+
+
+@virtual
+async def test_forget_drops_the_due_runs_of_schedules_but_no_submitted_task():
+    app = fdn.App()
+
+    @app.task(every="1s")
+    async def tick() -> None: ...
+
+    async with Cluster(1, app=app) as cluster:
+        await cluster[0].tasks.schedule(tick, id="stored", every="1s")
+        run = await cluster[0].submit(tick, after="1h")
+        await asyncio.sleep(1)
+        await cluster.stop(0)
+        node = await cluster.start(0, fdn.App())
+        await asyncio.sleep(3)
+        with pytest.raises(fdn.Conflict, match="unfinished"):
+            await node.tasks.forget("tick")
+        await node.tasks.run("tick", run.id).cancel()
+        await node.tasks.forget("tick")
+        await asyncio.sleep(3)
+        assert await node.tasks.counts() == []
+
+
+async def charge(task: fdn.TaskContext) -> str:
+    effects.append(task.id)
+    await asyncio.sleep(2)
+    return task.id
+
+
+async def refund(payment: str) -> None:
+    effects.append(f"refund {payment}")
+
+
+async def refuse(payment: str) -> None:
+    raise PermissionError
+
+
+@virtual
+async def test_a_step_that_waits_for_a_slot_does_not_begin_after_the_cancellation():
+    app = fdn.App()
+
+    @app.workflow
+    async def order(flow: fdn.Flow) -> None:
+        await asyncio.gather(*(flow.step(charge, undo=refund) for _ in range(120)))
+
+    async with Cluster(1, app=app, parts={"tasks": {"concurrency": 1}}) as cluster:
+        run = await cluster[0].submit(order)
+        await asyncio.sleep(1)
+        await run.cancel()
+        with pytest.raises(fdn.Cancelled):
+            await run.result(timeout=5)
+        assert effects == [effects[0], f"refund {effects[0]}"]
+        assert not (await run.info()).warnings
+
+
+@virtual
+async def test_a_retry_repeats_an_undone_step_under_a_new_key():
+    app = fdn.App()
+
+    @app.workflow
+    async def order(flow: fdn.Flow) -> None:
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(flow.step(charge, undo=refund), 1)
+        await flow.step(refuse, "")
+
+    async with Cluster(1, app=app) as cluster:
+        run = await cluster[0].submit(order)
+        await asyncio.sleep(4)
+        assert ("undo", "refund") in [(it.kind, it.name) for it in await run.steps()]
+        await run.retry()
+        await asyncio.sleep(4)
+    assert effects[1::2] == [f"refund {it}" for it in effects[::2]]
+    assert len({*effects}) == 4
+
+
+@pytest.mark.parametrize("case", ["failed undo", "restart", "child"])
+@virtual
+async def test_an_effect_that_may_remain_is_named(case):
+    app = fdn.App()
+
+    @app.task(name="charge")
+    async def child() -> None:
+        await asyncio.sleep(60)
+
+    @app.workflow
+    async def order(case: str, flow: fdn.Flow) -> None:
+        if case == "child":
+            await flow.child(child, undo=refund)
+        elif case:
+            await flow.race(flow.step(charge, undo=refuse), flow.sleep(1))
+        if case == "restart":
+            await flow.restart("")
+
+    async with Cluster(1, app=app) as cluster:
+        run = await cluster[0].submit(order, case)
+        await asyncio.sleep(4)
+        await run.cancel()
+        await asyncio.sleep(2)
+        assert "step charge may remain" in (await run.info()).warnings[0]
+        assert ["charge" in it.reason for it in await cluster[0].problems.ls() if "undo" in it.kind] == [True]
+
+
+@virtual
+async def test_a_moved_step_after_a_removed_one_causes_no_warning():
+    def release(module: str, has_first: bool) -> fdn.App:
+        app = fdn.App()
+
+        async def second() -> None:
+            effects.append(module)
+
+        second.__module__ = module
+
+        @app.workflow
+        async def order(flow: fdn.Flow) -> None:
+            if has_first:
+                await flow.step(refund, "")
+            await flow.step(second)
+            await flow.signal("go")
+
+        return app
+
+    async with Cluster(1, app=release("old", True)) as cluster:
+        await cluster[0].submit("order", id="one")
+        await asyncio.sleep(1)
+        await cluster.stop(0)
+        run = (await cluster.start(0, release("new", False))).tasks.run("order", "one")
+        await run.signal("go")
+        await asyncio.sleep(2)
+        info = await run.info()
+    assert (info.state, info.warnings, effects) == ("succeeded", [], ["refund ", "old"])

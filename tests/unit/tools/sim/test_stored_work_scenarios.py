@@ -1,0 +1,22 @@
+"""A few seeds of the generators for deployments and cancellations pass, and their oracles catch a planted fault."""
+
+import pytest
+
+from tools.sim.cancel_scenario import CANCELS
+from tools.sim.report import Violation, run_seeds
+from tools.sim.signature_scenario import SIGNATURES
+
+
+@pytest.mark.parametrize(
+    ("scenario", "target", "fault", "reason"),
+    [
+        (SIGNATURES, "tasks.face.signature.rebind_packed", lambda packed, *_: packed, "shifted"),
+        (CANCELS, "workflows.unsettled_steps.UnsettledSteps.on_start", lambda *_: None, "lost"),
+    ],
+    ids=["signatures", "cancels"],
+)
+def test_seeds_pass_until_a_fault_is_planted(scenario, target, fault, reason, monkeypatch):
+    run_seeds(scenario, range(6))
+    monkeypatch.setattr(f"fdn.services.{target}", fault)
+    with pytest.raises(Violation, match=reason):
+        run_seeds(scenario, range(6))
