@@ -62,6 +62,8 @@ STAYING: Final = {
         "coordination/raft_group/departure:give_up_vote",
         "services/config/part:_keep_encrypted",
         "services/config/rollout:run",
+        "services/config/upkeep:end_drift_repairs",
+        "services/config/upkeep:seal_new_secrets",
         "services/log/catalog:propose_forever",
         "services/log/part:_run",
         "services/partitions/tenant_host:_resume",
