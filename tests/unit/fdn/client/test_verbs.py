@@ -45,7 +45,7 @@ def answer(world: World, call: ReceivedEnvelope, body: Any = None, kind: int = K
 def test_a_call_connects_first():
     world = World()
     call = begin_call(world)
-    assert world.dialled() == [("coordination", "tcp://n1:1")]
+    assert world.dialled() == [("coordination", "tcp://n1:1"), ("data", "tcp://n1:3")]
     world.hear("coordination", welcome())
     assert call.waits
     assert world.dialled() == [("data", "tcp://n1:3")]
