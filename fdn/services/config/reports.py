@@ -4,6 +4,7 @@ None of these requests needs a majority. *Drift* is a running value that differs
 value on most other nodes.
 """
 
+import asyncio
 import collections
 import contextlib
 from collections.abc import Iterator, Mapping
@@ -24,6 +25,7 @@ __all__ = ("ConfigReports",)
 
 _Change = TypeVar("_Change", ValueChange, MergeConflict)
 _LOCAL: Final = ("default", "file", "environment")
+_READS_AT_ONCE: Final = 32  # each read of a release takes up to two round trips
 
 
 class ConfigReports:
@@ -106,14 +108,20 @@ class ConfigReports:
         consistency, rows = await self._refresh(), list[dict[str, Any]]()
         last = self._replica.state.head.last
         oldest = max(0, last - self._replica.settings.releases_max)
-        for number in range(min(last, last if request.new is None else request.new), oldest, -1):
-            with contextlib.suppress(NotFound):
-                release = await self._releaser.read_release(number, request.timeout_s / 2, consistency)
+        numbers = range(min(last, last if request.new is None else request.new), oldest, -1)
+        for start in range(0, len(numbers), _READS_AT_ONCE):
+            page = numbers[start : start + _READS_AT_ONCE]
+            reads = (self._releaser.read_release(number, request.timeout_s / 2, consistency) for number in page)
+            for release in await asyncio.gather(*reads, return_exceptions=True):
+                if isinstance(release, NotFound):
+                    continue
+                if isinstance(release, BaseException):
+                    raise release
                 keys = [it.path for it in release.changes] + [it.path for it in release.conflicts]
                 if not request.path or any(_is_under(key, request.path) for key in keys):
                     rows.append(self.masked_row(release_row(release)))
-            if len(rows) == request.limit:
-                break
+                if len(rows) == request.limit:
+                    return rows
         return rows
 
     async def diff(self, request: ConfigQuery) -> list[ValueChange]:
