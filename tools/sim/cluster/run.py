@@ -230,7 +230,8 @@ class _Run:
         counts = self._shape.state_nodes, self._shape.workers
         self.world = cluster.world = World(recipe.seed, folder, *counts, loop, cluster._wall)
         self.world.is_faultless = recipe.is_faultless
-        self.world.ttl_s_min = _TTL_ROUND_TRIPS * max(self._shape.round_trips_ms, default=0) / 1000
+        self.world.round_trip_s = max(self._shape.round_trips_ms, default=0) / 1000
+        self.world.ttl_s_min = _TTL_ROUND_TRIPS * self.world.round_trip_s
         self.world.is_plain = recipe.is_plain
         self._hygiene = _Hygiene(self.world, loop)
         self._logger = logging.getLogger("fdn")

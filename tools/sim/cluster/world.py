@@ -121,6 +121,7 @@ class World:
         is_faultless: True in a seed that has no fault at any time.
         is_plain: True if the workloads must draw only short handlers, undos that succeed, and few uses of clients.
         muted_at: The machines whose messages reach no other node now, each with the beginning of that state.
+        round_trip_s: The longest round trip between the seed's regions; 0 for one site.
         ttl_s_min: The shortest `ttl` that the manual advises for the seed's round trips.
         holders: The processes that hold a lease now, each with its `ttl`. A fault may aim at them.
         is_busy: True until the faults heal.
@@ -146,6 +147,7 @@ class World:
         self.processes: list[Process] = []
         self.faults: list[InjectedFault] = []
         self.is_faultless = False
+        self.round_trip_s = 0.0
         self.ttl_s_min = 0.0
         self.is_plain = False
         self.muted_at: dict[str, float] = {}

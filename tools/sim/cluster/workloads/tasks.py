@@ -321,7 +321,8 @@ class Tasks(Workload):
         for former, run in itertools.pairwise(runs):
             # A fault may delay a start that was granted.
             if is_calm(self.world, former.began_at, former.began_at, among=[former.process, *state_nodes(self.world)]):
-                is_spaced = run.began_at - former.began_at >= gap_s - 0.1
+                transit_s = 0.1 + 3 * self.world.round_trip_s  # of a granted start, through a commit to its worker
+                is_spaced = run.began_at - former.began_at >= gap_s - transit_s
                 self.world.require(is_spaced, "tasks: runs began faster than their rate", (former, run))
         starts = sorted((it.started_at, it.id) for it in infos if it.started_at)
         for earlier, later in itertools.pairwise(starts):

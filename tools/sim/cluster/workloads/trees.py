@@ -170,7 +170,7 @@ class Trees(Workload):
             return
         victim = self.world.rng.choice([run for run in before if run.id in (_HEAD, _TAIL)])
         self._fail_signals[victim].set()
-        await asyncio.sleep(3)
+        await asyncio.sleep(3 + 30 * self.world.round_trip_s)  # each child's stop and start is a commit
         takes_all = self._strategy == "one_for_all" or (self._strategy == "rest_for_one" and victim.id == _HEAD)
         expected = sorted(run.id for run in before) if takes_all else [victim.id]
         fresh = [run for run in self._running() if run not in before]
