@@ -22,6 +22,7 @@ from tools.testing import components
 pytestmark = pytest.mark.slow
 
 INSTALL, CMAKE_LISTS, PKG_CONFIG, SOURCE = (block.text for block in blocks(ROOT / "docs/reference/c-library.md"))
+LIBRARY: Final = ROOT / "tools/clients/c"
 SANITIZE: Final = " ".join(C_FLAGS)
 STRICT: Final = f"{SANITIZE} -std=c++11 -Wall -Wextra -Wpedantic -Werror"
 BUILDS: Final = {
@@ -41,11 +42,11 @@ def shell(script: str, cwd: Path, home: Path) -> str:
 
 @pytest.fixture(scope="module")
 def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A home folder with the installed library, and without its build."""
+    """A home folder with the installed library, which was built from a plain copy of its folder."""
     if reason := components.missing_c_library(ROOT):
         pytest.skip(reason)
     folder = tmp_path_factory.mktemp("home")
-    shell(INSTALL.replace("build/c", "~/build") + "rm -r ~/build", ROOT, folder)
+    shell(f"mkdir -p tools/clients && cp -r '{LIBRARY}' tools/clients\n{INSTALL}rm -r build tools", folder, folder)
     if not (folder / ".local/lib").exists():
         (folder / ".local/lib").symlink_to("lib64")
     return folder
@@ -90,6 +91,11 @@ def test_the_package_files_name_the_folders_and_the_compatible_versions(home: Pa
     (tmp_path / "CMakeLists.txt").write_text("\n".join(lines))
     printed = shell("cmake . -DCMAKE_PREFIX_PATH=$HOME/.local", tmp_path, home)
     assert re.findall(r"found (.*)", printed) == ["0.1: 0", "0.4: 1", "9.0: 0", ": 1"]
+
+
+def test_the_flat_copy_equals_the_library() -> None:
+    for source in (*LIBRARY.glob("src/*"), *LIBRARY.glob("include/fdn/*")):
+        assert (HERE / "c" / source.name).read_text() == source.read_text(), "run `make -C tests/interop/c copy`"
 
 
 def test_a_plain_copy_builds_and_bounds_its_queue(home: Path, tmp_path: Path) -> None:
@@ -143,6 +149,36 @@ def test_a_body_above_the_nodes_limit_is_refused_and_costs_no_connection(home: P
     assert said == "1 0 1"
     line = "fdn: dropped 1 event(s) for 'frames': the body exceeds the node's data.frame_bytes_max\n"
     assert (tmp_path / "errors").read_text() == line
+
+
+FLAWED = r"""
+#include <stdio.h>
+#include <fdn.h>
+
+int main(int count, char **arguments)
+{
+    const char *nodes[] = {arguments[count - 1], NULL};
+    const char *subjects[] = {"a b", "K\xf6ln", "a\u00a0", "a\u2003", "a.*", "a.", "", "fdn.a", "fdns.K\u00f6ln\u20ac"};
+    const mp_span none = {0}, miscounted = {(const uint8_t *)"\x92\x01", 2};
+    mp_span answer;
+    fdn *client = fdn_open("test", "flawed", nodes, NULL, NULL);
+    for (size_t i = 0; i < sizeof subjects / sizeof *subjects; i++) {
+        fdn_publish(client, subjects[i], none, none);
+        printf("%d", fdn_flush(client, 0));
+    }
+    fdn_cast(client, "echo", none, miscounted);
+    printf(" %d", fdn_flush(client, 0));
+    fdn_wait(fdn_begin(client, &(fdn_request){.to = "echo", .body = miscounted, .timeout_ms = 60000}), &answer);
+    printf(" %d", mp_is(mp_find(answer, "code"), "bad_request"));
+    fdn_close(client);
+}
+"""
+
+
+def test_a_message_that_the_node_would_drop_fails(home: Path, town: list[NodeProcess], tmp_path: Path) -> None:
+    (tmp_path / "flawed.c").write_text(FLAWED)
+    shell(PKG_CONFIG.replace("c++ shop.cpp", "cc $CFLAGS flawed.c"), tmp_path, home)
+    assert shell(f"LD_LIBRARY_PATH=~/.local/lib ./shop {town[0].endpoint}", tmp_path, home) == "000000001 0 1"
 
 
 PAST_A_HUNG_RECEIVER = """

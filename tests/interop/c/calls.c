@@ -4,6 +4,8 @@
 #include <stdlib.h>
 #include <string.h>
 
+#define YEAR_MS (INT64_C(365) * 86400000) /* the deadline that the node gets for a stream without one */
+
 /* What still waits to be sent for this call: dropped, or sent without it. */
 static void disown(call_state *call, bool drop)
 {
@@ -20,7 +22,7 @@ static void disown(call_state *call, bool drop)
 static void send_for(call_state *call, int64_t kind, const char *to, mp_span body)
 {
     connection *through = call->through;
-    fdn_call *owner = kind == ITEM || (kind == END && !call->call.served) ? &call->call : NULL;
+    fdn_call *owner = kind == ITEM || ((kind == END || kind == CREDIT) && !call->call.served) ? &call->call : NULL;
     enqueue(through, (envelope){.kind = kind, .to = text_span(to), .id = call->call.id, .body = body}, owner, NEVER);
 }
 
@@ -133,8 +135,15 @@ void leave(call_state *call, bool tell)
         call->call.client->handlers.over(&call->call);
 }
 
+void renew(call_state *call)
+{
+    if (call->limits_silence && !call->flaw)
+        call->deadline_at = now_ms() + CALL_MS;
+}
+
 void late(call_state *call)
 {
+    const fdn *client = call->call.client;
     if (call->over)
         return;
     if (call->call.served) {
@@ -145,9 +154,16 @@ void late(call_state *call)
             fdn_fail(served, "deadline_exceeded", "the deadline of the call has passed", NULL);
         return;
     }
+    if (call->limits_silence && call->first && !call->flaw) { /* the sender may wait for this program */
+        renew(call);
+        return;
+    }
+    mp_span refusal = is_final(client->refusal) ? client->refusal : client->last_refusal;
     cancel(call);
-    if (call->is_too_large)
-        fail_with(call, "bad_request", TOO_LARGE, false);
+    if (call->flaw)
+        fail_with(call, "bad_request", call->flaw, false);
+    else if (!call->through->session->up && is_final(refusal))
+        finish(call, refusal);
     else
         fail_with(call, "deadline_exceeded", "no answer before the deadline", false);
 }
@@ -161,6 +177,7 @@ void came(call_state *call, mp_span body, bool counted)
         static const uint8_t nil = 0xc0;
         fresh->value = mp_copy((mp_span){&nil, 1});
     }
+    renew(call);
     call->received[0] += 1;
     call->received[1] += fresh->value.size;
     *call->last = fresh;
@@ -213,6 +230,7 @@ fdn_taken fdn_take(fdn_call *public_call, mp_span *value)
         call->read[0] += 1;
         call->read[1] += taken->value.size;
         free(taken);
+        renew(call);
         grant(call);
         return FDN_ITEM;
     }
@@ -226,9 +244,16 @@ void fdn_done(fdn_call *call)
     call->state->dead = true;
 }
 
-mp_span request_meta(mp_span headers, const uint64_t window[2], bool request_stream, mp_writer *writer)
+static bool limits_silence(const fdn_request *request)
 {
-    size_t keys = (size_t)(headers.size > 0) + (size_t)(window != NULL) + (size_t)request_stream;
+    return request->window[0] > 0 && request->timeout_ms == 0;
+}
+
+mp_span request_meta(const fdn_request *request, mp_writer *writer)
+{
+    mp_span headers = request->headers;
+    const uint64_t *window = request->window[0] > 0 ? request->window : NULL;
+    size_t keys = (size_t)((headers.size > 0) + (window != NULL) + request->request_stream + limits_silence(request));
     if (keys == 0)
         return (mp_span){0};
     mp_map(writer, keys);
@@ -242,7 +267,11 @@ mp_span request_meta(mp_span headers, const uint64_t window[2], bool request_str
         mp_uint(writer, window[0]);
         mp_uint(writer, window[1]);
     }
-    if (request_stream) {
+    if (limits_silence(request)) {
+        mp_uint(writer, META_REPLY_MS);
+        mp_uint(writer, CALL_MS);
+    }
+    if (request->request_stream) {
         mp_uint(writer, META_REQUEST_STREAM);
         mp_bool(writer, true);
     }
@@ -255,14 +284,15 @@ fdn_call *begin_call(connection *through, const fdn_request *request)
     call_state *call = new_call(through, false, ++through->client->last_id, text_span(request->to));
     mp_writer writer = {0};
     bool windowed = request->window[0] > 0;
-    mp_span meta = request_meta(request->headers, windowed ? request->window : NULL, request->request_stream, &writer);
+    mp_span meta = request_meta(request, &writer);
     for (int i = 0; i < 2; i++)
         call->window[i] = call->granted[i] = windowed ? request->window[i] : UNLIMITED;
     call->windowed = windowed;
+    call->limits_silence = limits_silence(request);
     call->sends = request->request_stream; /* nothing is allowed before CREDIT */
     call->deadline_at = now_ms() + (int64_t)timeout_ms;
     envelope sent = {.kind = CALL, .to = call->call.to, .id = call->call.id, .meta = meta, .body = request->body};
-    enqueue(through, sent, &call->call, call->deadline_at);
+    enqueue(through, sent, &call->call, call->limits_silence ? now_ms() + YEAR_MS : call->deadline_at);
     mp_free(&writer);
     return &call->call;
 }

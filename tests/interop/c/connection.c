@@ -6,6 +6,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/socket.h>
 #include <zmq.h>
 
 #define GREETING_MS 5000
@@ -145,6 +146,8 @@ bool transmit(connection *to, const outgoing *entry)
         if (sent.kind == CALL && entry->call)
             entry->call->state->is_sent = true;
     }
+    if (taken && entry->call)
+        renew(entry->call->state);
     to->has_unconfirmed_answers |= taken && needs_confirmation(&sent);
     mp_free(&frame);
     mp_free(&meta);
@@ -158,30 +161,43 @@ static bool has_ended(const connection *open)
     return open->state == OPEN && zmq_getsockopt(open->monitor, ZMQ_EVENTS, &events, &size) == 0 && events & ZMQ_POLLIN;
 }
 
-/* Turns an answer that is too large into an ERROR. Drops any other such envelope, and tells its sender. */
-static void refuse(connection *to, outgoing *entry)
+/* Makes the close reset the TCP connection. Otherwise the kernel would deliver its bytes when a cut heals. */
+void discard_unsent(connection *lost)
+{
+    struct linger reset = {.l_onoff = 1, .l_linger = 0};
+    if (lost->state == OPEN && lost->descriptor >= 0 && !has_ended(lost))
+        setsockopt(lost->descriptor, SOL_SOCKET, SO_LINGER, &reset, sizeof reset);
+}
+
+/* Turns an answer that the node would drop into an ERROR. Drops any other such envelope, and tells its sender. */
+static void refuse_if_flawed(connection *to, outgoing *entry)
 {
     envelope *sent = &entry->envelope;
+    const char *flaw = flaw_of(sent, to->body_bytes_max);
+    if (flaw == NULL)
+        return;
     if (sent->kind == REPLY || (sent->kind == ITEM && sent->to.size == 0)) {
         release(&sent->body);
         sent->kind = ERROR;
-        sent->body = failure_body("bad_request", text_span(TOO_LARGE), NULL, false);
+        sent->body = failure_body("bad_request", text_span(flaw), NULL, false);
         return;
     }
     entry->dropped = true;
     if (is_post(entry)) {
-        count_drop(to->client, sent, TOO_LARGE);
+        count_drop(to->client, sent, flaw);
         to->client->has_losses = true;
         to->transmitted++;
     } else if (entry->call) {
-        entry->call->state->is_too_large = true;
+        entry->call->state->flaw = flaw;
         entry->call->state->deadline_at = now_ms();
+    } else {
+        report(to->client, "a request cannot be sent", text_span(flaw));
     }
 }
 
 static bool is_void(const outgoing *entry)
 {
-    return entry->dropped || entry->deadline_at <= now_ms() || (entry->call && entry->call->state->is_too_large);
+    return entry->dropped || entry->deadline_at <= now_ms() || (entry->call && entry->call->state->flaw);
 }
 
 /* Returns the queue whose first envelope is next, and holds those that lack an allowance. */
@@ -241,8 +257,8 @@ static void send_queues(connection *to)
             name_former(to);
         if (from != &to->exempt && (!within(to->sent, to->granted) || to->naming == NAMING))
             return;
-        if (to->state == OPEN && from->first->envelope.body.size > to->body_bytes_max && !from->first->dropped)
-            refuse(to, from->first);
+        if (to->state == OPEN && !from->first->dropped)
+            refuse_if_flawed(to, from->first);
         if (!is_void(from->first) && !transmit(to, from->first))
             return;
         forget(shift(from));
@@ -445,17 +461,23 @@ static void on_welcome(connection *from, mp_span body)
     on_connected(from->session);
 }
 
+static void note_refusal(fdn *client, const char *code, mp_span reason, bool retryable)
+{
+    if (is_final(client->refusal))
+        return;
+    release(&client->refusal);
+    client->refusal = failure_body(code, reason, NULL, retryable);
+}
+
 static void on_greeting(connection *from, const envelope *heard)
 {
-    fdn *client = from->client;
     if (heard->kind == WELCOME && mp_number(mp_find(heard->body, "epoch"), 0) == from->epoch)
         on_welcome(from, heard->body);
     else if (heard->kind == REFUSED) {
         mp_span code = mp_peek(mp_find(heard->body, "code")).octets;
         char *text = text_copy(code.size ? (const char *)code.at : "", code.size);
         bool retry = mp_peek(mp_find(heard->body, "retry")).truth;
-        release(&client->refusal);
-        client->refusal = failure_body(text, mp_peek(mp_find(heard->body, "reason")).octets, NULL, retry);
+        note_refusal(from->client, text, mp_peek(mp_find(heard->body, "reason")).octets, retry);
         free(text);
         lose(from, "refused");
     }
@@ -502,7 +524,7 @@ static void on_frames(connection *from, const mp_span *frames, uint32_t count)
     }
 }
 
-void receive(connection *from, int frames_max)
+bool receive(connection *from, int frames_max)
 {
     for (int i = 0; i < frames_max && from->state != CLOSED && !from->client->deaf[from->channel]; i++) {
         zmq_msg_t parts[1 + ATTACHMENTS_MAX];
@@ -514,7 +536,7 @@ void receive(connection *from, int frames_max)
             zmq_msg_init(part);
             if (zmq_msg_recv(part, from->socket, ZMQ_DONTWAIT) < 0) {
                 zmq_msg_close(part);
-                return; /* ZeroMQ gives a message whole, so this was to be the first of one */
+                return false; /* ZeroMQ gives a message whole, so this was to be the first of one */
             }
             frames[count] = (mp_span){zmq_msg_data(part), zmq_msg_size(part)};
             more = zmq_msg_more(part);
@@ -529,6 +551,7 @@ void receive(connection *from, int frames_max)
         while (count > 0)
             zmq_msg_close(&parts[--count]);
     }
+    return from->state != CLOSED && !from->client->deaf[from->channel];
 }
 
 void watch(connection *watched)
@@ -538,9 +561,9 @@ void watch(connection *watched)
     if (zmq_msg_recv(&message, watched->monitor, ZMQ_DONTWAIT) >= 0) {
         uint16_t event = 0; /* all that we asked for mean that it is over */
         memcpy(&event, zmq_msg_data(&message), sizeof event);
-        bool denied = event == ZMQ_EVENT_HANDSHAKE_FAILED_AUTH && watched->client->refusal.size == 0;
-        if (denied)
-            watched->client->refusal = failure_body("denied", text_span("the node does not admit our key"), NULL, false);
+        watched->descriptor = -1;
+        if (event == ZMQ_EVENT_HANDSHAKE_FAILED_AUTH)
+            note_refusal(watched->client, "denied", text_span("the node does not admit our key"), false);
         uint64_t epoch = watched->epoch;
         receive(watched, LAST_FRAMES_MAX);
         if (watched->epoch == epoch)

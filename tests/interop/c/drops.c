@@ -23,12 +23,22 @@ static drop *find_line(fdn *client, const char *what)
     return NULL;
 }
 
+/* Keeps a line valid UTF-8, also for a target that is none. */
+static void mask_unprintable(char *text)
+{
+    bool is_utf8 = utf8_characters(text_span(text)) >= 0;
+    for (; *text; text++)
+        if ((uint8_t)*text < ' ' || (!is_utf8 && (uint8_t)*text >= 0x80))
+            *text = '?';
+}
+
 void count_drop(fdn *client, const envelope *dropped, const char *reason)
 {
     drop fresh = {.count = 1, .reason = reason};
     const char *noun = dropped->kind == CAST ? "cast" : "event";
     int size = dropped->to.size < TARGET_CHARACTERS_MAX ? (int)dropped->to.size : TARGET_CHARACTERS_MAX;
     snprintf(fresh.what, sizeof fresh.what, "%s(s) for '%.*s'", noun, size, size ? (const char *)dropped->to.at : "");
+    mask_unprintable(fresh.what);
     if (client->drop_count >= DROP_TARGETS_MAX && !find_line(client, fresh.what))
         snprintf(fresh.what, sizeof fresh.what, "%s(s) for further targets", noun);
     drop *line = find_line(client, fresh.what);

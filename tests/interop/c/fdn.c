@@ -10,6 +10,7 @@
 #include <zmq.h>
 
 #define RECEIVE_TURN 256 /* frames of one connection before another has its turn */
+#define READING_MS_MAX 250 /* for which steady input postpones the deadlines */
 
 static const uint64_t REQUEST_WINDOW[2] = {256, 1 << 20};
 
@@ -284,7 +285,7 @@ static bool see_to_calls(fdn *client)
     bool more = false;
     for (call_state *call = client->calls; call; call = call->next) {
         connection *through = call->through;
-        if (!call->dead && call->deadline_at <= now)
+        if (!call->dead && call->deadline_at <= (call->call.served ? now : client->read_until))
             late(call);
         if (call->blocked && !call->over && within(call->sent, call->allowed) && through->waiting.size < QUEUE_MAX) {
             call->blocked = false;
@@ -310,6 +311,17 @@ static void settle(fdn *client)
         flush_drops(client);
 }
 
+/* A call is late only when the input up to its deadline has been read. Its answer may have waited for a busy program. */
+static void note_reading(fdn *client, int64_t began_at, bool has_unread)
+{
+    if (has_unread && client->behind_since == 0)
+        client->behind_since = began_at;
+    if (has_unread && now_ms() < client->behind_since + READING_MS_MAX)
+        return;
+    client->read_until = has_unread ? client->behind_since : began_at;
+    client->behind_since = 0;
+}
+
 static bool poll_once(fdn *client, int fd, long timeout_ms)
 {
     zmq_pollitem_t items[1 + 2 * CHANNELS * SESSIONS_MAX] = {{.fd = fd, .events = ZMQ_POLLIN}};
@@ -329,11 +341,13 @@ static bool poll_once(fdn *client, int fd, long timeout_ms)
     }
     if (zmq_poll(items, 1 + 2 * count, until_next(client, timeout_ms)) < 0)
         return false;
+    int64_t began_at = now_ms();
+    bool has_unread = false;
     for (int i = 0; i < count; i++) {
         void *socket = items[1 + 2 * i].socket;
         /* First what it said, then that it is gone: the last words count. A handler may have closed it by now. */
         if (polled[i]->state != CLOSED && polled[i]->socket == socket)
-            receive(polled[i], RECEIVE_TURN);
+            has_unread |= receive(polled[i], RECEIVE_TURN);
         if (polled[i]->state != CLOSED && polled[i]->socket == socket && items[2 + 2 * i].revents)
             watch(polled[i]);
         /* After the reading, because WELCOME may have waited for a program that was busy. */
@@ -342,6 +356,7 @@ static bool poll_once(fdn *client, int fd, long timeout_ms)
         if (polled[i]->allowance_count > 0 && now_ms() >= polled[i]->allowances_void_at)
             lift_limits(polled[i]);
     }
+    note_reading(client, began_at, has_unread);
     settle(client);
     return items[0].revents != 0; /* the end of a pipe is readable too */
 }

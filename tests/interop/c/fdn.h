@@ -8,7 +8,7 @@
  *
  * Use a client from one thread. The client works inside `fdn_poll`, which calls the `fdn_handlers`. A program that serves
  * or subscribes calls `fdn_poll` in a loop. A program that only calls, casts and publishes needs no such loop.
- * The client reports lost messages and refused subscriptions on standard error.
+ * The client reports lost messages and refusals on standard error.
  *
  * Bodies are spans of encoded MessagePack; an empty span is nil. What a function takes it copies; what a handler is
  * given lives until the handler returns. */
@@ -61,7 +61,7 @@ typedef struct {
     const char *to;
     mp_span body, headers;
     const char *channel; /* NULL: data */
-    uint64_t timeout_ms; /* 0: 5 s */
+    uint64_t timeout_ms; /* of the whole call. 0: 5 s, and with a `window` 5 s of silence */
     uint64_t window[2];  /* items and bytes of a streamed reply; 0: one answer is wanted */
     bool request_stream; /* `fdn_item` and `fdn_end` follow */
 } fdn_request;
@@ -109,7 +109,7 @@ void fdn_cast(fdn *client, const char *to, mp_span body, mp_span headers);
 void fdn_publish(fdn *client, const char *subject, mp_span body, mp_span headers);
 
 /* Polls until the node has all earlier casts and events, for at most `timeout_ms` on each channel (0: 30 s).
- * Returns false after that time, or if a message since the last flush may be lost. */
+ * Returns false after that time, or if a message since the last flush was refused or may be lost. */
 bool fdn_flush(fdn *client, uint64_t timeout_ms);
 
 /* Both are answered like a call, whose id is then the subscription's. `options`: a map of section 4.5, 4.7 or 4.24.

@@ -9,7 +9,6 @@
 #define STALL_MS 30000 /* the longest wait for a node that makes no progress */
 #define PING "fdn.node.ping"
 #define SLICE_MS 100 /* of a wait whose condition may come true just before the poll blocks */
-#define TOO_LARGE "the body exceeds the node's data.frame_bytes_max"
 #define QUEUE_MAX 64 /* items waiting for the connection's credit, until `fdn_item` says no */
 #define REDIAL_MS_MIN 50
 #define KEY_SIZE 32
@@ -55,7 +54,7 @@ typedef struct {
     char *endpoint;
     int64_t greeting_until;
     int64_t progress_at; /* the dial, or the last message that the node has taken or confirmed */
-    int descriptor;      /* of libzmq's TCP connection, only for its statistics */
+    int descriptor;      /* of libzmq's TCP connection, for its statistics and its reset */
     uint64_t acknowledged_bytes;
     uint64_t epoch;
     uint64_t granted[2], sent[2]; /* messages and bytes since HELLO */
@@ -110,7 +109,8 @@ struct fdn_call_state {
     bool dead;   /* swept at the end of the turn */
     bool is_internal; /* the program does not know this call */
     bool is_sent;     /* its CALL has left, so a lost connection fails it */
-    bool is_too_large; /* its CALL or an item exceeds the node's limit, so the next poll fails it */
+    const char *flaw;  /* of its CALL or of an item, for which the next poll fails it */
+    bool limits_silence; /* each message of its streams renews the deadline */
     bool is_orphan;    /* its session has ended */
     bool windowed;
     /* What comes in: a reply's items, or a request's. */
@@ -168,7 +168,8 @@ struct fdn {
     size_t node_key_count;                                   /* 0: no keys */
     size_t ways, way, tried; /* a way is an endpoint and a key that the node there may have */
     int64_t redial_at, pause, restart_until;
-    mp_span refusal; /* the last failure of this round */
+    mp_span refusal; /* the most telling failure of this round of dialling */
+    mp_span last_refusal; /* of the previous round, until a node accepts the client */
     session sessions[SESSIONS_MAX];
     uint64_t oldest, newest; /* numbers of sessions */
     bool seeks_candidate;
@@ -179,6 +180,8 @@ struct fdn {
     registration *registrations;
     uint64_t last_id, last_epoch, monitors;
     int64_t polled_at;
+    int64_t read_until;   /* the messages that arrived before this time have been read */
+    int64_t behind_since; /* the first poll since then that left messages unread, or 0 */
     int poll_depth;  /* above 0 inside a handler */
     bool has_losses; /* of casts or events, since the last `fdn_flush` */
     bool has_kept;   /* whether a leg may have kept messages */
@@ -200,6 +203,7 @@ int channel_of(const char *name);
 /* The body of an ERROR; ends with `release`. */
 mp_span failure_body(const char *code, mp_span message, const char *hint, bool retryable);
 mp_span message_of(mp_span failure);
+bool is_final(mp_span failure); /* false for an empty span, and for a retryable failure */
 /* Writes a line to standard error, unless it repeats the previous line. */
 void report(fdn *client, const char *what, mp_span why);
 /* Two unsigned totals of an array, from its element `from` on. */
@@ -222,8 +226,12 @@ void enqueue(connection *to, envelope sent, fdn_call *call, int64_t deadline_at)
 bool transmit(connection *to, const outgoing *entry); /* false when ZeroMQ does not take it now */
 void pump(connection *to);
 void limit_unread(connection *of);
-void receive(connection *from, int frames_max);
+bool receive(connection *from, int frames_max); /* returns whether further frames may wait */
+void discard_unsent(connection *lost);
 void watch(connection *watched);
+
+/* checks.c: returns why the node would drop an envelope, as a literal, or NULL */
+const char *flaw_of(const envelope *sent, uint64_t body_bytes_max);
 
 /* flows.c: flow control for each receiver */
 bool is_limited(const connection *of, mp_span target);
@@ -256,10 +264,11 @@ void finish(call_state *call, mp_span failure);
 void fail_with(call_state *call, const char *code, const char *message, bool retryable);
 void cancel(call_state *call);
 void leave(call_state *call, bool tell);
+void renew(call_state *call); /* restarts the limit on a stream's silence */
 void late(call_state *call);
 void came(call_state *call, mp_span body, bool counted);
 void sweep(fdn *client);
-mp_span request_meta(mp_span headers, const uint64_t window[2], bool request_stream, mp_writer *writer);
+mp_span request_meta(const fdn_request *request, mp_writer *writer);
 
 /* posts.c: casts and events */
 void report_unconfirmed(connection *of, const char *why);

@@ -45,6 +45,7 @@ static bool integer(mp_head *head, uint64_t value, int width)
         head->integer = (value ^ sign) - sign;
         head->negative = (value & sign) != 0;
     }
+    head->number = head->negative ? (double)(int64_t)head->integer : (double)head->integer;
     return true;
 }
 

@@ -27,7 +27,7 @@ typedef struct {
     bool truth;
     bool negative;    /* then the integer is an int64_t */
     uint64_t integer; /* of an ext: its type */
-    double number;
+    double number;    /* of a float or an integer: JavaScript sends 3.0 as an integer */
     mp_span octets; /* of a str, bin or ext */
     uint32_t count; /* of an array, or pairs of a map */
 } mp_head;

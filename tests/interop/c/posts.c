@@ -86,7 +86,7 @@ static void post(fdn *client, int channel, envelope sent, mp_span headers)
         return;
     }
     mp_writer writer = {0};
-    sent.meta = request_meta(headers, NULL, false, &writer);
+    sent.meta = request_meta(&(fdn_request){.headers = headers}, &writer);
     enqueue(to, sent, NULL, NEVER);
     mp_free(&writer);
     to->posted++;

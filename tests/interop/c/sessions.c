@@ -75,6 +75,10 @@ static void try_next_way(fdn *client, const char *why)
         /* Many clients lose a node at the same moment; they do not come back at the same moment. */
         client->redial_at = now_ms() + client->pause / 2 + (int64_t)(chance() % (uint64_t)client->pause) / 2;
         client->pause = client->pause * 2 < pause_max ? client->pause * 2 : pause_max;
+        release(&client->last_refusal);
+        client->last_refusal = mp_copy(client->refusal);
+        if (is_final(client->refusal))
+            report(client, "the node refuses this client", message_of(client->refusal));
         (client->handlers.unreachable)(client->user, client->refusal); /* C23 has a macro of this name */
     }
     release(&client->refusal);
@@ -135,6 +139,7 @@ void on_connected(session *reached)
     client->tried = 0;
     client->last_report[0] = 0;
     release(&client->refusal);
+    release(&client->last_refusal);
     client->handlers.connected(client->user, reached->identity);
 }
 
@@ -148,6 +153,7 @@ void on_draining(connection *from, mp_span body)
     fdn *client = from->client;
     if (!may_move(client, from))
         return;
+    from->session->has_gap |= mp_peek(mp_find(body, "gap")).truth;
     if (mp_peek(mp_find(body, "stopping")).truth) {
         client->restart_until = now_ms() + RESTART_MS;
         move_on(client);
@@ -277,7 +283,9 @@ void lose(connection *lost, const char *why)
         return;
     }
     for (int i = 0; i < CHANNELS; i++) {
-        const connection *each = &ended->connections[i];
+        connection *each = &ended->connections[i];
+        if (each->transmitted > each->settled)
+            discard_unsent(each);
         if (each->state == OPEN && each->has_flows && each->transmitted > each->posted_before) {
             release(&client->lost[i].node);
             client->lost[i] = (lost_connection){mp_copy(mp_find(ended->identity, "node")), each->epoch};

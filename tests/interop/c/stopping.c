@@ -80,6 +80,7 @@ static void free_client(fdn *client)
     free(client->name);
     free(client->node);
     release(&client->refusal);
+    release(&client->last_refusal);
     free(client);
 }
 

@@ -78,6 +78,11 @@ mp_span message_of(mp_span failure)
     return mp_peek(mp_find(failure, "message")).octets;
 }
 
+bool is_final(mp_span failure)
+{
+    return failure.size > 0 && !mp_peek(mp_find(failure, "retryable")).truth;
+}
+
 void report(fdn *client, const char *what, mp_span why)
 {
     char line[sizeof client->last_report];

@@ -1,7 +1,6 @@
 #include "wire.h"
 
 #define VERSION 1
-#define TO_CHARACTERS_MAX 1024
 #define META_KEYS_MAX 64
 
 static bool unsigned_integer(mp_span value, uint64_t most, uint64_t *integer)

@@ -1,15 +1,10 @@
 # Builds and installs libfdn. docs/reference/c-library.md describes its use.
-#
-# The sources are symbolic links into tests/interop/c, because a plain copy of that folder must build too.
 cmake_minimum_required(VERSION 3.18)
 project(fdn VERSION 0.6.0 DESCRIPTION "The C client of fdn clusters" LANGUAGES C)
 
 include(CMakePackageConfigHelpers)
 include(GNUInstallDirs)
 
-if(NOT EXISTS "${PROJECT_SOURCE_DIR}/src/fdn.c")
-    message(FATAL_ERROR "The links in src/ lead nowhere. Build inside the checkout, or copy this folder with `cp -rL`.")
-endif()
 if(NOT CMAKE_BUILD_TYPE AND CMAKE_SOURCE_DIR STREQUAL PROJECT_SOURCE_DIR)
     set(CMAKE_BUILD_TYPE RelWithDebInfo)
 endif()
@@ -37,11 +32,7 @@ target_include_directories(fdn
 target_link_libraries(fdn PRIVATE "${ZMQ_LIBRARY}")
 
 install(TARGETS fdn EXPORT fdn)
-install(FILES include/fdn.h TYPE INCLUDE)
-foreach(name fdn.h msgpack.h)
-    get_filename_component(header "include/fdn/${name}" REALPATH)  # `install` would copy the link itself
-    install(FILES "${header}" DESTINATION "${CMAKE_INSTALL_INCLUDEDIR}/fdn")
-endforeach()
+install(DIRECTORY include/ TYPE INCLUDE)
 
 write_basic_package_version_file(fdnConfigVersion.cmake COMPATIBILITY SameMajorVersion)
 # The interface of this library begins with 0.4, and later versions only add to it.

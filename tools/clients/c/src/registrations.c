@@ -1,1 +1,293 @@
-../../../../tests/interop/c/registrations.c
+/* Subscriptions, services, workers and consumers: sections 4.5, 4.7, 6.4 and 9.3 of docs/spec/0001-wire.md.
+ *
+ * A registration lasts until the program or a node ends it. Its SUBSCRIBE is sent after each WELCOME, and has no
+ * deadline, so no outage is too long. The call that the program gets only observes the first answer.
+ *
+ * A registration has a leg at each session. During a move, a leg keeps its messages until the older legs have ended. */
+#include "inside.h"
+
+#include <stdlib.h>
+#include <string.h>
+
+#define RESUBSCRIBE_MS 1000
+#define CONSUMER_PREFIX "fdn.durable."
+#define STOPPED "its subscription or service has stopped"
+
+static leg *leg_at(fdn *client, registration *made, const session *at)
+{
+    return &made->legs[at - client->sessions];
+}
+
+static bool is_open(const leg *of)
+{
+    return of->state == SUBSCRIBED || of->state == CONFIRMED || of->state == DRAINING;
+}
+
+/* Returns whether a leg at an older session has messages still to come. */
+static bool is_behind(fdn *client, registration *made, const session *at)
+{
+    for (uint64_t number = client->oldest; session_at(client, number) != at; number++) {
+        const leg *older = leg_at(client, made, session_at(client, number));
+        if (is_open(older) || older->kept.first)
+            return true;
+    }
+    return false;
+}
+
+static void drain_leg(fdn *client, registration *made, session *at)
+{
+    connection *through = &at->connections[made->channel];
+    leg *drained = leg_at(client, made, at);
+    if (drained->state != SUBSCRIBED && drained->state != CONFIRMED)
+        return;
+    bool has_subscription_end = !made->service && through->state == OPEN && through->has_subscription_end;
+    drained->state = at->connections[COORDINATION].has_handover || has_subscription_end ? DRAINING : ENDED;
+    if (drained->state == DRAINING)
+        enqueue(through, (envelope){.kind = UNSUBSCRIBE, .to = text_span("drain"), .id = made->id}, NULL, NEVER);
+}
+
+static void drain_legs_before(fdn *client, registration *made, const session *later)
+{
+    for (uint64_t number = client->oldest; session_at(client, number) != later; number++)
+        drain_leg(client, made, session_at(client, number));
+}
+
+static void subscribe(fdn *client, registration *made)
+{
+    mp_writer moved = {0};
+    envelope sent = {.kind = SUBSCRIBE, .to = text_span(made->to), .id = made->id, .body = made->body};
+    if (!made->service && is_behind(client, made, current(client))) {
+        mp_reader reader = mp_read(made->body);
+        mp_head map = {0};
+        mp_next(&reader, &map);
+        mp_map(&moved, map.count + 1);
+        if (map.count > 0)
+            mp_raw(&moved, (mp_span){reader.at, (size_t)(reader.end - reader.at)});
+        mp_str(&moved, "moved");
+        mp_bool(&moved, true);
+        sent.body = mp_written(&moved);
+    }
+    /* A stream keeps a consumer's events, and two members of its group would take them out of order. */
+    if (strncmp(made->to, CONSUMER_PREFIX, strlen(CONSUMER_PREFIX)) == 0)
+        drain_legs_before(client, made, current(client));
+    made->due_at = NEVER;
+    leg_at(client, made, current(client))->state = SUBSCRIBED;
+    enqueue(&current(client)->connections[made->channel], sent, NULL, NEVER);
+    mp_free(&moved);
+}
+
+static bool has_unanswered_calls(const fdn *client, const registration *made)
+{
+    for (const call_state *call = client->calls; call && made->service; call = call->next)
+        if (call->call.served && is_under_way(call) && equals(call->call.to, text_span(made->to)))
+            return true;
+    return false;
+}
+
+/* Drains each leg, and withdraws the registration when its last message is handled. */
+static void drain_registration(fdn *client, registration *made)
+{
+    drain_legs_before(client, made, session_at(client, client->newest + 1));
+    made->due_at = NEVER;
+    if (!is_behind(client, made, session_at(client, client->newest + 1)) && !has_unanswered_calls(client, made))
+        fdn_withdraw(client, made->id);
+}
+
+void send_registrations(fdn *client)
+{
+    for (registration *made = client->registrations, *next; made; made = next) {
+        next = made->next;
+        if (client->is_draining)
+            drain_registration(client, made);
+        else if (current(client)->up && made->due_at <= now_ms())
+            subscribe(client, made);
+    }
+}
+
+void repeat_registrations(fdn *client)
+{
+    for (registration *made = client->registrations; made; made = made->next)
+        made->due_at = 0;
+}
+
+static fdn_call *add_registration(fdn *client, registration fresh)
+{
+    registration *made = mp_room(sizeof *made);
+    *made = fresh;
+    made->id = ++client->last_id;
+    made->next = client->registrations;
+    client->registrations = made;
+    if (current(client)->up)
+        subscribe(client, made);
+    call_state *call = new_call(&current(client)->connections[made->channel], false, made->id, text_span(made->to));
+    for (int i = 0; i < 2; i++)
+        call->window[i] = call->granted[i] = UNLIMITED;
+    call->deadline_at = now_ms() + 2 * CALL_MS;
+    return &call->call;
+}
+
+fdn_call *fdn_subscribe(fdn *client, const char *pattern, mp_span options)
+{
+    char *to = text_copy(pattern, strlen(pattern));
+    return add_registration(client, (registration){.channel = EVENTS, .to = to, .body = mp_copy(options)});
+}
+
+fdn_call *fdn_serve(fdn *client, const char *name, bool takes_stream, mp_span options)
+{
+    registration fresh = {.channel = DATA, .to = text_copy(name, strlen(name)), .body = mp_copy(options)};
+    fresh.service = true;
+    fresh.takes_stream = takes_stream;
+    return add_registration(client, fresh);
+}
+
+registration *find_registration(fdn *client, uint64_t id)
+{
+    registration *made = client->registrations;
+    while (made && made->id != id)
+        made = made->next;
+    return made;
+}
+
+registration *find_receiver(fdn *client, const envelope *heard)
+{
+    if (heard->kind != CALL && heard->kind != CAST)
+        return find_registration(client, heard->id);
+    registration *made = client->registrations;
+    while (made && !(made->service && equals(text_span(made->to), heard->to)))
+        made = made->next;
+    return made;
+}
+
+bool is_second_copy(registration *made, const envelope *heard)
+{
+    /* Each event reaches one member of a group, so a group has no duplicates. */
+    return heard->kind == EVENT && is_duplicate(&made->stamps, heard) &&
+           mp_peek(mp_find(made->body, "queue")).octets.size == 0;
+}
+
+void drop_unreceived(connection *from, const envelope *heard)
+{
+    from->progress_at = now_ms();
+    count_drop(from->client, heard, STOPPED);
+}
+
+void fdn_withdraw(fdn *client, uint64_t id)
+{
+    registration **at = &client->registrations;
+    while (*at && (*at)->id != id)
+        at = &(*at)->next;
+    registration *gone = *at;
+    if (gone == NULL)
+        return;
+    for (uint64_t number = client->oldest; number <= client->newest; number++) {
+        connection *through = &session_at(client, number)->connections[gone->channel];
+        leg *ended = leg_at(client, gone, through->session);
+        if (ended->state != ABSENT)
+            enqueue(through, (envelope){.kind = UNSUBSCRIBE, .id = id}, NULL, NEVER);
+        for (outgoing *entry = ended->kept.first; entry; entry = entry->next)
+            entry->dropped = is_second_copy(gone, &entry->envelope);
+        discard(client, &ended->kept, STOPPED);
+    }
+    *at = gone->next;
+    forget_stamps(&gone->stamps);
+    release(&gone->body);
+    free(gone->to);
+    free(gone);
+}
+
+void on_registration_reply(connection *from, registration *made)
+{
+    fdn *client = from->client;
+    leg *confirmed = leg_at(client, made, from->session);
+    made->was_accepted = true;
+    if (confirmed->state == SUBSCRIBED)
+        confirmed->state = CONFIRMED;
+    drain_legs_before(client, made, from->session);
+}
+
+void on_registration_end(connection *from, registration *made)
+{
+    leg *ended = leg_at(from->client, made, from->session);
+    from->session->has_gap |= ended->state != DRAINING && !made->service;
+    ended->state = ENDED;
+}
+
+void on_registration_error(connection *from, registration *made, mp_span failure, bool is_awaited)
+{
+    fdn *client = from->client;
+    uint64_t id = made->id;
+    leg *refused = leg_at(client, made, from->session);
+    /* A node may lack a quorum for a while, or still hold this client's earlier registration. */
+    bool may_pass = made->was_accepted && refused->state == SUBSCRIBED && !mp_is(mp_find(failure, "code"), "denied");
+    refused->state = ABSENT;
+    if (from->session != current(client) && !is_awaited)
+        return;
+    if (!is_awaited)
+        report(client, made->to, message_of(failure));
+    if (may_pass) {
+        made->due_at = now_ms() + RESUBSCRIBE_MS;
+        return;
+    }
+    fdn_withdraw(client, id);
+    if (!is_awaited)
+        client->handlers.withdrawn(client->user, id, failure);
+}
+
+bool has_registrations(fdn *client, const session *at)
+{
+    for (registration *made = client->registrations; made; made = made->next)
+        if (is_open(leg_at(client, made, at)) || leg_at(client, made, at)->kept.first)
+            return true;
+    return false;
+}
+
+void end_registrations(fdn *client, session *at)
+{
+    for (registration *made = client->registrations; made; made = made->next) {
+        leg *ended = leg_at(client, made, at);
+        ended->state = ABSENT;
+        for (outgoing *entry = ended->kept.first; entry; entry = entry->next)
+            entry->dropped = !is_post(entry); /* no answer can reach that node */
+        /* The former nodes need not wait for a confirmation that will not come. The client may have to return to one. */
+        if (at == current(client))
+            drain_legs_before(client, made, at);
+    }
+}
+
+bool keep(connection *from, registration *made, const envelope *heard)
+{
+    fdn *client = from->client;
+    leg *later = leg_at(client, made, from->session);
+    if (!later->kept.first && !is_behind(client, made, from->session))
+        return false;
+    push(&later->kept, copy_of(*heard)); /* the node's window bounds this queue */
+    client->has_kept = true;
+    return true;
+}
+
+/* Delivers one kept message whose turn has come. Returns false if there is none. */
+static bool deliver_next(fdn *client)
+{
+    client->has_kept = false;
+    for (registration *made = client->registrations; made; made = made->next)
+        for (uint64_t number = client->oldest; number <= client->newest; number++) {
+            session *at = session_at(client, number);
+            queue *kept = &leg_at(client, made, at)->kept;
+            client->has_kept |= kept->first != NULL;
+            if (kept->first == NULL || is_behind(client, made, at))
+                continue;
+            outgoing *entry = shift(kept);
+            if (!entry->dropped)
+                deliver(&at->connections[made->channel], made, &entry->envelope);
+            forget(entry);
+            return true;
+        }
+    return false;
+}
+
+void deliver_kept(fdn *client)
+{
+    while (client->has_kept && deliver_next(client))
+        EACH_CONNECTION (each, client)
+            pump(each);
+}

@@ -1,1 +1,325 @@
-../../../../tests/interop/c/sessions.c
+/* The way to the cluster: the next node after a loss, and make before break after a drain. Sections 6.4 and 9.3 of
+ * docs/spec/0001-wire.md.
+ *
+ * A session is the connections to one node. The client's sessions form a ring, from the oldest former node to the
+ * current one. New messages go to the current session. The session after it is the candidate for a move. */
+#include "inside.h"
+
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#define REDIAL_MS_MAX 1000
+#define RESTART_MS 30000           /* for which a node that has stopped in good order is expected back, */
+#define RESTART_REDIAL_MS_MAX 100  /* and is dialled more often */
+#define LEARNT_ENDPOINTS_MAX 16
+
+session *session_at(fdn *client, uint64_t number)
+{
+    return &client->sessions[number % SESSIONS_MAX];
+}
+
+session *current(fdn *client)
+{
+    return session_at(client, client->newest);
+}
+
+static session *candidate(fdn *client)
+{
+    return session_at(client, client->newest + 1);
+}
+
+connection *connection_after(fdn *client, connection *last)
+{
+    if (last == NULL)
+        return session_at(client, client->oldest)->connections;
+    if (last->channel < CHANNELS - 1)
+        return last + 1;
+    if (last->session == candidate(client))
+        return NULL;
+    return session_at(client, (uint64_t)(last->session - client->sessions) + 1)->connections;
+}
+
+/* --- dialling --------------------------------------------------------------------------------------------------- */
+
+void count_ways(fdn *client)
+{
+    client->ways = client->endpoint_count * (client->node_key_count ? client->node_key_count : 1);
+}
+
+/* A second HELLO would end the session at that node. */
+static bool is_connected_to(fdn *client, const char *endpoint)
+{
+    EACH_CONNECTION (each, client) {
+        mp_span advertised = mp_find(mp_find(each->session->identity, "endpoints"), CHANNEL_NAMES[COORDINATION]);
+        if (each->channel == COORDINATION && each->state == OPEN &&
+            (strcmp(each->endpoint, endpoint) == 0 || mp_is(advertised, endpoint)))
+            return true;
+    }
+    return false;
+}
+
+/* Turns to the next way after a failed dial, and pauses after the last way. */
+static void try_next_way(fdn *client, const char *why)
+{
+    client->way = (client->way + 1) % client->ways;
+    if (client->refusal.size == 0)
+        client->refusal = failure_body("unreachable", text_span(why), NULL, true);
+    if (++client->tried < client->ways)
+        return;
+    client->tried = 0;
+    if (current(client)->up) { /* no candidate has answered, so the client stays */
+        client->seeks_candidate = false;
+    } else {
+        int64_t pause_max = now_ms() < client->restart_until ? RESTART_REDIAL_MS_MAX : REDIAL_MS_MAX;
+        /* Many clients lose a node at the same moment; they do not come back at the same moment. */
+        client->redial_at = now_ms() + client->pause / 2 + (int64_t)(chance() % (uint64_t)client->pause) / 2;
+        client->pause = client->pause * 2 < pause_max ? client->pause * 2 : pause_max;
+        release(&client->last_refusal);
+        client->last_refusal = mp_copy(client->refusal);
+        if (is_final(client->refusal))
+            report(client, "the node refuses this client", message_of(client->refusal));
+        (client->handlers.unreachable)(client->user, client->refusal); /* C23 has a macro of this name */
+    }
+    release(&client->refusal);
+}
+
+/* Returns the connection that is to be dialled at `redial_at`, or NULL. */
+connection *next_to_dial(fdn *client)
+{
+    connection *first = &(client->seeks_candidate ? candidate(client) : current(client))->connections[COORDINATION];
+    return first->state == CLOSED ? first : NULL;
+}
+
+void see_to_connections(fdn *client)
+{
+    connection *first;
+    while ((first = next_to_dial(client)) && now_ms() >= client->redial_at) {
+        const char *endpoint = client->endpoints[client->way * client->endpoint_count / client->ways];
+        if (is_connected_to(client, endpoint))
+            try_next_way(client, "the node drains");
+        else
+            dial(first, endpoint, strlen(endpoint));
+    }
+    send_registrations(client);
+    EACH_CONNECTION (each, client) {
+        if (!each->session->up || each->state != CLOSED || (!each->exempt.first && !each->waiting.first))
+            continue;
+        mp_span endpoints = mp_find(each->session->identity, "endpoints");
+        mp_span endpoint = mp_peek(mp_find(endpoints, CHANNEL_NAMES[each->channel])).octets;
+        if (endpoint.size > 0)
+            dial(each, (const char *)endpoint.at, endpoint.size);
+    }
+}
+
+/* --- moving ----------------------------------------------------------------------------------------------------- */
+
+/* Makes the candidate the current session. Queued messages and open calls stay with the former one. */
+static void move_on(fdn *client)
+{
+    session *former = current(client);
+    client->newest++;
+    client->seeks_candidate = false;
+    for (int channel = DATA; channel <= EVENTS; channel++) {
+        connection *each = &former->connections[channel];
+        each->is_barrier = each->blocks_all = each->state != CLOSED || each->waiting.first;
+        each->progress_at = now_ms();
+        on_barrier_change(each);
+    }
+    repeat_registrations(client);
+}
+
+void on_connected(session *reached)
+{
+    fdn *client = reached->connections[COORDINATION].client;
+    reached->up = true;
+    if (reached != current(client))
+        move_on(client);
+    client->pause = REDIAL_MS_MIN;
+    client->tried = 0;
+    client->last_report[0] = 0;
+    release(&client->refusal);
+    release(&client->last_refusal);
+    client->handlers.connected(client->user, reached->identity);
+}
+
+static bool may_move(fdn *client, const connection *from)
+{
+    return from->session == current(client) && from->has_handover && client->newest - client->oldest < SESSIONS_MAX - 2;
+}
+
+void on_draining(connection *from, mp_span body)
+{
+    fdn *client = from->client;
+    if (!may_move(client, from))
+        return;
+    from->session->has_gap |= mp_peek(mp_find(body, "gap")).truth;
+    if (mp_peek(mp_find(body, "stopping")).truth) {
+        client->restart_until = now_ms() + RESTART_MS;
+        move_on(client);
+    } else {
+        envelope request = {.kind = CALL, .to = text_span("fdn.node.members"), .id = ++client->last_id};
+        client->members_call = request.id;
+        enqueue(from, request, NULL, NEVER);
+    }
+}
+
+static void learn_endpoint(fdn *client, mp_span text)
+{
+    for (size_t i = 0; i < client->endpoint_count; i++)
+        if (equals(text_span(client->endpoints[i]), text))
+            return;
+    if (text.size > 0 && client->endpoint_count < client->seed_count + LEARNT_ENDPOINTS_MAX)
+        client->endpoints[client->endpoint_count++] = text_copy((const char *)text.at, text.size);
+}
+
+void use_endpoints(fdn *client, const char *const *endpoints)
+{
+    while (endpoints[client->seed_count])
+        client->seed_count++;
+    client->endpoints = mp_room((client->seed_count + LEARNT_ENDPOINTS_MAX) * sizeof *client->endpoints);
+    for (size_t i = 0; i < client->seed_count; i++)
+        client->endpoints[client->endpoint_count++] = text_copy(endpoints[i], strlen(endpoints[i]));
+    count_ways(client);
+}
+
+/* Learns the members that stay, and seeks the next node among them and the program's endpoints. */
+void on_members(connection *from, mp_span members)
+{
+    fdn *client = from->client;
+    mp_reader reader = mp_read(members);
+    mp_head array = {0};
+    mp_span member;
+    bool has_successor = false;
+    if (!may_move(client, from) || client->seeks_candidate || !mp_next(&reader, &array) || array.type != MP_ARRAY)
+        return;
+    while (client->endpoint_count > client->seed_count)
+        free(client->endpoints[--client->endpoint_count]);
+    while (array.count-- > 0 && mp_skip(&reader, &member))
+        if (mp_is(mp_find(member, "status"), "alive") && !mp_is(mp_find(member, "state"), "draining")) {
+            has_successor = true;
+            learn_endpoint(client, mp_peek(mp_find(mp_find(member, "endpoints"), "coordination")).octets);
+        }
+    count_ways(client);
+    client->way = client->tried = 0;
+    client->seeks_candidate = has_successor;
+}
+
+static bool has_open_calls(fdn *client, const session *at)
+{
+    for (const call_state *call = client->calls; call; call = call->next)
+        if (call->through->session == at && is_under_way(call))
+            return true;
+    return false;
+}
+
+bool is_leaving(session *of)
+{
+    fdn *client = of->connections[COORDINATION].client;
+    return client->is_closing || (of != current(client) && !has_open_calls(client, of) && !has_registrations(client, of));
+}
+
+/* --- the end of a session --------------------------------------------------------------------------------------- */
+
+/* Puts the unsent messages of a former session ahead of those that wait in the next session. */
+static void pass_on_unsent(connection *from, connection *to)
+{
+    to->posted += from->posted - from->transmitted;
+    from->posted = from->transmitted;
+    if (from->waiting.first) {
+        return_held(to);
+        prepend(&to->waiting, &from->waiting);
+    }
+    for (call_state *call = from->client->calls; call; call = call->next)
+        if (call->through == from)
+            call->through = to;
+}
+
+void end_session(session *ended, const char *why)
+{
+    fdn *client = ended->connections[COORDINATION].client;
+    ended->up = false;
+    for (int i = 0; i < CHANNELS; i++) {
+        connection *each = &ended->connections[i];
+        shut(each);
+        report_unconfirmed(each, why);
+        on_barrier_change(each);
+    }
+    end_registrations(client, ended);
+}
+
+/* Ends the calls of a session that has ended. Sent calls fail, and unsent messages wait for the next node. */
+static void end_calls(fdn *client, session *ended, bool is_lost, const char *why)
+{
+    bool is_former = ended != current(client);
+    for (call_state *call = client->calls; call; call = call->next)
+        call->is_orphan |= call->through->session == ended && (call->is_sent || (call->call.served && is_lost));
+    for (int i = 0; i < CHANNELS && is_former; i++)
+        pass_on_unsent(&ended->connections[i], &current(client)->connections[i]);
+    if (is_lost || !current(client)->up || ended->has_gap)
+        client->handlers.lost(client->user, why);
+    ended->has_gap = false;
+    for (call_state *call = client->calls; call; call = call->next) {
+        if (!call->is_orphan || call->over || call->dead)
+            continue;
+        if (call->call.served)
+            leave(call, true);
+        else
+            fail_with(call, "unreachable", why, false); /* not retryable, because the call may have run */
+    }
+}
+
+void lose(connection *lost, const char *why)
+{
+    fdn *client = lost->client;
+    session *ended = lost->session;
+    char text[256];
+    if (lost->state == CLOSED)
+        return;
+    snprintf(text, sizeof text, "%s: %s", lost->endpoint, why);
+    if (!ended->up) {
+        shut(lost);
+        try_next_way(client, text);
+        return;
+    }
+    for (int i = 0; i < CHANNELS; i++) {
+        connection *each = &ended->connections[i];
+        if (each->transmitted > each->settled)
+            discard_unsent(each);
+        if (each->state == OPEN && each->has_flows && each->transmitted > each->posted_before) {
+            release(&client->lost[i].node);
+            client->lost[i] = (lost_connection){mp_copy(mp_find(ended->identity, "node")), each->epoch};
+        }
+    }
+    if (ended == current(client)) {
+        shut(&candidate(client)->connections[COORDINATION]);
+        client->seeks_candidate = false;
+        client->way = (client->way + 1) % client->ways;
+        client->tried = 0;
+        client->redial_at = now_ms();
+        repeat_registrations(client);
+    }
+    end_session(ended, text);
+    end_calls(client, ended, true, text);
+}
+
+bool is_session_confirmed(const session *of)
+{
+    return is_confirmed(&of->connections[DATA]) && is_confirmed(&of->connections[EVENTS]);
+}
+
+/* Leaves each former node that has finished and confirmed everything. */
+void see_to_former_sessions(fdn *client)
+{
+    for (uint64_t number = client->oldest; number < client->newest; number++) {
+        session *former = session_at(client, number);
+        if (former->up && is_leaving(former) && is_session_confirmed(former)) {
+            say_bye(former);
+            end_session(former, "the node stops");
+            end_calls(client, former, false, "the node stops");
+        }
+    }
+    deliver_kept(client);
+    while (client->poll_depth == 1 && client->oldest < client->newest && !session_at(client, client->oldest)->up)
+        client->oldest++;
+}

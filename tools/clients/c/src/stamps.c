@@ -1,1 +1,58 @@
-../../../../tests/interop/c/stamps.c
+/* Recognises the second copy of an event that has reached a subscription through two nodes: section 6.4 of
+ * docs/spec/0001-wire.md. Two hash tables hold the fingerprints of the recent events, and of those before. */
+#include "inside.h"
+
+#include <stdlib.h>
+
+#define STAMPS_MAX 65536 /* in each table */
+#define SLOTS (2 * STAMPS_MAX)
+#define STAMPS_MS 60000
+
+/* FNV-1a of the origin, plus the stamp. 0 marks a free slot. */
+static uint64_t fingerprint(mp_span origin, uint64_t stamp)
+{
+    uint64_t hash = UINT64_C(0xcbf29ce484222325);
+    for (size_t i = 0; i < origin.size; i++)
+        hash = (hash ^ origin.at[i]) * UINT64_C(0x100000001b3);
+    return hash + stamp ? hash + stamp : 1;
+}
+
+/* Returns the slot that has the fingerprint, or the free slot for it. */
+static uint64_t *slot_of(uint64_t *table, uint64_t wanted)
+{
+    size_t at = (size_t)(wanted * UINT64_C(0x9e3779b97f4a7c15) >> 32) % SLOTS;
+    while (table[at] != 0 && table[at] != wanted)
+        at = (at + 1) % SLOTS;
+    return &table[at];
+}
+
+void forget_stamps(stamps *seen)
+{
+    free(seen->recent);
+    free(seen->older);
+    *seen = (stamps){0};
+}
+
+bool is_duplicate(stamps *seen, const envelope *event)
+{
+    mp_span stamp = mp_find_integer(event->meta, META_STAMP);
+    if (stamp.size == 0) {
+        if (seen->recent && now_ms() >= seen->stamped_at + STAMPS_MS)
+            forget_stamps(seen);
+        return false;
+    }
+    uint64_t wanted = fingerprint(mp_find_integer(event->meta, META_ORIGIN), mp_number(stamp, 0));
+    seen->stamped_at = now_ms();
+    if (seen->recent == NULL || seen->count == STAMPS_MAX) {
+        free(seen->older);
+        seen->older = seen->recent;
+        seen->recent = mp_room(SLOTS * sizeof *seen->recent);
+        seen->count = 0;
+    }
+    uint64_t *slot = slot_of(seen->recent, wanted);
+    if (*slot != 0 || (seen->older && *slot_of(seen->older, wanted) != 0))
+        return true;
+    *slot = wanted;
+    seen->count++;
+    return false;
+}
