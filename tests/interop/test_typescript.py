@@ -1,5 +1,6 @@
 """The TypeScript package: its linter, its own tests beside a real node, and its way into an empty folder."""
 
+import contextlib
 import os
 import re
 import shutil
@@ -9,6 +10,8 @@ import sys
 
 import pytest
 
+import fdn.sync
+from fdn.hosting.processes.launcher import launch
 from fdn.testing import ProcessCluster, eventually
 from tests.interop.peers import HERE, PATIENCE_S, PATIENT, ROOT, why_not
 from tools.clients.typescript_build import PACKAGE, TSC
@@ -147,6 +150,92 @@ else require("fdn-client").connect({ timeout: "60s" }).then((client) => {
 def test_a_commonjs_thread_logs_an_actor_and_ends_without_its_process(project, node):
     (project / "thread.cjs").write_text(THREAD)
     assert run("node", "thread.cjs", cwd=project, env=environment(node)) == '{"cart":{}}\n'
+
+
+CLOSED_THREADS = """
+import { once } from "node:events";
+import { isMainThread, parentPort, Worker } from "node:worker_threads";
+import { connect } from "fdn-client";
+for (let count = 0; isMainThread && count < 8; count++) {
+  const worker = new Worker(new URL(import.meta.url));
+  await once(worker, "message");
+  await worker.terminate();
+}
+if (!isMainThread) {
+  const client = await connect({ timeout: "60s" });
+  await client.publish("news");
+  await client.close();
+  parentPort.postMessage("closed");
+  while (true);
+}
+"""
+
+
+def test_a_thread_can_be_terminated_after_its_close(project, node):
+    (project / "closed.mjs").write_text(CLOSED_THREADS)
+    run("node", "closed.mjs", cwd=project, env=environment(node))
+
+
+PRELUDE = """
+import assert from "node:assert/strict";
+import { getEventListeners } from "node:events";
+import { connect } from "fdn-client";
+const client = await connect({ timeout: "60s" });
+"""
+RULES = {
+    "parameters name a service's positional arguments": """
+await client.serve("sum", ({ a, b }) => a + b, { parameters: ["a", "b"] });
+assert.deepEqual([await client.call("sum", [2, 3]), await client.call("sum", { a: 2, b: 3 })], [5, 5]);
+await assert.rejects(client.call("sum", [1, 2, 3]), { code: "bad_request" });
+""",
+    "a close ends a watch quietly": """
+const next = client.kv.watch("quiet").next();
+await client.close();
+assert.equal((await next).done, true);
+""",
+    "calls share one listener of their signal": """
+const aborter = new AbortController();
+const { signal } = aborter;
+const calls = Array.from({ length: 20 }, () => client.call("nobody", 0, { signal }).catch((error) => error.code));
+assert.equal(getEventListeners(signal, "abort").length, 1);
+aborter.abort();
+assert.deepEqual(new Set(await Promise.all(calls)), new Set(["cancelled"]));
+assert.equal(getEventListeners(signal, "abort").length, 0);
+""",
+    "a burst of writes exceeds the window of its session": """
+const counts = await Promise.all(Array.from({ length: 700 }, () => client.kv.add("burst")));
+assert.deepEqual([new Set(counts).size, Math.max(...counts)], [700, 700]);
+""",
+    "baggage passes a service and a task, and reaches no other call": """
+const trace = `00-${"a".repeat(32)}-${"b".repeat(16)}-01`;
+await client.serve("last", (_, { headers, trace }) => [headers.tenant, headers.own, trace.includes("a".repeat(32))]);
+await client.work("between", () => client.call("last", null, { headers: { own: "2" } }));
+await client.serve("first", async () => (await client.submit("between")).result());
+const both = [client.call("first", null, { trace, headers: { tenant: "acme", own: "1" } }), client.call("first")];
+assert.deepEqual(await Promise.all(both), [["acme", "2", true], [null, "2", false]]);
+""",
+}
+
+
+@pytest.mark.parametrize("rule", RULES)
+def test_a_program_can_rely_on(rule, project, node):
+    (project / "rule.mjs").write_text(f"{PRELUDE}{RULES[rule]}await client.close();")
+    run("node", "rule.mjs", cwd=project, env=environment(node))
+
+
+def test_a_write_outlasts_a_cluster_that_has_forgotten_its_session(project):
+    write = 'console.log(await client.kv.add("count", 1, { timeout: "60s" }));'
+    wait = 'await new Promise((resolve) => client.on("connect", resolve));'
+    (project / "forgotten.mjs").write_text(f"{PRELUDE}{write}{wait}{write}await client.close();")
+    with contextlib.ExitStack() as stack:
+        first = stack.enter_context(fdn.sync.Node(cluster="test", bind="tcp://127.0.0.1:0"))
+        endpoint = first.endpoint
+        command = ["node", project / "forgotten.mjs"]
+        program = stack.enter_context(launch(command, env=environment(first), stdout=subprocess.PIPE))
+        assert program.stdout.readline() == b"1\n"
+        first.close()
+        stack.enter_context(fdn.sync.Node(cluster="test", bind=endpoint))
+        assert program.stdout.readline() == b"1\n"
 
 
 OVERSIZED = """

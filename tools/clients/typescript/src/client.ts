@@ -2,6 +2,7 @@
 
 import { EventEmitter } from "node:events";
 import type { Api, Arguments, Handler, PayloadOf, Signature } from "./api.js";
+import { runWith, withBaggage } from "./baggage.js";
 import { Connection } from "./connection.js";
 import { isExiting } from "./drops.js";
 import { FdnError, isTransient } from "./errors.js";
@@ -27,6 +28,7 @@ import { type Duration, deadlineOf, type Limits, milliseconds, sleep, within } f
 import { type Channel, Kind, Meta } from "./wire.js";
 import { consumer, type TaskContext, type WorkOptions, worker } from "./workers.js";
 
+const SUBJECT_CHARACTERS_MAX = 256;
 // The language, loggers and test frameworks call these properties of any object. None of them names an actor's method.
 const PROBED = new Set([
   ...Object.getOwnPropertyNames(Object.prototype),
@@ -53,6 +55,8 @@ export interface ConnectOptions {
 export interface ServeOptions extends Limits {
   /** The number of calls at once. The default is 64. */
   concurrency?: number;
+  /** The names for positional arguments, in order. With several names, an array reaches the handler as an object. */
+  parameters?: readonly string[];
   version?: string;
   capabilities?: readonly string[];
 }
@@ -90,6 +94,13 @@ export async function connect<A extends Api = Api>(options: ConnectOptions | str
   return Client.connect<A>(typeof options === "string" ? { nodes: options } : options);
 }
 
+/** Names the positional arguments of a call. A method with one parameter takes the value itself. */
+function byName(name: string, input: unknown, parameters: readonly string[]): unknown {
+  if (parameters.length < 2 || !Array.isArray(input)) return input;
+  if (input.length <= parameters.length) return Object.fromEntries(input.map((value, at) => [parameters[at], value]));
+  throw new FdnError("bad_request", `${input.length} arguments do not fit ${name}(${parameters.join(", ")})`);
+}
+
 /** A client of a cluster. After losing its node it moves to another, with its subscriptions, services and workers. */
 export class Client<A extends Api = Api> implements AsyncDisposable {
   readonly kv: Kv;
@@ -111,11 +122,13 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
       cluster: options.cluster ?? (env.FDN_CLUSTER || "fdn"),
       name: options.name ?? "node",
       timeoutMs: milliseconds(options.timeout ?? "5s"),
+      isTimeoutDefault: options.timeout === undefined,
       discovers: options.discover ?? true,
       keys: () => options.keys ?? (keyFile ? readKeys(keyFile) : undefined),
     };
     // A listener runs later, so that its exception cannot break the connection's state.
-    const emit = (event: string, value: unknown) => queueMicrotask(() => this.#emitter.emit(event, value));
+    const emit = (event: string, value: unknown) =>
+      queueMicrotask(() => runWith(undefined, () => this.#emitter.emit(event, value)));
     this.#connection = new Connection(settings, {
       onConnect: ({ node, name }) => emit("connect", { id: node, name }),
       onDisconnect: (error) => emit("disconnect", error),
@@ -199,8 +212,8 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
     handler: Handler<A["services"], Name, Context>,
     options: ServeOptions = {},
   ): Promise<Handle> {
-    checkOptions(options, [...LIMITS, "concurrency", "version", "capabilities"]);
-    const { version, capabilities, concurrency = 64 } = options;
+    checkOptions(options, [...LIMITS, "concurrency", "parameters", "version", "capabilities"]);
+    const { version, capabilities, concurrency = 64, parameters = [] } = options;
     if (name.startsWith("fdn."))
       throw new FdnError("config", `${name} cannot be served`, { hint: "use work or consume" });
     const served = new Served(
@@ -211,7 +224,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
       async (job) => {
         if (job.request) throw new FdnError("bad_request", `${name} takes no request stream`);
         const result = await (handler as (input: unknown, context: Context) => unknown)(
-          job.envelope.value(),
+          byName(name, job.envelope.value(), parameters),
           job.context,
         );
         if (Symbol.asyncIterator in Object(result)) await job.stream(result as AsyncIterable<unknown>);
@@ -232,8 +245,12 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
         hint: "join words with dots, without wildcards",
       });
     }
-    if (!options.durable && options.id === undefined)
+    if (!options.durable && options.id === undefined) {
+      if (subject.length > SUBJECT_CHARACTERS_MAX && [...checkedTarget(subject)].length > SUBJECT_CHARACTERS_MAX) {
+        return this.#connection.posts.drops.report("event", subject, "a subject has at most 256 characters");
+      }
       return this.#post(Kind.EVENT, "events", subject, payload, options);
+    }
     const request = this.#request("events", subject, payload, options);
     request.meta.set(Meta.DEDUP_ID, checkedTarget(options.id ?? newTaskId()));
     await this.#connection.insist({ ...request, kind: Kind.EVENT }, options);
@@ -270,7 +287,10 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
     name: Name,
     ...[input, options = {}]: Arguments<A["tasks"][Name]["input"], SubmitOptions>
   ): Promise<TaskRun<A["tasks"][Name]["result"]>> {
-    return this.task(name, await this.#tasks.submit(name, input, options));
+    return this.task(
+      name,
+      await this.#tasks.submit(name, input, withBaggage(options, this.#connection.events.onWarning)),
+    );
   }
 
   /** Returns the handle of a stored task or workflow. */
@@ -340,6 +360,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
     // One round trip confirms an idle client. Posts that have waited for room need a further one.
     const [isConfirmed] = await Promise.all([connection.confirm(), connection.posts.settled()]);
     if (isConfirmed) await connection.confirm();
+    await connection.writes.close();
     await Promise.all([...this.#locks].map((it) => it.release()));
     await connection.close();
   }
@@ -354,7 +375,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
       channel,
       to: checkedTarget(to),
       body: encodeBody(input, this.#connection.bodyBytesMax),
-      meta: metaOf(options),
+      meta: metaOf(withBaggage(options, this.#connection.events.onWarning)),
       deadline: deadlineOf(options.timeout ?? this.#connection.timeoutMs),
       signal: options.signal,
     };

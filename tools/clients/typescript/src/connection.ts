@@ -12,12 +12,14 @@ import { type Call, type Request, Session } from "./session.js";
 import { Changes, deadlineOf, endsWithin, type Limits, sleep, within } from "./time.js";
 import { encode } from "./values.js";
 import { BODY_BYTES_ASSUMED, type Channel, NIL } from "./wire.js";
+import { Writes } from "./writes.js";
 
 const PAUSE_MS = 50;
 const PAUSE_MS_MAX = 2000;
 const RESTART_PAUSE_MS_MAX = 100; // while a node that has stopped in good order is expected back
 const DISCOVERY_MS = 15_000;
 const HANDOVER_MS = 1000; // for which new requests wait before a move from a node without `handover`
+const STOPPING_PAUSE_MS = 200; // after a refusal by the only node, which stops
 const OUTAGE_MS = 30_000; // for which an idempotent request is repeated by default
 
 export interface ConnectionSettings {
@@ -25,6 +27,7 @@ export interface ConnectionSettings {
   cluster: string;
   name: string;
   timeoutMs: number;
+  isTimeoutDefault: boolean;
   discovers: boolean;
   /** Called for each round of dialling, so that the keys of new nodes count. */
   keys(): Keys | undefined;
@@ -45,6 +48,7 @@ export class Connection {
   /** The offers that may hold messages, also after they have stopped. */
   readonly backlogs = new Set<Offer>();
   readonly posts: Posts;
+  readonly writes = new Writes(this);
   session: Session | undefined;
   /** The largest body that the latest node takes. */
   bodyBytesMax = BODY_BYTES_ASSUMED;
@@ -52,7 +56,7 @@ export class Connection {
   readonly #changes = new Changes();
   readonly #closing = new AbortController();
   readonly #retiring = new Set<Session>();
-  readonly #former: Greeting["former"] = new Map();
+  readonly #greeting: Omit<Greeting, "curve">;
   #isHandingOver = false;
   #members: string[] = [];
   #drainingMembers: string[] = [];
@@ -66,6 +70,14 @@ export class Connection {
     this.events = events;
     this.posts = new Posts(events.onWarning);
     this.#settings = settings;
+    this.#greeting = {
+      cluster: settings.cluster,
+      id: this.id,
+      former: new Map(),
+      fencedUntil: new Map(),
+      links: new Set(),
+      followsProgress: settings.isTimeoutDefault,
+    };
   }
 
   get isClosed(): boolean {
@@ -92,7 +104,12 @@ export class Connection {
 
   /** Dials each seed once. Rejects with the most telling failure. */
   async start(): Promise<void> {
-    this.#adopt(await this.#dialAny(this.#settings.seeds));
+    try {
+      this.#adopt(await this.#dialAny(this.#settings.seeds));
+    } catch (error) {
+      await this.#freeSockets(error as FdnError);
+      throw error;
+    }
     atExit.add(this.#onExit);
     if (this.#settings.discovers) {
       this.#discovery = setInterval(() => this.#discover(), DISCOVERY_MS).unref();
@@ -122,10 +139,16 @@ export class Connection {
     clearInterval(this.#discovery);
     this.#changes.notify();
     await Promise.all(sessions.map((it) => it.leave(error)));
+    await this.#freeSockets(error);
     await new Promise(setImmediate); // subscriptions without a loop count their events
     this.posts.drops.flush();
     await new Promise(setImmediate); // the warnings are out before the program can exit
     if (!this.backlogs.size) atExit.delete(this.#onExit);
+  }
+
+  /** zeromq.js aborts the process if a worker thread is ended while it has a socket. */
+  async #freeSockets(error: FdnError): Promise<void> {
+    await Promise.all([...this.#greeting.links].map((it) => it.destroy(error)));
   }
 
   readonly #onExit = (): void => {
@@ -162,7 +185,7 @@ export class Connection {
     return this.readySession.open(request);
   }
 
-  /** Sends a request once, and resolves to its answer. */
+  /** Resolves to the answer of a request, which runs at most once. A call waits for the restart of the only node. */
   async request(request: Request): Promise<unknown> {
     const { answer, close } = await this.open(request);
     try {
@@ -170,9 +193,15 @@ export class Connection {
       const reply = await answer.next();
       if (reply && answer.isSingle) return reply.value();
       throw new FdnError("bad_request", `${request.to} answers with a stream`, { hint: "use client.stream" });
+    } catch (error) {
+      const { retryable, details } = error as FdnError;
+      const isRestarting = retryable && details.stopping && request.channel === "data";
+      if (!isRestarting || deadlineOf(STOPPING_PAUSE_MS) >= request.deadline) throw error;
     } finally {
       close();
     }
+    await sleep(STOPPING_PAUSE_MS, request.signal);
+    return this.request(request);
   }
 
   /**
@@ -248,7 +277,7 @@ export class Connection {
         if (this.isClosed) throw this.#closing.signal.reason;
         const session = new Session(
           endpoint,
-          { cluster: this.#settings.cluster, id: this.id, curve, former: this.#former },
+          { ...this.#greeting, curve },
           {
             onLost: (lost, error) => this.#onLost(lost, error),
             onDraining: (draining, isStopping) => this.#onDraining(draining, isStopping),
@@ -267,7 +296,8 @@ export class Connection {
       }
     }
     const message = [...new Set(failures.map((it) => it.message))].join("; ") || "no other address is known";
-    throw failures.find((it) => !it.retryable) ?? new FdnError("unreachable", message, { retryable: true });
+    const hint = keys ? "" : "check that a node runs there; if the cluster has keys, pass keyFile or set FDN_KEY_FILE";
+    throw failures.find((it) => !it.retryable) ?? new FdnError("unreachable", message, { retryable: true, hint });
   }
 
   #onLost(session: Session, error: FdnError): void {
@@ -287,6 +317,7 @@ export class Connection {
 
   async #reconnect(lost: string, isRestart = false): Promise<void> {
     const hurriesUntil = isRestart ? deadlineOf(OUTAGE_MS) : 0;
+    let previous = "";
     for (let pauseMs = isRestart ? 0 : PAUSE_MS; !this.isClosed && !this.session; ) {
       try {
         await sleep(pauseMs * (0.5 + Math.random() / 2), this.#closing.signal);
@@ -295,7 +326,8 @@ export class Connection {
         });
       } catch (error) {
         const failure = error as FdnError;
-        const isNews = !failure.retryable && !this.isClosed && failure.message !== this.#lastFailure?.message;
+        const isNews = !failure.retryable && !this.isClosed && failure.message !== previous;
+        previous = failure.message;
         this.#lastFailure = failure;
         if (isNews) this.events.onWarning(failure);
       }

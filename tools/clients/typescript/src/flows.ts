@@ -1,11 +1,13 @@
 // Flow control for each receiver, in both directions: sections 6.2 and 6.3.
 
+import { afterInput } from "./timers.js";
+
 const NOTICE_MS = 10_000; // the node repeats its notice each second, so an older notice is void
 
 interface Allowance {
   receiver: string;
   left: number;
-  /** When the receiver became full, or last got an allowance. */
+  /** When the receiver became full, last got an allowance, or was last reported to make progress. */
   grantedAt: number;
 }
 
@@ -22,7 +24,7 @@ export class Allowances<Message extends { to?: string; isDropped?: boolean; isHe
   readonly #isBlocked: (target: string) => boolean;
   #allowances: Allowance[] = [];
   #held: Message[] = []; // no later message for the same receivers is passed on either
-  #timer: NodeJS.Timeout | undefined;
+  #cancelExpiry: (() => void) | undefined;
 
   constructor(arePatterns: boolean, pass: (message: Message) => void, isBlocked: (target: string) => boolean) {
     this.#arePatterns = arePatterns;
@@ -58,9 +60,16 @@ export class Allowances<Message extends { to?: string; isDropped?: boolean; isHe
     this.#allowances = Object.entries(Object(notice)).flatMap(([receiver, left]) =>
       typeof left === "number" ? { receiver, left, grantedAt: left > 0 ? now : (before.get(receiver) ?? now) } : [],
     );
-    clearTimeout(this.#timer);
-    if (this.#allowances.length) this.#timer = setTimeout(() => this.onNotice({}), NOTICE_MS).unref();
+    this.#cancelExpiry?.();
+    if (this.#allowances.length) this.#cancelExpiry = afterInput(NOTICE_MS, () => this.onNotice({}));
     this.readmit();
+  }
+
+  /** Takes the node's reports on its receivers. */
+  onReports(reports: Record<string, [makesProgress: boolean]>): void {
+    for (const allowance of this.#allowances) {
+      if (reports[allowance.receiver]?.[0]) allowance.grantedAt = performance.now();
+    }
   }
 
   /** Passes on the held messages that need not wait any longer. */
@@ -71,7 +80,7 @@ export class Allowances<Message extends { to?: string; isDropped?: boolean; isHe
   }
 
   close(): void {
-    clearTimeout(this.#timer);
+    this.#cancelExpiry?.();
     this.#held = [];
   }
 

@@ -49,9 +49,8 @@ type WireRow = Omit<Row, "text">;
 type WireChange = { key: string; revision: number; now: WireRow | null; before: WireRow | null };
 
 const rowOf = (row: WireRow): Row => ({ ...row, text: Buffer.from(row.value).toString() });
-const isRetryable = (error: unknown): boolean => error instanceof FdnError && error.retryable;
 
-/** Linearizable keys. A write is repeated only if it surely has not happened. */
+/** Linearizable keys. A write is repeated through a failover, and takes effect once. */
 export class Kv {
   readonly #connection: Connection;
 
@@ -92,11 +91,12 @@ export class Kv {
     return (await this.#write({ op: "delete", key }, options)).length > 0;
   }
 
-  /** Yields each change, through any failover. Rejects with `conflict` if the store has forgotten some. */
+  /** Yields each change, until the client closes. Rejects with `conflict` if the store has forgotten some. */
   async *watch(key: string, options: WatchOptions = {}): AsyncGenerator<Change> {
     checkOptions(options, ["prefix", "since", "signal"]);
     const { prefix = false, since = 0, signal } = options;
     type Answer = { changes: WireChange[]; next: number; compacted: number; skip?: number };
+    const wasOpen = !this.#connection.isClosed;
     let page: { skip?: number } = {}; // of a revision that exceeds one message
     for (let next = since; ; ) {
       const fields = { key, prefix, since: next, wait_s: next && POLL_S, ...page };
@@ -107,6 +107,7 @@ export class Kv {
           timeout: Number.POSITIVE_INFINITY,
         });
       } catch (error) {
+        if (wasOpen && this.#connection.isClosed && !signal?.aborted) return;
         if ("skip" in page || !(error instanceof FdnError && error.details.reason === "too_large")) throw error;
         page = { skip: 0 };
         continue;
@@ -135,8 +136,7 @@ export class Kv {
     if (ifVersion !== undefined) fields.set("when", [{ key, version: ifVersion }]);
     if (lock) fields.set("guards", [{ kind: "lock", name: lock.name, token: lock.token }]);
     if (ttl !== undefined) fields.set("ttl_s", seconds(ttl));
-    const request = { to: "fdn.kv.txn", channel: "coordination", body: encode(fields) } as const;
-    const answer = await this.#connection.insist(request, options, Number.POSITIVE_INFINITY, isRetryable);
+    const answer = await this.#connection.writes.commit(encode(fields), options);
     const { succeeded, rows } = answer as { succeeded: boolean; rows: WireRow[][] };
     if (!succeeded) throw new FdnError("conflict", `the key ${key} does not have version ${ifVersion}`);
     return (rows[0] ?? []).map(rowOf);

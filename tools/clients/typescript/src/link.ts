@@ -3,11 +3,13 @@
 import { Dealer } from "zeromq";
 import { atExit, isExiting } from "./drops.js";
 import { FdnError } from "./errors.js";
+import { SendTimes, SILENCE_MS } from "./fence.js";
 import { Allowances } from "./flows.js";
 import type { Barrier } from "./handover.js";
 import type { Curve } from "./keys.js";
 import { Receipts } from "./receipts.js";
 import { Changes, endsWithin } from "./time.js";
+import { afterInput, afterSilence, noteInput } from "./timers.js";
 import { encode } from "./values.js";
 import {
   BODY_BYTES_ASSUMED,
@@ -31,10 +33,10 @@ const BATCH_MAX = 512;
 const BATCH_BYTES = 64 * 1024; // a larger body travels as an attachment
 const BACKLOG_MAX = 4096; // envelopes that wait for credit, from which senders wait
 const BACKLOG_BYTES_MAX = 8 * 2 ** 20;
-const FEATURES = ["attachments", "begun", "dtypes", "flows", "handover", "marks"];
+const FEATURES = ["attachments", "begun", "dtypes", "flows", "handover", "marks", "progress"];
 const ATTACHED_BODY = Uint8Array.of(0xd5, 3, 0, 0);
 // libzmq may abort its process if a socket with heartbeats has a limit on its receive queue.
-const HEARTBEATS = { heartbeatInterval: 1000, heartbeatTimeout: 5000, receiveHighWaterMark: 0 };
+const HEARTBEATS = { heartbeatInterval: 1000, heartbeatTimeout: SILENCE_MS, receiveHighWaterMark: 0 };
 
 let lastEpoch = 0;
 
@@ -44,6 +46,12 @@ export interface Greeting {
   curve: Curve | undefined;
   /** The node id and the epoch of each channel's lost connection, whose casts or events may still wait at that node. */
   former: Map<Channel, [node: string, epoch: number]>;
+  /** The time until which the kernel may deliver the posts of each channel's lost connection. */
+  fencedUntil: Map<Channel, number>;
+  /** The client's connections whose native sockets still exist. */
+  links: Set<Link>;
+  /** Whether the node's reports of progress extend the wait for a full receiver. */
+  followsProgress: boolean;
 }
 
 export interface NodeIdentity {
@@ -104,7 +112,11 @@ export class Link {
   readonly #allowances: Allowances<Queued>;
   readonly #receipts = new Receipts((envelope) => this.#queue(envelope));
   readonly #former: Greeting["former"];
-  readonly #timer = setTimeout(() => this.#lose("has not answered HELLO"), HANDSHAKE_MS);
+  readonly #followsProgress: boolean;
+  readonly #sendTimes = new SendTimes();
+  readonly #freed: Promise<void>;
+  readonly #cancelHandshake = afterSilence(HANDSHAKE_MS, () => this.#lose("has not answered HELLO"));
+  #fence: NodeJS.Timeout | undefined;
   #settle!: { resolve(identity: NodeIdentity): void; reject(error: FdnError): void };
   #welcome: Welcome | undefined;
   #granted = { messages: 0, bytes: 0 };
@@ -113,6 +125,7 @@ export class Link {
   #lastItem: Queued | undefined; // of any stream
   /** How far the node knows of the lost connection in `#former`. */
   #naming: "due" | "asked" | undefined;
+  #isDisconnected = false;
   #isSending = false;
   #isClosed = false;
 
@@ -123,6 +136,7 @@ export class Link {
     this.#endpoint = endpoint;
     this.#events = events;
     this.#former = greeting.former;
+    this.#followsProgress = greeting.followsProgress;
     this.#naming = namesFormerLater ? "due" : undefined;
     this.channel = channel;
     this.#allowances = new Allowances(
@@ -141,7 +155,7 @@ export class Link {
       reconnectInterval: 2 ** 31 - 1,
       sendHighWaterMark: 0,
       linger: 0,
-      tcpMaxRetransmitTimeout: HEARTBEATS.heartbeatTimeout, // or the kernel delivers old posts after a cut
+      tcpMaxRetransmitTimeout: SILENCE_MS, // or the kernel delivers old posts after a cut
       ipv6: endpoint.includes("["),
       ...(channel === "coordination" && HEARTBEATS),
       ...curve,
@@ -152,14 +166,24 @@ export class Link {
       observer.close(); // zeromq.js aborts the whole process if a worker thread ends with an open socket or observer
     };
     atExit.add(onExit);
-    observer.on("end", () => atExit.delete(onExit));
+    greeting.links.add(this);
+    this.#freed = new Promise((resolve) => {
+      observer.on("end", () => {
+        atExit.delete(onExit);
+        greeting.links.delete(this);
+        resolve();
+      });
+    });
     this.#socket.events.on("handshake:error:auth", () => this.#lose("does not admit this key", "denied"));
     const closed = new FdnError("unreachable", `the connection to ${endpoint} has ended`, {
       retryable: true,
       details: { is_closed: true },
     });
     for (const type of ["disconnect", "close", "handshake:error:protocol", "handshake:error:other"] as const) {
-      this.#socket.events.on(type, () => setTimeout(() => this.#fail(closed), LAST_WORDS_MS));
+      this.#socket.events.on(type, () => {
+        this.#isDisconnected = true;
+        if (!this.#isClosed) afterInput(LAST_WORDS_MS, () => this.#fail(closed));
+      });
     }
     const identity = { node: id };
     const hello = { versions: [1, 1], cluster, identity, channel, epoch: this.epoch, role: "client" };
@@ -187,7 +211,7 @@ export class Link {
 
   /** The last time at which the node has given credit, taken a message, or confirmed one. */
   get progressAt(): number {
-    return this.#receipts.progressAt;
+    return this.#fence ? performance.now() : this.#receipts.progressAt;
   }
 
   /** Returns the last time at which the queue of an unsent envelope has moved. */
@@ -207,6 +231,22 @@ export class Link {
 
   get isClosed(): boolean {
     return this.#isClosed;
+  }
+
+  /** The time until which the kernel may deliver posts, if the node is given up for its silence now. */
+  get retransmitsUntil(): number {
+    return this.#isDisconnected || !this.#receipts.hasUnconfirmedPosts
+      ? 0
+      : this.#sendTimes.givenUpAt(performance.now());
+  }
+
+  /** Keeps calls, casts and events in their queue until a time. */
+  fenceUntil(time: number): void {
+    if (time <= performance.now()) return;
+    this.#fence = setTimeout(() => {
+      this.#fence = undefined;
+      this.#wake();
+    }, time - performance.now());
   }
 
   send(envelope: Queued): void {
@@ -262,11 +302,11 @@ export class Link {
   /** Says BYE, and closes. With `hasMoved`, the node drops what it has not passed on. */
   async leave(hasMoved: boolean): Promise<void> {
     const reason = `${this.#endpoint} has made no progress before the client left`;
-    const timer = setTimeout(() => this.close(reason), LINGER_MS);
+    const cancelTimer = afterSilence(LINGER_MS, () => this.close(reason));
     this.#reportLeftovers(reason);
     const body = encode({ reason: "the client closes", code: hasMoved ? "moved" : undefined });
     await this.sendNow({ kind: Kind.BYE, body });
-    clearTimeout(timer);
+    cancelTimer();
     if (!this.#isClosed) this.#socket.linger = LINGER_MS;
     this.close(reason);
   }
@@ -274,11 +314,18 @@ export class Link {
   close(reason = `the connection to ${this.#endpoint} ended`): void {
     if (this.#isClosed) return;
     this.#isClosed = true;
-    clearTimeout(this.#timer);
+    this.#cancelHandshake();
+    clearTimeout(this.#fence);
     this.#socket.close();
     this.#free.length = 0;
     this.#reportLeftovers(reason);
     this.changes.notify();
+  }
+
+  /** Closes, and resolves when the native sockets are gone. */
+  async destroy(error: FdnError): Promise<void> {
+    this.#fail(error);
+    await endsWithin(this.#freed, 2 * LINGER_MS);
   }
 
   /** Empties the queues. Every end of a connection passes here. */
@@ -335,6 +382,7 @@ export class Link {
       this.#socket.connect(this.#endpoint);
       await this.#socket.send(encodeBatch(1, hello));
       for await (const [frame, ...attachments] of this.#socket) {
+        noteInput();
         for (const envelope of frame ? decodeBatch(frame, attachments) : []) {
           try {
             if (!this.#isClosed) this.#take(envelope);
@@ -362,6 +410,8 @@ export class Link {
       if (epoch === this.epoch) this.#grant(messages, bytes);
     } else if (kind === Kind.CORE && envelope.to === "fdn.flows") {
       this.#allowances.onNotice(envelope.value());
+    } else if (kind === Kind.CORE && envelope.to === "fdn.progress") {
+      if (this.#followsProgress) this.#allowances.onReports(Object(envelope.value()));
     } else if (kind === Kind.CORE && envelope.to === "fdn.moved") {
       this.#onFormerNamed(envelope.value());
     } else if (!this.#receipts.take(envelope)) {
@@ -372,7 +422,7 @@ export class Link {
   #onWelcome(welcome: Welcome): void {
     if (welcome.epoch !== this.epoch) return;
     const [messages, bytes] = welcome.credit ?? [0, 0];
-    clearTimeout(this.#timer);
+    this.#cancelHandshake();
     this.#welcome = welcome;
     this.#grant(messages || Number.POSITIVE_INFINITY, bytes || Number.POSITIVE_INFINITY);
     this.#settle.resolve(welcome.identity);
@@ -408,7 +458,7 @@ export class Link {
   #nextQueue(): Queued[] | undefined {
     if (this.#free.length) return this.#free;
     const hasCredit = this.#sent.messages < this.#granted.messages && this.#sent.bytes < this.#granted.bytes;
-    return hasCredit && this.#waiting.length && this.#naming !== "asked" ? this.#waiting : undefined;
+    return hasCredit && this.#waiting.length && this.#naming !== "asked" && !this.#fence ? this.#waiting : undefined;
   }
 
   /** Takes one batch from the queue. Returns its frames, unless all its envelopes were dropped or have expired. */
@@ -439,6 +489,7 @@ export class Link {
     if (!count) return undefined;
     const frames = [encodeBatch(count, parts), ...attachments];
     if (queue === this.#waiting) {
+      if (this.hasPosts) this.#sendTimes.note(performance.now());
       this.#sent.messages += count;
       this.#sent.bytes += frames.reduce((sum, frame) => sum + frame.length, 0);
     }

@@ -6,6 +6,7 @@ import { checkOptions, LIMITS } from "./options.js";
 import { type Duration, deadlineOf, type Limits, milliseconds, sleep, within } from "./time.js";
 
 const POLL_S = 20;
+const EXPIRED = "its session has expired";
 const FOREVER = Number.POSITIVE_INFINITY;
 
 export interface LockOptions extends Limits {
@@ -18,12 +19,14 @@ export interface Lock extends AsyncDisposable {
   readonly name: string;
   /** Grows with each holder. Give it to the protected resource, which refuses lower tokens. */
   readonly token: number;
-  /** Aborts when the lock is lost or released. */
+  /** Aborts when the lock is lost or released. Reading it checks the lease's clock, also in a blocked loop. */
   readonly signal: AbortSignal;
+  /** Frees the lock. If the lock was lost, it causes a `warning`, and still resolves. */
   release(): Promise<void>;
 }
 
 type Claim = { claim: number; token: number };
+type Lease = { ttlMs: number; confirmedAt: number };
 
 /** The closings under way of each client's sessions, with the names of their locks. */
 const leftovers = new WeakMap<Connection, Map<Promise<unknown>, string>>();
@@ -44,7 +47,7 @@ export async function acquire(
   // A retry must not wait behind the claim of a failed wait or release.
   const earlier = [...(leftovers.get(connection) ?? [])].flatMap(([closing, lock]) => (lock === name ? closing : []));
   if (earlier.length) await within(`an earlier claim on lock ${name}`, Promise.all(earlier), deadline, options.signal);
-  const openedAt = performance.now();
+  const lease = { ttlMs, confirmedAt: performance.now() };
   const session = await connection.ask<number>(
     "fdn.session.open",
     { owner: connection.id, ttl_s: ttlMs / 1000 },
@@ -52,12 +55,12 @@ export async function acquire(
   );
   const lose = (why: string) => lost.abort(new FdnError("conflict", `lock ${name} is lost: ${why}`));
   let closing: Promise<unknown> | undefined;
-  const release = async (): Promise<void> => {
+  const giveUp = async (): Promise<void> => {
     lost.abort(new FdnError("cancelled", `lock ${name} is released`));
     closing ??= close(connection, session, name);
     await within("the release", closing, deadlineOf(connection.timeoutMs)).catch(() => {});
   };
-  void renew(connection, session, ttlMs, openedAt, lost.signal).then(lose, (error) => lose(error.message));
+  void renew(connection, session, lease, lost.signal).then(lose, (error) => lose(error.message));
   let claim: Claim | null;
   try {
     claim = await connection.ask<Claim>("fdn.line.enter", { ...line, session, sequence: 1 }, limits());
@@ -68,14 +71,36 @@ export async function acquire(
     lost.signal.throwIfAborted();
     if (!claim) throw new FdnError("conflict", `the claim on lock ${name} was removed`);
   } catch (error) {
-    await release();
+    await giveUp();
     throw error;
   }
-  const lock: Lock = { name, token: claim.token, signal: lost.signal, release, [Symbol.asyncDispose]: release };
+  const signal = checkedSignal(lost.signal, () => {
+    if (!lost.signal.aborted && performance.now() >= lease.confirmedAt + ttlMs) lose(EXPIRED);
+  });
+  const release = (): Promise<void> => {
+    if (signal.reason?.code === "conflict" && !closing) connection.events.onWarning(signal.reason);
+    return giveUp();
+  };
+  const lock: Lock = { name, token: claim.token, signal, release, [Symbol.asyncDispose]: release };
   held.add(lock);
   lost.signal.addEventListener("abort", () => held.delete(lock));
   void gone(connection, { ...line, claim: claim.claim }, lost.signal).then(lose, (error) => lose(error.message));
   return lock;
+}
+
+/** Returns a signal that follows `source`, and calls `check` before each reading. */
+function checkedSignal(source: AbortSignal, check: () => void): AbortSignal {
+  const follower = new AbortController();
+  const { signal } = follower;
+  source.addEventListener("abort", () => follower.abort(source.reason));
+  for (const property of ["aborted", "reason", "throwIfAborted"]) {
+    const get = () => {
+      check();
+      return Reflect.get(AbortSignal.prototype, property, signal);
+    };
+    Object.defineProperty(signal, property, { get });
+  }
+  return signal;
 }
 
 /** Closes a session through any outage, until the client is closed. A new leader restarts the session's time. */
@@ -90,21 +115,16 @@ function close(connection: Connection, session: number, name: string): Promise<u
 }
 
 /** Keeps a session alive, and resolves to the reason of its end. Time counts from before each confirmed request. */
-async function renew(
-  connection: Connection,
-  session: number,
-  ttlMs: number,
-  openedAt: number,
-  signal: AbortSignal,
-): Promise<string> {
-  for (let confirmedAt = openedAt; ; ) {
+async function renew(connection: Connection, session: number, lease: Lease, signal: AbortSignal): Promise<string> {
+  while (true) {
+    const { confirmedAt, ttlMs } = lease;
     await sleep(Math.max(0, confirmedAt + ttlMs / 3 - performance.now()), signal);
     const askedAt = performance.now();
     const timeout = confirmedAt + ttlMs - askedAt;
     if (timeout <= 0 || !(await connection.ask("fdn.session.renew", { session }, { timeout, signal }))) {
-      return "its session has expired";
+      return EXPIRED;
     }
-    confirmedAt = askedAt;
+    lease.confirmedAt = askedAt;
   }
 }
 

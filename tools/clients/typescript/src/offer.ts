@@ -5,7 +5,7 @@ import { FdnError } from "./errors.js";
 import { Backlog } from "./flows.js";
 import type { Job } from "./serving.js";
 import type { Session } from "./session.js";
-import { Changes, deadlineOf, type Limits, within } from "./time.js";
+import { Changes, deadlineOf, type Limits, onAbort, within } from "./time.js";
 import { encode } from "./values.js";
 import { type Channel, type Incoming, Kind, newId } from "./wire.js";
 
@@ -114,7 +114,8 @@ export class Offer {
     if (connection.session) this.moveTo(connection.session);
     try {
       const answer = await within(this.to, Promise.race([confirmed, this.closed]), deadline, signal);
-      signal?.addEventListener("abort", () => this.stop(), { once: true });
+      const stopListening = signal && onAbort(signal, () => this.stop());
+      if (stopListening) this.closed.then(stopListening, stopListening);
       return answer;
     } catch (error) {
       void this.stop();
@@ -141,7 +142,7 @@ export class Offer {
     // A stream keeps a consumer's events, and two members of its group would take them out of order.
     if (this.to.startsWith("fdn.durable.")) former?.drain();
     const isHandedOver = !this.isQuiet && this.channel === "events";
-    registration.hasGap = former !== undefined && this.isQuiet;
+    registration.hasGap = former !== undefined && (this.isQuiet || former.session.leavesGap);
     if (this.#registrations.push(registration) === 1) registration.release();
     session.subscribe(registration, encode({ ...this.#options, ...(isHandedOver && { moved: true }) }));
   }

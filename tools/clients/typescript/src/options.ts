@@ -7,7 +7,7 @@ import { Meta } from "./wire.js";
 export interface MessageOptions extends Limits {
   /** Baggage for the handler, and for every message that it sends. */
   headers?: Readonly<Record<string, string>>;
-  /** A W3C `traceparent` to continue. */
+  /** A W3C `traceparent` to continue. The default is the running handler's trace. */
   trace?: string;
 }
 
@@ -61,7 +61,7 @@ export function snakeCase(options: object): Record<string, unknown> {
   return Object.fromEntries(Object.entries(options).map(([key, value]) => [rename(key), value]));
 }
 
-function checkedHeaders(headers: Readonly<Record<string, string>>): Record<string, string> {
+export function checkedHeaders(headers: Readonly<Record<string, string>>): Record<string, string> {
   const texts = Object.entries(headers).flat();
   if (texts.every((it) => typeof it === "string" && it.isWellFormed()) && Buffer.byteLength(texts.join("")) <= 8192) {
     return { ...headers };

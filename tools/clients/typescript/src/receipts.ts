@@ -30,6 +30,10 @@ export class Receipts {
     return this.#messages.confirmed === this.#messages.queued;
   }
 
+  get hasUnconfirmedPosts(): boolean {
+    return this.#posts.confirmed < this.#posts.sent;
+  }
+
   onQueued(envelope: Queued): void {
     if (isUnanswered(envelope) || UNANSWERED.has(envelope.kind)) this.#messages.queued += 1;
   }

@@ -1,6 +1,7 @@
 // Calls that the node sends to this client: sections 4.7 and 4.24.
 
 import { AsyncLocalStorage, AsyncResource } from "node:async_hooks";
+import { runWith } from "./baggage.js";
 import type { Connection } from "./connection.js";
 import { isExiting } from "./drops.js";
 import { FdnError, toWire } from "./errors.js";
@@ -21,7 +22,7 @@ export interface Context {
   /** Aborts when the outcome no longer counts: after a cancellation, a timeout or a lost connection. */
   readonly signal: AbortSignal;
   readonly headers: Readonly<Record<string, string>>;
-  /** The trace as a W3C `traceparent`, or empty. Pass it to further requests to continue the trace. */
+  /** The trace as a W3C `traceparent`, or empty. The handler's messages carry the trace and the headers on. */
   readonly trace: string;
 }
 
@@ -261,8 +262,9 @@ export class Served extends Offer implements Handle {
     const job = "job" in next ? next.job : new Job(next.session, next.cast, this.connection.events.onWarning);
     this.#running.add(job);
     try {
-      job.context.signal.throwIfAborted();
-      await this.#run(job);
+      const { context } = job;
+      context.signal.throwIfAborted();
+      await runWith(context, () => this.#run(job));
     } catch (error) {
       const { signal } = job.context;
       if (job.isCast && signal.aborted) this.connection.posts.drops.report("cast", this.to, signal.reason.message);

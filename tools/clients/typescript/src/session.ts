@@ -57,6 +57,8 @@ export class Session {
   failure: FdnError | undefined;
   /** Whether the client leaves this node by making before breaking. */
   isHandingOver = false;
+  /** Whether a move from this node may miss events, because a member lacks `handover`. */
+  leavesGap = false;
   readonly endpoint: string;
   readonly barriers = new Map<Channel, Barrier>();
   readonly #greeting: Greeting;
@@ -106,6 +108,7 @@ export class Session {
         onEnvelope: (from, envelope) => this.#take(from, envelope),
         onLost: (error) => this.#lose(error),
       });
+      if (formerNode !== this.identity.node) link.fenceUntil(this.#greeting.fencedUntil.get(channel) ?? 0);
       this.#links.set(channel, link);
     }
     return link;
@@ -167,7 +170,11 @@ export class Session {
     const confirmed = Promise.all(links.map((it) => it.ping()));
     let aliveAt = performance.now();
     const leftMs = () => Math.max(aliveAt, ...links.map((it) => it.progressAt)) + patienceMs - performance.now();
-    while (links.length && !(await endsWithin(confirmed, Math.min(leftMs(), patienceMs / 4)))) {
+    while (links.length) {
+      const waitMs = Math.min(leftMs(), patienceMs / 4);
+      const dueAt = performance.now() + waitMs;
+      if (await endsWithin(confirmed, waitMs)) break;
+      aliveAt = Math.min(aliveAt + performance.now() - dueAt, performance.now()); // this program's pause is no stall
       if (leftMs() <= 0) return false;
       // JavaScript cannot see how far a large message has come. The node's answer on `coordination` stands in for that.
       if (links.filter((it) => it.isInTransit()).length) {
@@ -228,6 +235,8 @@ export class Session {
     this.failure = error;
     for (const [channel, link] of this.#links) {
       if (link.hasPosts && link.has("flows")) this.#greeting.former.set(channel, [this.identity.node, link.epoch]);
+      const { retransmitsUntil } = link;
+      if (retransmitsUntil && error.details.is_closed) this.#greeting.fencedUntil.set(channel, retransmitsUntil);
       link.close();
     }
     this.#failAll(error);
@@ -257,11 +266,15 @@ export class Session {
     else if (kind === Kind.EVENT) this.#deliver(link, this.#registrations.get(id), envelope);
     else if (kind === Kind.CREDIT)
       (to === "request" ? this.#calls.get(id)?.pieces : this.#jobs.get(id)?.reply)?.grant(envelope.value());
-    else if (kind === Kind.CORE && to === "fdn.draining")
-      this.#events.onDraining(this, Object(envelope.value()).stopping === true);
+    else if (kind === Kind.CORE && to === "fdn.draining") this.#onDraining(Object(envelope.value()));
     else if (kind === Kind.CORE) this.#answerQuestion(link, envelope);
     else if (kind === Kind.ITEM || kind === Kind.END) this.#takeItem(envelope);
     else if (kind === Kind.REPLY || kind === Kind.ERROR || kind === Kind.ACK) this.#takeAnswer(envelope);
+  }
+
+  #onDraining({ gap, stopping }: { gap?: unknown; stopping?: unknown }): void {
+    this.leavesGap ||= gap === true;
+    this.#events.onDraining(this, stopping === true);
   }
 
   /** Answers a mark, or the question for a holdup. */

@@ -1,6 +1,7 @@
 // Durations, deadlines and waiting.
 
 import { aborted, FdnError } from "./errors.js";
+import { afterInput } from "./timers.js";
 
 /** Milliseconds, or text such as `"30s"`. */
 export type Duration = number | `${number}${"ms" | "s" | "m" | "h" | "d"}`;
@@ -26,17 +27,32 @@ export function milliseconds(duration: Duration): number {
 export const seconds = (duration: Duration): number => milliseconds(duration) / 1000;
 export const deadlineOf = (timeout: Duration): number => performance.now() + milliseconds(timeout);
 
+const abortListeners = new WeakMap<AbortSignal, Set<() => void>>();
+
+/** Calls `listener` at the abort. Returns the function that removes it. Node.js would warn of a signal's 11th listener. */
+export function onAbort(signal: AbortSignal, listener: () => void): () => void {
+  const listeners = abortListeners.get(signal) ?? new Set();
+  if (!listeners.size) signal.addEventListener("abort", callListeners);
+  abortListeners.set(signal, listeners.add(listener));
+  if (signal.aborted) queueMicrotask(listener);
+  return () => {
+    if (listeners.delete(listener) && !listeners.size) signal.removeEventListener("abort", callListeners);
+  };
+}
+
+function callListeners(this: AbortSignal): void {
+  for (const listener of abortListeners.get(this) ?? []) listener();
+}
+
 /** Calls `end` at the deadline or at the abort, whichever is first. Returns the function that stops watching. */
 export function watch(what: string, deadline: number, signal: AbortSignal | undefined, end: (error: FdnError) => void) {
   const leftMs = deadline - performance.now();
   const late = () => end(new FdnError("deadline_exceeded", `${what} has not ended in time`));
-  const timer = leftMs < TIMER_MS_MAX ? setTimeout(late, Math.max(leftMs, 0)) : undefined;
-  const onAbort = () => end(aborted(signal as AbortSignal));
-  if (signal?.aborted) queueMicrotask(onAbort);
-  signal?.addEventListener("abort", onAbort);
+  const cancelTimer = leftMs < TIMER_MS_MAX ? afterInput(Math.max(leftMs, 0), late) : undefined;
+  const stopListening = signal && onAbort(signal, () => end(aborted(signal)));
   return (): void => {
-    clearTimeout(timer);
-    signal?.removeEventListener("abort", onAbort);
+    cancelTimer?.();
+    stopListening?.();
   };
 }
 
@@ -61,7 +77,11 @@ export function endsWithin(promise: Promise<unknown>, ms: number): Promise<boole
 
 /** Resolves after `ms`, and rejects at the abort. */
 export async function sleep(ms: number, signal?: AbortSignal): Promise<void> {
-  await within("a pause", new Promise(() => {}), deadlineOf(ms), signal).catch(() => {});
+  let timer: NodeJS.Timeout | undefined;
+  const slept = new Promise((resolve) => {
+    timer = setTimeout(resolve, Math.min(ms, TIMER_MS_MAX));
+  });
+  await within("a pause", slept, Number.POSITIVE_INFINITY, signal).finally(() => clearTimeout(timer));
   if (signal?.aborted) throw aborted(signal);
 }
 

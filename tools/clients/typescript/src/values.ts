@@ -51,6 +51,12 @@ export function encode(value: unknown): Uint8Array {
   return found.hasMap ? Buffer.concat([...compose(plain)]) : encoder.encode(plain);
 }
 
+/** Joins two encoded maps, which have at most 15 entries together. */
+export function joinMaps(one: Uint8Array, other: Uint8Array): Uint8Array {
+  const head = (one[0] as number) + ((other[0] as number) & 15);
+  return Buffer.concat([Uint8Array.of(head), one.subarray(1), other.subarray(1)]);
+}
+
 /** Reads a value. `attachments` are the frames that the envelope's meta lists. */
 export function decode(bytes: Uint8Array, attachments: readonly Uint8Array[] = []): unknown {
   try {
