@@ -11,7 +11,6 @@ import itertools
 import re
 import subprocess
 import threading
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -44,6 +43,9 @@ class Run:
     @property
     def numbers(self) -> list[int]:
         return [int(line) for line in re.findall(r"^(\d+)\n", self._output.read_text(), re.MULTILINE)]
+
+    def has_moved(self) -> bool:
+        return "moved" in self._output.read_text()
 
     @property
     def errors(self) -> str:
@@ -247,7 +249,7 @@ def test_senders_lose_nothing_when_their_node_restarts(run, cluster):
     def long(message):
         has_begun.set()
         is_stopping.wait(PATIENCE_S)
-        time.sleep(2)  # the call outlasts the move
+        eventually("the call outlasts the move", caller.has_moved, PATIENCE_S)
 
     with nodes[-1].client(PATIENCE_S) as script:
         heard = {role: listen(script, role) for role in SENDERS}

@@ -25,6 +25,14 @@ static void handle(mp_span body)
     printf("%u\n", (unsigned)head.integer);
 }
 
+static void on_connected(void *user, mp_span identity)
+{
+    static unsigned connections;
+    (void)user, (void)identity;
+    if (++connections > 1)
+        puts("moved");
+}
+
 static void on_event(void *user, uint64_t id, const fdn_event *event)
 {
     (void)user, (void)id;
@@ -97,7 +105,7 @@ int main(int word_count, char **words)
     count = (unsigned)atoi(words[4]);
     pause_ms = (unsigned)atoi(words[5]);
     setvbuf(stdout, NULL, _IOLBF, 0);
-    fdn_handlers handlers = {.event = on_event, .called = on_called};
+    fdn_handlers handlers = {.connected = on_connected, .event = on_event, .called = on_called};
     fdn *client = fdn_open("test", "stops", (const char *const *)words + 7, &handlers, NULL);
     (is("call") || is("cast") || is("publish") ? send : receive)(client);
     fdn_close(client);

@@ -8,6 +8,7 @@ const [size, count, pauseMs, timeout] = words.slice(0, 4).map(Number);
 const { connect } = await import(module);
 const client = await connect({ cluster: "test", nodes: words.slice(4), keyFile: "", timeout });
 const say = (line) => writeSync(1, `${line}\n`);
+client.on("connect", () => say("moved"));
 let command;
 const commanded = once(process.stdin, "data").then(([line]) => (command = String(line).trim()));
 
