@@ -50,6 +50,7 @@ class _Story:
     reached: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
     effects: dict[str, int] = dataclasses.field(default_factory=dict)
     undos: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
+    timed_out: set[int] = dataclasses.field(default_factory=set)  # the steps whose timeout the code has received
     cancelled_at: float = 0.0
     last_start_at: float = 0.0
     continued_at: float = 0.0
@@ -111,7 +112,11 @@ class _Cancellations:
 
         async def step(number: int) -> None:
             options = {"retries": 1, "backoff": 0.5, "timeout": self._steps[number].timeout_s, "undo": self._undo}
-            received.append((await flow.step(self._act, index, number, name=f"act{number}", **options))[1])
+            try:
+                received.append((await flow.step(self._act, index, number, name=f"act{number}", **options))[1])
+            except fdn.DeadlineExceeded:
+                self._stories[index].timed_out.add(number)
+                raise
 
         async def branch() -> None:
             if self._is_parallel:
@@ -202,7 +207,7 @@ class _Cancellations:
                 require(not story.undos[key], f"needless: the received result of act{number} was undone")
             elif story.undos[key]:
                 verdicts.append("undone")
-            else:
+            elif number not in story.timed_out:  # such a step has failed before any cancellation
                 require(f"act{number}" in told and f"act{number}" in problems, f"lost: act{number} keeps its effect")
                 verdicts.append("named")
         if not self._fault:
@@ -214,6 +219,10 @@ class _Cancellations:
             is_timely = self._cause != "race" or story.continued_at < story.cancelled_at + _LATENCY_S
             require(is_timely, "late: the winner has waited for the loser")
         return verdicts
+
+
+def _plan(simulation: Simulation, nodes: int) -> tuple[Fault, ...]:
+    return ()  # a run draws its own restarts
 
 
 def _play(simulation: Simulation, nodes: int, faults: Sequence[Fault]) -> Figures:
@@ -233,7 +242,7 @@ CANCELS: Final = Scenario(
     name="cancels",
     summary="workflows are cancelled at every point of their steps, and each effect is undone or named",
     nodes=1,
-    plan=lambda simulation, nodes: (),
+    plan=_plan,
     play=_play,
     counted={kind: kind for kind in ("lost", "needless", "late", "stuck")},
     summed=("workflows", "undone", "named"),

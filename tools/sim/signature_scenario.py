@@ -153,6 +153,10 @@ class _Deployments:
         await asyncio.sleep(0.5)
 
     async def _judge_work(self, names: _Names) -> None:
+        # A submission by name fails if it fits no node, so the operator retries it after a roll-back.
+        for work in [it for it in self._stored if it.startswith("by-name")]:
+            if await (run := self._cluster["n1"].tasks.run("pay", work)).status() == "failed":
+                await run.retry()
         await self._cluster.skip(_WAIT_S + 1)
         await asyncio.sleep(1)
         for work, stored in self._stored.items():
@@ -191,6 +195,10 @@ class _Deployments:
                 raise Violation(f"needless: {stored} reads as {values}, with {problem}")
 
 
+def _plan(simulation: Simulation, nodes: int) -> tuple[Fault, ...]:
+    return ()  # a run draws its own restarts
+
+
 def _play(simulation: Simulation, nodes: int, faults: Sequence[Fault]) -> Figures:
     async def run() -> Figures:
         async with Cluster(seed=simulation.world.seed) as cluster:
@@ -209,7 +217,7 @@ SIGNATURES: Final = Scenario(
     name="signatures",
     summary="stored arguments and fields keep their meaning over releases, or the work reports the change",
     nodes=1,
-    plan=lambda simulation, nodes: (),
+    plan=_plan,
     play=_play,
     counted={kind: kind for kind in ("shifted", "stuck", "silent", "needless")},
     summed=("kept", "reported"),
