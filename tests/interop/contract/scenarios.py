@@ -95,12 +95,12 @@ def silent_stream(stage):
 
 
 def full_receiver(stage):
-    stage.use_own_cluster().start(1, app=APP)
+    stage.use_own_cluster(FDN_DATA__BULK_WINDOW_BYTES=str(4 * 2**20)).start(1, app=APP)
     programs = stage.connect(timeout_ms=0)
-    programs.tell("flood slow 40000")
-    stage.wait_at_gate(40000)
+    programs.tell("flood slow 60000")
+    stage.wait_at_gate(60000)
     time.sleep(BEYOND_DEFAULTS_S)
-    stage.open_gate(40000)
+    stage.open_gate(60000)
     yield "Casts wait for a full receiver, whose handler outlasts the default timeout.", programs.answers()
 
 
