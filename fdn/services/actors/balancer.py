@@ -68,6 +68,7 @@ class ActorBalancer:
             await self._compare()
             if not self._peers.active():
                 self.busy.clear()
+                self.hot = []
                 return
 
     async def _compare(self) -> None:
