@@ -20,6 +20,7 @@ __all__ = (
     "insist",
     "paced",
     "peak_overlap",
+    "slack_s",
     "wait_until",
 )
 
@@ -188,3 +189,8 @@ async def wait_until(world: World, condition: Callable[[], object], limit_s: flo
     while not condition() and world.now < ends_at:  # noqa: ASYNC110
         await asyncio.sleep(0.25)
     return bool(condition())
+
+
+def slack_s(world: World) -> float:
+    """Return `SLACK_S`, plus the time of a few commits and handshakes between far regions."""
+    return SLACK_S + 16 * world.round_trip_s

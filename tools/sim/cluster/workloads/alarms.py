@@ -16,7 +16,7 @@ from tools.sim.cluster.workloads._excuses import (
     is_calm,
     nodes_of,
 )
-from tools.sim.cluster.workloads._runs import SLACK_S, Planned, Rounds, Runs, insist
+from tools.sim.cluster.workloads._runs import Planned, Rounds, Runs, insist, slack_s
 from tools.sim.cluster.world import Process, Workload, World
 from tools.sim.history import Outcome
 
@@ -177,6 +177,6 @@ class Alarms(Workload):
             world.reach("alarms: rang after the end of the process that set it")
         late_s = first.began_at - alarm.set_at[0] - alarm.after_s
         world.require(late_s >= -0.002, "alarms: an alarm rang early", (alarm, first))
-        span = first.began_at - 2 * SLACK_S, first.began_at
+        span = first.began_at - 2 * slack_s(world), first.began_at
         if is_calm(world, *span, among=nodes_of(world)) and not doubts_a_copied_directory(world, *span):
-            world.require(late_s <= SLACK_S, "alarms: an alarm rang late without a fault", (alarm, first))
+            world.require(late_s <= slack_s(world), "alarms: an alarm rang late without a fault", (alarm, first))

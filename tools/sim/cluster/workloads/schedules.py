@@ -17,7 +17,7 @@ from tools.sim.cluster.workloads._excuses import (
     may_be_cut_off,
     nodes_of,
 )
-from tools.sim.cluster.workloads._runs import SLACK_S, Rounds, Run, Runs, insist, peak_overlap, wait_until
+from tools.sim.cluster.workloads._runs import SLACK_S, Rounds, Run, Runs, insist, peak_overlap, slack_s, wait_until
 from tools.sim.cluster.world import Process, Workload, World
 from tools.sim.history import Outcome
 
@@ -187,5 +187,5 @@ class Schedules(Workload):
     def _judge_gaps(self, runs: list[Run], what: str) -> None:
         for former, run in itertools.pairwise(runs[1:]):  # the first run may wait for the cluster's bootstrap
             if is_calm(self.world, former.began_at - 2 * self._period_s, run.began_at, among=nodes_of(self.world)):
-                is_on_time = abs(run.began_at - former.began_at - self._period_s) <= SLACK_S
+                is_on_time = abs(run.began_at - former.began_at - self._period_s) <= slack_s(self.world)
                 self.world.require(is_on_time, f"schedules: a {what} missed its period without a fault", (former, run))

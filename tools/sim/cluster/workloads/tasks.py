@@ -21,7 +21,7 @@ from tools.sim.cluster.workloads._excuses import (
     state_nodes,
     with_blame_as_failure,
 )
-from tools.sim.cluster.workloads._runs import SLACK_S, Planned, Rounds, Run, Runs, insist, peak_overlap
+from tools.sim.cluster.workloads._runs import SLACK_S, Planned, Rounds, Run, Runs, insist, peak_overlap, slack_s
 from tools.sim.cluster.workloads._traffic import LongWork, was_hit
 from tools.sim.cluster.world import Process, Workload, World
 from tools.sim.history import Outcome
@@ -256,7 +256,7 @@ class Tasks(Workload):
             due_at = job.asked_at + job.after_s
             world.require(runs[0].began_at >= due_at - 0.001, "tasks: a delayed task began early", (job, runs))
             if job.name == _FREE and is_calm(world, job.asked_at, runs[0].began_at, among=nodes_of(world)):
-                is_prompt = runs[0].began_at <= job.stored_at + job.after_s + SLACK_S
+                is_prompt = runs[0].began_at <= job.stored_at + job.after_s + slack_s(self.world)
                 world.require(is_prompt, "tasks: a task began late without a fault", (job, runs))
         for former, run in itertools.pairwise(runs):
             if may_be_cut_off(world, former.began_at, run.began_at, among=[former.process, run.process]):
