@@ -66,11 +66,14 @@ class WorkflowRunner(TaskRunner):
                 return replay.flow if kind is Flow else self._supply(run, scope, kind)
 
             replay.flow = Flow(replay, self._definition, self._steps, supply, run.grant.is_constrained)
+            rebound = None
             try:
                 warn = self._host.warnings.warn if run.grant.is_unvalidated and not replay.history.steps else None
                 rebound = self._signature.rebind(packed, run.grant.parameters)
                 arguments = self._signature.read(rebound, checks=run.grant.is_constrained, warn=warn)
             except BadRequest as error:
+                if replay.history.steps and rebound is None:
+                    await replay.park(error.message, "start a node whose function takes them", is_mismatch=True)
                 if replay.history.steps:
                     raise
                 raise RunInterrupted(self._mismatch_report(run.grant, error)) from None
