@@ -71,6 +71,11 @@ class _AliasModule(ModuleType):
         return sys.modules[vars(self)["__alias_of__"]], CLASSES.get(self.__name__, {}).get(name, name)
 
 
+def forward_public(name: str) -> None:
+    """Make the public module `name` an alias. Its file only declares the names for type checkers."""
+    _forward(sys.modules[name])
+
+
 def forward_top_level(name: str) -> None:
     """Make the top-level package `name` an alias, unless the user has a folder of that name.
 

@@ -10,8 +10,10 @@ from tools.testing.public_modules import PUBLIC_MODULES, is_public
 
 
 @pytest.mark.parametrize("module", PUBLIC_MODULES)
-def test_a_public_module_can_be_imported(module):
-    assert importlib.import_module(module.removesuffix(".*")).__all__
+def test_a_public_module_is_a_file_that_type_checkers_find(module):
+    found = importlib.import_module(module.removesuffix(".*"))
+    assert found.__all__
+    assert found.__spec__.has_location
 
 
 def test_the_programs_of_the_releases_import_only_public_modules():
