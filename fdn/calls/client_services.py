@@ -397,6 +397,7 @@ class ClientServices:
         provider = _provider_of(served, session, number)
         (served.providers if provider in served.providers else served.finishing).remove(provider)
         gone = Unreachable(f"client {session.peer} serves {name} no longer", hint="call again", maybe_carried_out=True)
+        gone.facts["withdrawn"] = True
         # Switched calls are not in `provider.calls`. Promoting them puts them there, so that the loop below fails them.
         self._streams.switch.promote(lambda call: call.callee is session)
         for call in sorted(provider.calls, key=lambda it: it.call_id):

@@ -215,8 +215,9 @@ class CallingEnd(ListeningEnd):
             return connection.leg is leg and connection.is_finished
         except _FINAL:
             raise
-        except Error:
-            server.on_lost(leg)
+        except Error as error:
+            search = functools.partial(self._replace_legs, server)
+            server.on_lost(leg, search if error.facts.get("withdrawn") else None)
             return False
         finally:
             connection.detach(leg)

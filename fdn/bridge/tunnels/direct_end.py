@@ -6,7 +6,7 @@ import hashlib
 import itertools
 import logging
 import random
-from typing import Final
+from typing import Any, Final
 
 from fdn.bridge.bridge_end import STOPPING
 from fdn.bridge.tunnels.instances import find_instances
@@ -72,7 +72,7 @@ class DirectEnd(ListeningEnd):
 
     async def _dial(self) -> ProgramSocket:
         name = self.options.name
-        rows = [it for it in await find_instances(self.client, name, _LOOKUP_S) if it["external"]]
+        rows = await self._find_external(name)
         if not rows:
             hint = f"run: fdn service register {name} --endpoint HOST:PORT --check tcp:"
             raise NotFound(f"no external service is named {name!r}", hint=hint)
@@ -94,10 +94,13 @@ class DirectEnd(ListeningEnd):
                 self.warn("the instance of %s at node %s cannot be dialled: %s", name, row["node"], error)
         return await self.dial_any(endpoints)
 
+    async def _find_external(self, name: str) -> list[dict[str, Any]]:
+        return [it for it in await find_instances(self.client, name, _LOOKUP_S) if it["external"]]
+
     async def _is_grouped(self, nodes: set[str]) -> bool:
         """Return whether several of these nodes also have another name that this bridge calls directly."""
         for name in self.affinity.direct_names - {self.options.name} if len(nodes) > 1 else ():
             with contextlib.suppress(Denied):
-                if sum(it["node"] in nodes for it in await find_instances(self.client, name, _LOOKUP_S)) > 1:
+                if sum(it["node"] in nodes for it in await self._find_external(name)) > 1:
                     return True
         return False

@@ -7,7 +7,7 @@ together with its legs, while both nodes go on serving. Otherwise it is *silent*
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from fdn.bridge.bridge_end import STOPPING
@@ -23,6 +23,7 @@ _BEAT_S: Final = 0.5
 _SILENT_S: Final = 2.5
 _SILENT_MAX_S: Final = 20.0  # as for TCP keep-alive; it runs only while this end's own node answers
 _GRACE_S: Final = 1.0  # in which a living bridge replaces a leg between two serving nodes
+_REDIAL_S: Final = 0.1  # in which a living bridge offers its name again; the program's messages are at risk meanwhile
 _GRACE_ROUND_TRIPS: Final = 8
 _UNSTEADY_S: Final = 5.0  # after a silence, heartbeats may be old ones that a thawed node delivers
 
@@ -82,14 +83,15 @@ class RemoteEnd:
                     self._end.in_background(each.program.wind_down(math.inf, each.is_busy))
         self.greeting = greeting
 
-    def on_lost(self, leg: TunnelLeg) -> None:
-        """Note that a leg has failed."""
+    def on_lost(self, leg: TunnelLeg, search: Callable[[], Awaitable[None]] | None = None) -> None:
+        """Note that a leg has failed. Pass `search` if the end has left its node: one search then ends the grace."""
         is_abrupt = not self.is_silent and self._end.loop.time() >= self._steady_from
-        if is_abrupt and leg.route == self.route:
+        is_announced = search is not None and self.greeting.is_stopping
+        if (is_abrupt or is_announced) and leg.route == self.route:
             self._positions = sum(it.position for it in self.connections)
             if self.verdict is not None:
                 self.verdict.cancel()
-            self.verdict = self._end.in_background(self._judge(leg, self.heard_at))
+            self.verdict = self._end.in_background(self._judge(leg, self.heard_at, search))
 
     def break_all(self, reason: object) -> None:
         """Close all connections."""
@@ -149,15 +151,20 @@ class RemoteEnd:
                 self._silent_s = self._silent_s + _BEAT_S if is_connected else 0.0
         self.break_all(f"the other bridge has been silent for {_SILENT_MAX_S:g} s")
 
-    async def _judge(self, leg: TunnelLeg, heard_at: float) -> None:
+    async def _judge(self, leg: TunnelLeg, heard_at: float, search: Callable[[], Awaitable[None]] | None) -> None:
         now = self._end.loop.time
         begun_at = now()
         ping = f"fdn.node.ping@{self.greeting.location.node}"
         if not await self._gets_reply(ping):
             return
+        travel_s = _GRACE_ROUND_TRIPS * (now() - begun_at)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_GRACE_S + _GRACE_ROUND_TRIPS * (now() - begun_at)):
-                await self.succeeded.wait()
+            async with asyncio.timeout(_GRACE_S + travel_s):
+                if search is None:
+                    await self.succeeded.wait()
+                else:
+                    await asyncio.sleep(_REDIAL_S + travel_s)
+                    await search()
         are_nodes_well = self.heard_at == heard_at and await self._gets_reply(ping) and await self._are_nodes_serving()
         has_legs = any(it.leg is not None for it in self.connections)
         if are_nodes_well and not has_legs and self.heard_at == heard_at and leg.route == self.route:

@@ -21,6 +21,12 @@ from tests.integration.bridge.linking import PATIENCE_S
 _numbers = itertools.count()
 
 
+@pytest.fixture(autouse=True)
+def patient_dials(monkeypatch):
+    """On a starved machine, a repeated dial would leave a dead connection at a listener, or reach another server."""
+    monkeypatch.setattr("fdn.bridge.tunnels.tunnel_end._DIAL_S", PATIENCE_S)
+
+
 @pytest.fixture
 def name():
     return f"path{next(_numbers)}"
@@ -153,6 +159,16 @@ class Servers:
 
         return eventually("a message arrives", arrivals, PATIENCE_S)[0][0]
 
+    def await_both(self, bridge):
+        seen = set()
+
+        def have_both_served():
+            with bridge.program("DEALER", linger=0) as dealer:
+                seen.add(self.reached_by(dealer))
+            return len(seen) == 2
+
+        eventually("both serve", have_both_served, PATIENCE_S)
+
     def _messages(self, router):
         while router.poll(10):
             yield router.recv_multipart()[1]
@@ -170,9 +186,7 @@ def test_a_clients_sockets_stay_and_move_together_and_a_lone_name_is_spread(link
     for server in range(2):
         link(*(f"tunnel connect={servers.ports[server, it]} serve={it}" for it in "ab"))
     logged(" offers ", 4)
-    lone = link("tunnel call=a")
-    seen = set()
-    eventually("both serve", lambda: seen.add(servers.reached_by(lone.program("DEALER"))) or len(seen) == 2, PATIENCE_S)
+    servers.await_both(link("tunnel call=a"))
     calling = link("tunnel call=a", "tunnel call=b")
     dealers = [calling.program("DEALER", it.address) for it in (calling.socket, *calling.others * 3)]
     (home,) = {servers.reached_by(it) for it in dealers}
@@ -188,13 +202,14 @@ def test_a_clients_sockets_reach_the_same_of_several_addresses(link, servers):
 
 
 def test_the_direct_path_keeps_sockets_together_fails_over_and_outlives_all_nodes(nodes, link, servers):
+    for node in nodes:
+        node.serve("inner", lambda: None)  # it is not external, so it forms no group
     for (server, name), port in servers.ports.items():
         nodes[server].registry.register(name, endpoint=f"127.0.0.1:{port}")
     eventually(
         "all are listed", lambda: all(len(nodes[0].registry.find(f"service={it}")) == 2 for it in "ab"), PATIENCE_S
     )
-    lone = link("tunnel call=a direct=true", endpoint=nodes[0].endpoint)
-    assert {servers.reached_by(lone.program("DEALER")) for _ in range(2)} == {0, 1}
+    servers.await_both(link("tunnel call=a direct=true", "tunnel call=inner direct=true", endpoint=nodes[0].endpoint))
     calling = link("tunnel call=a direct=true", "tunnel call=b direct=true", endpoint=nodes[0].endpoint)
     dealers = [calling.program("DEALER", it.address) for it in (calling.socket, *calling.others * 3)]
     (home,) = {servers.reached_by(it) for it in dealers}
