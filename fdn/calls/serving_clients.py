@@ -4,10 +4,14 @@ A *job* is one received call or cast, and a *provider* is one of these clients. 
 call that has been sent is never revoked. So a client that has been silent must first reply to a ping, if another client
 could take the call. `fdn.calls.client_jobs` has the fast path without tasks, whose calls are *switched*. Wire format:
 spec 0001, section 4.7.
+
+A cast never waits for a ping while later jobs pass, because it would be late at any other client. It goes to a client
+that needs no ping. If no such client has capacity, all jobs wait behind the cast until a ping ends.
 """
 
 import asyncio
 import collections
+import contextvars
 import dataclasses
 from collections.abc import Callable
 from typing import Any, Final
@@ -28,6 +32,7 @@ from fdn.messages.drop_log import DropLog
 from fdn.messages.payloads import encode
 from fdn.messages.preferred_client import PREFERRED_CLIENT
 from fdn.runtime.links.sessions import Session
+from fdn.scopes.background import start_task
 from fdn.scopes.context import current_meta, current_scope
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
@@ -37,6 +42,7 @@ __all__ = ("ServingClient", "ServingClients")
 _YEAR_S: Final = 86_400.0 * 365
 _QUIET_S: Final = 0.1  # after this silence, a client must reply to a ping before it gets a call that another could take
 _PING_TIMEOUT_S: Final = 0.25  # for that ping
+_PING_GRACE_S: Final = 0.05  # the wait for further replies after the first one, so that the clients share a burst
 _REFILL_CALLS_MIN: Final = 32  # a smaller batch costs both processes more than its head start gains
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 
@@ -111,6 +117,8 @@ class ServingClients:
         self._end_session = end_session
         self._loop = asyncio.get_running_loop()
         self.waiters: collections.deque[asyncio.Future[None]] = collections.deque()
+        self._pings: dict[ServingClient, asyncio.Task[None]] = {}
+        self._casts_awaiting_ping = 0
 
     @property
     def waiting(self) -> int:
@@ -129,12 +137,11 @@ class ServingClients:
     def acquire(self) -> ServingClient | None:
         """Choose the least loaded client, and count a job for it until `release`. Return None if none has capacity."""
         providers = self.providers
-        if not providers:
+        if not providers or self._casts_awaiting_ping:
             return None
         provider = providers[0]
         if len(providers) > 1:
-            staying = [it for it in providers if not it.is_draining] or providers
-            provider = min([it for it in staying if not it.is_blocked] or staying, key=ServingClient.load)
+            provider = min(self._candidates(), key=ServingClient.load)
         if provider.running >= provider.concurrency or provider.is_full or provider.window.is_closed:
             return None
         if provider is not providers[-1]:  # move it to the end, so that clients with equal loads take turns
@@ -150,7 +157,7 @@ class ServingClients:
 
     def wake_all(self) -> None:
         """Let all waiting jobs choose again."""
-        while self.waiters:
+        while self.waiters and not self._casts_awaiting_ping:
             self._wake_one()
         self._loop.call_soon(self.on_capacity)  # after the woken tasks, whose jobs are older
 
@@ -188,22 +195,34 @@ class ServingClients:
         # `finally` clears `provider`, so each further pass chooses again. The loop ends when no client is left.
         while provider := provider or await self._wait_acquire():
             call = None
+            is_cast_unsent = not job.is_call
+            now = self._loop.time()
             try:
                 if preferred := self._preferred(job, provider):
                     preferred.running += 1
                     chosen, provider = provider, preferred
                     self.release(chosen)
-                elif not await self._confirm_available(provider):
+                elif not job.is_call and self.needs_ping(provider, now):
+                    if (responsive := await self._find_responsive(provider)) is None:
+                        continue
+                    provider.running -= 1
+                    provider = responsive
+                    provider.running += 1
+                elif not await self._confirm_available(provider, now):
                     continue
                 if isinstance(job, CallJob):
                     call = await self._open(provider, job)
                     return provider, call
                 await self._forward_cast(provider, job)
+                is_cast_unsent = False
                 return None, None
             except _Untaken:
                 self._end_session(provider.session, "it accepts no messages")
             finally:
-                if call is None:
+                if is_cast_unsent:  # it chooses again before a later job gets the slot
+                    provider.running -= 1
+                    self._loop.call_soon(self._wake_one)
+                elif call is None:
                     self.release(provider)
                 provider = None
         gone = f"no client serves {job.envelope.to!r} any more"
@@ -214,6 +233,52 @@ class ServingClients:
         else:
             job.receipt.give_back()
         return None, None
+
+    def _candidates(self) -> list[ServingClient]:
+        """Return the clients that may get the next job. A draining or blocked client is the last resort."""
+        staying = [it for it in self.providers if not it.is_draining] or self.providers
+        return [it for it in staying if not it.is_blocked] or staying
+
+    async def _find_responsive(self, chosen: ServingClient) -> ServingClient | None:
+        """Ping the silent clients. Return a client that can take a cast, or None if the cast must choose again."""
+        began = self._loop.time()
+        silent = [it for it in self._candidates() if it not in self._pings and self.needs_ping(it, began)]
+        new_pings = [self._start_ping(it) for it in silent]
+        if self._pings and self._responsive(chosen) is None:
+            self.wake_all()  # they queue again, behind the older tasks that are awake already
+            self._casts_awaiting_ping += 1
+            try:
+                await asyncio.wait(self._pings.values(), return_when=asyncio.FIRST_COMPLETED)
+                if new_pings:
+                    await asyncio.wait(new_pings, timeout=_PING_GRACE_S)
+            finally:
+                self._casts_awaiting_ping -= 1
+                self.wake_all()
+            for provider in self.providers:
+                if provider.liveness.last_heard_at >= began:  # on a busy node, the reply would be outdated already
+                    provider.liveness.last_heard_at = self._loop.time()
+        return self._responsive(chosen)
+
+    def _responsive(self, chosen: ServingClient) -> ServingClient | None:
+        """Return a client that has capacity and needs no ping, preferably `chosen`."""
+        now = self._loop.time()
+        ready = [it for it in self._candidates() if (it is chosen or it.load() < 1) and not self.needs_ping(it, now)]
+        return chosen if chosen in ready else min(ready, key=ServingClient.load, default=None)
+
+    def _start_ping(self, provider: ServingClient) -> "asyncio.Task[None]":
+        """Ping a client in the background. The ping counts as a job, so `acquire` prefers the other clients."""
+
+        async def ping() -> None:
+            try:
+                if provider in self.providers:
+                    await provider.liveness.ping(_PING_TIMEOUT_S)
+            finally:
+                del self._pings[provider]
+                self.release(provider)
+
+        provider.running += 1
+        self._pings[provider] = start_task(ping(), self._loop, name="fdn-client-ping", context=contextvars.Context())
+        return self._pings[provider]
 
     def _preferred(self, job: Job, chosen: ServingClient) -> ServingClient | None:
         """Return the client that a call with a request stream names in its header, if that client has capacity."""
@@ -237,6 +302,8 @@ class ServingClients:
         return provider
 
     def _wake_one(self) -> None:
+        if self._casts_awaiting_ping:  # a woken task would lose its place
+            return
         while self.waiters:
             waiter = self.waiters.popleft()
             if not waiter.done():
@@ -244,9 +311,9 @@ class ServingClients:
                 return
         self.on_capacity()
 
-    async def _confirm_available(self, provider: ServingClient) -> bool:
+    async def _confirm_available(self, provider: ServingClient, now: float) -> bool:
         """Return whether a client can be sent a job: it is still registered, and has passed any necessary ping."""
-        if self.needs_ping(provider, self._loop.time()) and not await provider.liveness.ping(_PING_TIMEOUT_S):
+        if self.needs_ping(provider, now) and not await provider.liveness.ping(_PING_TIMEOUT_S):
             return False
         return provider in self.providers
 
