@@ -245,10 +245,15 @@ class Node(
             self._bound = tuple(bound.values())
             self._endpoints = advertised(bound, self.settings)
             self._closers.append(AddressWatch((*bound.values(), *self._endpoints.values()), self._loop).close)
-            await self._start_and_join()
-            self._changes.on_joined(self.name, self.settings, self._apps)
-            await self._fetch_release()
-            await self._start_apps()
+            try:
+                await self._start_and_join()
+                self._changes.on_joined(self.name, self.settings, self._apps)
+                await self._fetch_release()
+                await self._start_apps()
+            except Exception:
+                if self._state != "giving up" and self._conflict is None:
+                    await done_within(self.settings.drain_timeout_s, self._finish_early_work())
+                raise
         except BaseException as error:
             if isinstance(error, Error) and (site := raise_site(error)) not in error.message:
                 error.message += site
@@ -698,6 +703,14 @@ class Node(
             await clients.drain()
             await self._drain_handlers()
             await self._drain_deliveries()
+
+    async def _finish_early_work(self) -> None:
+        """After a failed start, make the clients stop sending, and finish the handlers of the accepted messages."""
+        if (clients := self._clients.built) is not None and clients.fence.sessions:
+            self._host.post(self._control.notify_clients_of_stop)
+            await clients.goodbyes.wait_leaving()
+        if self._dispatcher.unfinished or self._events.handling:
+            await self._drain_handlers()
 
     async def _confirm_goodbye(self) -> None:
         """Wait until the clients and the members have confirmed this node's last messages."""

@@ -404,3 +404,52 @@ async def test_an_unusable_on_gap_is_refused(options):
     async with Cluster(1) as cluster, cluster.client() as client:
         with pytest.raises(fdn.ConfigError, match="on_gap"):
             await client.subscribe("a", **options)
+
+
+@pytest.mark.parametrize(("work_s", "expected"), [(4, ["begun", "ended"]), (3600, ["begun"])])
+@virtual
+async def test_a_failed_start_finishes_its_handlers_within_the_drain_timeout(work_s, expected):
+    app, steps = fdn.App("early"), []
+
+    async def work(seconds: int) -> None:
+        steps.append("begun")
+        await asyncio.sleep(seconds)
+        steps.append("ended")
+
+    @app.lifespan
+    @contextlib.asynccontextmanager
+    async def fail(node):
+        await node.subscribe("work", work)
+        await node.publish("work", work_s)
+        await asyncio.sleep(1)
+        raise fdn.Unreachable("no database")
+        yield
+
+    async with Cluster() as cluster:
+        with pytest.raises(fdn.Unreachable, match="no database"):
+            await cluster.start("n1", app)
+        assert steps == expected
+
+
+@virtual
+async def test_a_node_that_cannot_join_finishes_the_casts_of_its_client():
+    app, begun, ended = fdn.App("early"), [], []
+
+    @app.service("work")
+    async def work(number: int) -> None:
+        begun.append(number)
+        await asyncio.sleep(0.5)
+        ended.append(number)
+
+    async with Cluster(1, app=app) as cluster:
+        client = cluster.client()
+        await cluster.stop("n1")
+        starting = asyncio.create_task(cluster.start("n1", join=["memory://absent"], join_timeout_s=3))
+        await cluster.advance(1)
+        with contextlib.suppress(fdn.Unreachable, fdn.DeadlineExceeded):
+            while not starting.done():
+                await client.cast("work@n1", len(begun))
+                await cluster.advance(0.1)
+        with pytest.raises(fdn.Unreachable):
+            await starting
+        assert ended == begun != []
