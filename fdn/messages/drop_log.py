@@ -76,4 +76,4 @@ def _quoted(target: str) -> str:
 
 
 def _line(kind: str, target: str, count: int, reason: str) -> str:
-    return f"dropped {count} {kind}(s) for {target}: {reason[: 2 * _CHARACTERS_MAX]}"
+    return f"dropped {count:d} {kind}(s) for {target}: {reason[: 2 * _CHARACTERS_MAX]}"

@@ -453,3 +453,13 @@ async def test_a_node_that_cannot_join_finishes_the_casts_of_its_client():
         with pytest.raises(fdn.Unreachable):
             await starting
         assert ended == begun != []
+
+
+@virtual
+async def test_a_single_event_that_meets_a_closed_subscription_is_logged_with_a_number(caplog):
+    async with slow_cluster(1) as cluster, cluster.client() as client:
+        subscription = await client.subscribe("a", lambda _: None)
+        await cluster[0].publish("a", 1)
+        await subscription.close()
+        await cluster.advance(1)
+    assert dropped(caplog) == 1
