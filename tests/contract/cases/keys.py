@@ -141,7 +141,7 @@ async def case_registers_and_crdts_return_what_was_written(api, scene):
 
 
 async def case_an_update_keeps_the_lifetime_and_unknown_fields(api, scene):
-    await api.kv.put(scene.name, '{"x": 1, "newer": true}', ephemeral=True)
+    await api.kv.put(scene.name, '{"x": 1, "y": "", "newer": true}', ephemeral=True)
     session = (await api.kv.get(scene.name)).session
     with warnings() as warned:
         assert await api.kv.update(scene.name, Point, lambda point: Point(point.x + 1)) == Point(2)
