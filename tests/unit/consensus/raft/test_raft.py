@@ -739,6 +739,22 @@ def test_clocks_that_drift_within_the_bound_never_make_a_lease_read_stale(seed: 
     assert done, "the lease served nothing: the test shows nothing"
 
 
+@pytest.mark.parametrize("lease", [True, False])
+def test_a_leader_with_a_longer_timeout_serves_no_read_beside_its_successor(lease: bool):
+    cluster = Cluster("abc", 0, LEASE)
+    cluster.elect("a")
+    cluster["a"].follow_round_trip(1.0)  # the others keep their timeout, as voters before 0.6.0 do
+    cluster.read("a", lease=True)
+    cluster.settle()
+    assert cluster.read("a", lease=True) in cluster.answers
+    cluster.isolate("a")
+    cluster.elapse(2.0)
+    assert sum(cluster[it].status().role is RaftRole.LEADER for it in "abc") == 2
+    read = cluster.read("a", lease=lease)
+    cluster.elapse(3.0)
+    assert cluster.answer(read).outcome is not RequestOutcome.DONE
+
+
 def test_settings_without_leases_make_no_promises():
     cluster = Cluster("abc")
     cluster.elect("a")
