@@ -360,6 +360,7 @@ class ClientSockets:
             else:
                 self._receive_all(channel_socket, name)
                 self._connections[name].on_lost(link.name, self._clock(), _explain(channel_socket, event))
+                self._run_effects()  # an abandoned socket's events must not count against its link's next dial
                 return
 
     def _send_all(self, channel_socket: _ChannelSocket, name: str, now: float) -> None:

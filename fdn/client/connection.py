@@ -418,14 +418,18 @@ class ClientConnection:
 
         Each call returns a new instance, because many callers raise it.
         """
-        if len(self._failures) <= 1:
-            only = self._failures[0] if self._failures else self._denial or self._channel_failure or self._unanswered()
+        failures, link = self._failures, self.links["coordination"]
+        is_far = self.phase is Phase.DIALLING and link.round_trip_s >= _FAR_S
+        if is_far and {type(each) for each in failures} == {Unreachable}:
+            failures = [*failures, _timed_out(link)]
+        if len(failures) <= 1:
+            only = failures[0] if failures else self._denial or self._channel_failure or self._unanswered()
             return type(only)(only.message, hint=only.hint)
-        kinds = {type(each) for each in self._failures}
-        reasons = "; ".join(each.message for each in self._failures)  # each message names its address
-        causes = filter(None, (self._channel_failure, *self._failures))
+        kinds = {type(each) for each in failures}
+        reasons = "; ".join(each.message for each in failures)  # each message names its address
+        causes = filter(None, (self._channel_failure, *failures))
         return (kinds.pop() if len(kinds) == 1 else Unreachable)(
-            f"{len(self._failures)} nodes were tried: {reasons}", hint=_joined_hints(causes)
+            f"{len(failures)} nodes were tried: {reasons}", hint=_joined_hints(causes)
         )
 
     def disconnect(self) -> None:
@@ -732,6 +736,7 @@ class ClientConnection:
         if link.untried:
             self._emit(CloseSocket(link.name, None))
             self._emit(OpenSocket(link.name, link.next_address(now)))
+            self._dial_early(now)
             return
         error = self._explained(link, link.refusal or error)
         self._channel_failure = None if link.name == "coordination" else error

@@ -71,12 +71,35 @@ def test_a_wrong_guess_of_the_data_port_is_followed_by_a_dial_of_the_named_one(o
     assert not world.core.connection.failed_rounds
 
 
+def test_the_early_dial_follows_coordination_to_the_next_address_of_a_name():
+    world = World()
+    connection, hosts = world.core.connection, ["192.0.2.1", "192.0.2.2"]
+    connection.ensure_channel("data", world.now)
+    connection.on_resolved("coordination", hosts, world.now)
+    world.effects()
+    world.lose("coordination")
+    assert world.dialled() == [("coordination", "tcp://192.0.2.2:1"), ("data", "tcp://n1:3")]
+    connection.on_resolved("data", hosts, world.now)
+    assert world.dialled() == [("data", "tcp://192.0.2.2:3")]
+
+
 def test_a_far_seed_gets_more_than_its_share_of_the_time():
     world = World("tcp://a:1", "tcp://b:1", "tcp://c:1", timeout_s=5.0)
     world.core.connection.ensure_channel("coordination", world.now).on_accepted(0.45, world.now)
     world.pass_time(2.7)
     assert world.dialled() == [("coordination", "tcp://a:1")]
     assert "a round trip takes 0.45 s" in str(world.core.connection.failure())
+
+
+def test_a_timeout_names_the_far_seed_beside_the_silent_one():
+    world = World("tcp://a:1", "tcp://b:1", timeout_s=5.0)
+    link = world.core.connection.ensure_channel("coordination", world.now)
+    world.pass_time(2.5)
+    link.on_accepted(0.45, world.now)
+    error = world.core.connection.failure()
+    assert "no node answers at tcp://a:1" in error.message
+    assert "the handshake with tcp://b:1 is unfinished" in error.message
+    assert "`timeout`" in str(error.hint)
 
 
 def test_nothing_but_hello_goes_out_before_the_welcome():

@@ -101,6 +101,21 @@ def test_data_received_before_the_end_is_read_before_the_end_is_reported(hand: H
     assert hand.watched == set()
 
 
+def test_a_dead_seeds_refusal_does_not_end_the_early_dial_of_the_next(node: FakeNode, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("fdn.client.connection.usual_endpoint", lambda base, channel: base)
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        hand = Hand(f"tcp://127.0.0.1:{closed.getsockname()[1]}", node.endpoint)
+        try:
+            link = hand.core.connection.ensure_channel("data", time.monotonic())
+            hand.wires.push()
+            assert all(hand.wires._open[name].monitor.poll(20_000) for name in ("coordination", "data"))
+            hand.wires.pump()
+            assert (link.dialled, link.endpoint) == (True, node.endpoint)
+        finally:
+            hand.wires.close()
+
+
 def test_dialling_an_address_without_a_listener_fails(node: FakeNode):
     endpoint = node.endpoint
     node.close()
