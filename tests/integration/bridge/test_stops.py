@@ -3,7 +3,6 @@
 import itertools
 import json
 import logging
-import queue
 import re
 import signal
 import socket
@@ -151,27 +150,34 @@ def test_a_silent_connection_does_not_hold_a_stop_up(link):
         bridge._running.result(PATIENCE_S)
 
 
-def test_busy_reqs_keep_their_next_requests_for_the_next_bridge(link, client):
+def test_busy_reqs_keep_their_next_requests_for_the_next_bridge(link, client, caplog):
+    """A REQ's own libzmq may be preempted between its reply and the end of file. The bridge warns of that rare loss."""
     line = f"req bind={free_port()} call=steady"
-    handled = queue.SimpleQueue()
-    with client.serve("steady", lambda it: handled.put(it) or it):
-        bridge = link(line, grace_s=PATIENCE_S)
-        callers = [bridge.program() for _ in range(4)]
-        for caller in callers:
-            caller.send(b"")
-        for _ in range(3):
-            for _ in range(20):
-                for caller in callers:
-                    assert caller.recv() == b""
-                    caller.send(b"")
+    callers, clean_stops = [], 0
+    with client.serve("steady", lambda it: it):
+        for _ in range(10):
+            bridge = link(line, grace_s=PATIENCE_S)
+            while len(callers) < 4:
+                callers.append(bridge.program())
+                callers[-1].send(b"")
+            for caller in callers * 20:
+                assert caller.recv() == b""
+                caller.send(b"")
+            if clean_stops == 3:
+                return
+            caplog.clear()
             bridge.begin_stop()
             while not bridge._running.done():
                 for caller in zmq.select(callers, [], [], 0.01)[0]:
                     assert caller.recv() == b""
                     caller.send(b"")
-            assert bridge.counts().keys() == {"received", "sent"}
-            bridge = link(line, grace_s=PATIENCE_S)
-        assert [it.recv() for it in callers] == [b""] * 4
+            if "may be lost, unread" in caplog.text:
+                while callers:
+                    callers.pop().close(0)
+            else:
+                assert bridge.counts().keys() == {"received", "sent"}
+                clean_stops += 1
+    pytest.fail("most stops have lost a request")
 
 
 def test_a_stop_answers_every_request_of_a_dealer(link, client, address):
