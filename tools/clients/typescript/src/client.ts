@@ -91,6 +91,8 @@ export interface ClientEvents {
 
 /** Connects to the first node that answers. Pass the `Api` from `fdn schema` to have the requests checked. */
 export async function connect<A extends Api = Api>(options: ConnectOptions | string = {}): Promise<Client<A>> {
+  if (Array.isArray(options) && options.length > 0)
+    throw new FdnError("bad_request", "pass several addresses as { nodes: [...] }");
   return Client.connect<A>(typeof options === "string" ? { nodes: options } : options);
 }
 
