@@ -93,6 +93,7 @@ class _ForwardedCall(SwitchedCall, eq=False):
         incoming: The request stream, or None.
         watched: Whether the client is probed while this call is in flight.
         need_job: See `ClientJobs.begin_local`.
+        is_withdrawn: Whether the client has lost its session or its permission.
     """
 
     gateway: "Gateway"
@@ -111,6 +112,7 @@ class _ForwardedCall(SwitchedCall, eq=False):
     incoming: StreamReceiver | None = None
     watched: bool = False
     need_job: Callable[[], object] | None = None
+    is_withdrawn: bool = False
 
     def forward_reply(self, body: Body) -> bool:
         return self.gateway.forward_reply(self, body)
@@ -341,6 +343,7 @@ class Gateway:
     def session_closed(self, session: Session) -> None:
         """Cancel the calls of a client whose session has ended."""
         for forwarded in self._by_client.get(session, {}).values():
+            forwarded.is_withdrawn = True
             forwarded.promote().cancel()
 
     def recheck_access(self, check_access: Callable[[str, str, str], Error | None]) -> None:
@@ -349,6 +352,7 @@ class Gateway:
             origin = forwarded.origin
             target = forwarded.envelope.to.partition("@")[0]
             if forwarded.envelope.to not in DATA_REQUESTS and (denied := check_access(origin.peer, "call", target)):
+                forwarded.is_withdrawn = True
                 forwarded.promote().cancel()
                 self._fail(origin, forwarded.envelope.id, denied)
 
@@ -631,6 +635,7 @@ class Gateway:
                 )
                 forwarded.release()
                 if incoming is not None:
+                    call.is_withdrawn = lambda: forwarded.is_withdrawn
                     incoming.open()
                 has_retry = incoming is None and (envelope.meta or {}).get(MetaKey.RETRIES)
                 begin = self._caller.attempts.begin

@@ -339,6 +339,7 @@ class ServingClients:
         provider.calls.add(call)
         try:
             if job.incoming is not None:
+                call.is_withdrawn = lambda: job.is_withdrawn
                 job.incoming.open()
             left_s = job.deadline_at - self._loop.time() if job.deadline_at else _YEAR_S
             reply = await relay(call, job.sender, left_s, lambda error: encode(to_wire(error, node=self._node)))

@@ -21,6 +21,7 @@ from fdn.calls.caller import Caller
 from fdn.calls.pending_calls import decode_error, lost_call
 from fdn.calls.switch import CallSwitch, SwitchedCall
 from fdn.errors import BadRequest, Cancelled, DeadlineExceeded, Error, Overloaded, Unreachable, may_have_run
+from fdn.handlers.request_stream import WITHDRAWN
 from fdn.handlers.stream_flow_control import (
     REPLY_STREAM,
     REQUEST_STREAM,
@@ -66,6 +67,7 @@ class OpenCall:
         first_reply: Resolves at the first reply, item or error, for the route's watcher. None without a watcher.
         on_end: Reports the end of the call, with its error, to the observer. None without an observer.
         on_progress: Receives the progress that a worker reports, or None.
+        is_withdrawn: Returns whether the client of a relayed request stream has lost its session or permission.
     """
 
     __slots__ = (
@@ -74,6 +76,7 @@ class OpenCall:
         "callee",
         "ends_at",
         "first_reply",
+        "is_withdrawn",
         "node",
         "on_end",
         "on_progress",
@@ -106,7 +109,12 @@ class OpenCall:
         self.first_reply: asyncio.Future[None] | None = None
         self.on_end: Callable[[BaseException | None], None] | None = None
         self.on_progress: Callable[[Body], None] | None = None
+        self.is_withdrawn: Callable[[], bool] = bool
         self._cancel = cancel
+
+    def send_cancel(self) -> None:
+        """Send CANCEL to the callee, with its cause."""
+        self.send_exempt(Envelope(Kind.CANCEL, "", self.call_id, 0, None, WITHDRAWN if self.is_withdrawn() else NIL))
 
     def close(self) -> None:
         """Abandon the call, and send CANCEL unless it has ended. Idempotent; never waits."""
@@ -349,7 +357,7 @@ class StreamCaller:
         call.report_end(error)
         if self._drop(call):
             call.received.end(error)
-            call.send_exempt(Envelope(Kind.CANCEL, "", call.call_id))
+            call.send_cancel()
 
     # -- received frames
 
@@ -532,7 +540,7 @@ class StreamCaller:
             call.report_end(Cancelled(f"{call.to} was given up by its caller"))
         if self._drop(call):
             call.received.end(error, discard=True)
-            call.send_exempt(Envelope(Kind.CANCEL, "", call.call_id))
+            call.send_cancel()
 
     def _drop(self, call: OpenCall) -> bool:
         """Remove a call from the table, and stop its request stream. Return False if it was not open."""

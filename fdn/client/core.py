@@ -732,7 +732,7 @@ class Core(CoreJobs, ConnectionListener):
             case Kind.ITEM | Kind.END if received.id in jobs:
                 self._on_item(jobs[received.id], received, now)
             case Kind.CANCEL if received.id in jobs:
-                self._on_cancel(jobs[received.id])
+                self._on_cancel(jobs[received.id], received.body)
             case Kind.CORE if received.to == _DRAINING and channel == "coordination":
                 self._on_drain_notice(received.body, now)
             case Kind.CORE if received.to == _CUT_OFF and channel == "coordination" and self._reconnect:

@@ -166,7 +166,9 @@ class CoreJobs:
         # Let the handlers run before the next read. Otherwise a burst would fill the queue, and cause read pauses.
         self.reads_paused_until = max(self.reads_paused_until, now)
 
-    def _on_cancel(self, job: ClientJob) -> None:
+    def _on_cancel(self, job: ClientJob, cause: object) -> None:
+        if cause == "withdrawn":
+            job.abort_items(withdrawn=True)
         # A task worker's job stays in its link's `jobs`, because the node still awaits its reply.
         if job.service.replies_if_cancelled:
             job.is_cancelled = True

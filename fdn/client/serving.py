@@ -108,11 +108,13 @@ class ClientJob:
         elif self._signal is not None:
             self._signal.fire()
 
-    def abort_items(self) -> None:
+    def abort_items(self, **facts: bool) -> None:
         """Make an incomplete request stream raise, so that the handler cannot mistake it for a complete one."""
         if self.request is not None and not self.request.ended:
             hint = "the caller has failed or given up, or the connection was lost; discard the items"
-            self.request.end(Cancelled(f"the call of {self.service.name} has ended before its last item", hint=hint))
+            error = Cancelled(f"the call of {self.service.name} has ended before its last item", hint=hint)
+            error.facts.update(facts)
+            self.request.end(error)
         self.signal.fire()
 
 

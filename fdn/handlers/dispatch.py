@@ -38,7 +38,7 @@ from fdn.handlers.inline_runs import run_inline, run_observed
 from fdn.handlers.job_runner import JobRunner
 from fdn.handlers.jobs import Job, scope_of
 from fdn.handlers.queued_jobs import QueuedJobs
-from fdn.handlers.request_stream import deliver_item, has_request_stream
+from fdn.handlers.request_stream import WITHDRAWN, deliver_item, has_request_stream
 from fdn.handlers.result_encoder import ResultEncoder
 from fdn.handlers.services import Method, Service
 from fdn.handlers.stats import DispatchStats
@@ -500,6 +500,7 @@ class Dispatcher(QueuedJobs):
             return
         job = self._calls.get((origin.peer, envelope.id))
         if job is not None:
+            job.is_withdrawn |= envelope.body == WITHDRAWN
             self._cancel(job)
         # If the call has been answered already, this cancels the unsent remainder of a large reply.
         origin.withdraw(envelope.id)

@@ -79,6 +79,7 @@ class CallJob(Job, eq=False):
         incoming: The request stream, or None.
         admitted_at: The loop time at which a call that has queued got its worker, or 0.0.
         is_passed_on: Whether the call was forwarded to another node, which has run and counted it.
+        is_withdrawn: Whether its CANCEL had the body `WITHDRAWN`.
     """
 
     is_call: ClassVar[bool] = True
@@ -88,6 +89,7 @@ class CallJob(Job, eq=False):
     incoming: StreamReceiver | None = None
     admitted_at: float = 0.0
     is_passed_on: bool = False
+    is_withdrawn: bool = False
 
     def admits(self, now: float) -> bool:
         """Apply admission control to a call that is about to begin.

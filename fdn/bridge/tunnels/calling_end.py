@@ -216,8 +216,8 @@ class CallingEnd(ListeningEnd):
         except _FINAL:
             raise
         except Error as error:
-            search = functools.partial(self._replace_legs, server)
-            server.on_lost(leg, search if error.facts.get("withdrawn") else None)
+            leg.is_withdrawn = "withdrawn" in error.facts
+            server.on_lost(leg, functools.partial(self._replace_legs, server))
             return False
         finally:
             connection.detach(leg)

@@ -31,10 +31,12 @@ class TunnelLeg:
         unsent: The items that wait for the call.
         wake: Set when `unsent` or the connection has changed.
         over: Done when the connection has left this leg.
+        is_withdrawn: Whether the call has failed because the remote end has left its node, or lost its permission.
     """
 
     def __init__(self, route: tuple[Location, ...] = ()) -> None:
         self.route = route
+        self.is_withdrawn = False
         self.unsent = collections.deque[Item]()
         self.wake = asyncio.Event()
         self.over: asyncio.Future[None] = asyncio.get_running_loop().create_future()

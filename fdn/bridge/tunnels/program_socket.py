@@ -12,7 +12,7 @@ from typing import Final
 from fdn.bridge.bridge_end import BridgeEnd
 from fdn.bridge.goodbyes import POLL_S, cork, unsent_bytes
 from fdn.bridge.listeners import tune
-from fdn.bridge.tunnels.exchange import GREETING_BYTES, SENDERS, SIGNATURE, Exchange
+from fdn.bridge.tunnels.exchange import GREETING_BYTES, SIGNATURE, Exchange
 
 __all__ = ("ProgramSocket",)
 
@@ -34,7 +34,7 @@ class ProgramSocket:
     """
 
     def __init__(self, end: BridgeEnd, connection: socket.socket) -> None:
-        self.exchange = Exchange()
+        self.exchange = Exchange(end.loop.time)
         self.unwritten = bytearray()
         self.has_ended = self.was_reset = self.is_flushed = self.is_closed = False
         self.on_written: Callable[[], None] = lambda: None
@@ -114,13 +114,15 @@ class ProgramSocket:
                 return
             # A one-way sender needs no pause. Without a backlog, its ZeroMQ holds no half-written message.
             is_light = self._carried_bytes - carried < _LIGHT_BYTES and not is_busy()
-            if self.exchange.local_type in SENDERS and is_light and not self._polls(select.POLLIN):
+            if self.exchange.is_local_sender and is_light and not self._polls(select.POLLIN):
                 break
             if carried != self._carried_bytes or self.unwritten or is_busy():
                 carried = self._carried_bytes
                 active_at = now()
         if self.exchange.awaits_reply:
             self._end.warn("the stop cuts a request that has no reply yet; raise --timeout")
+        elif self.exchange.seems_one_way or self.exchange.may_await_reply:
+            self._end.log(logging.INFO, "the stop takes a connection without any reply as one-way")
         self._has_hung_up = True
         self._shut_down_writing()
 

@@ -12,7 +12,6 @@ from typing import Final
 
 from fdn.bridge.bridge_end import STOPPING
 from fdn.bridge.tunnels.connection import TunnelConnection, TunnelLeg
-from fdn.bridge.tunnels.exchange import SENDERS
 from fdn.bridge.tunnels.messages import Greeting, Location
 from fdn.bridge.tunnels.tunnel_end import TunnelEnd
 from fdn.errors import Error
@@ -23,7 +22,7 @@ _BEAT_S: Final = 0.5
 _SILENT_S: Final = 2.5
 _SILENT_MAX_S: Final = 20.0  # as for TCP keep-alive; it runs only while this end's own node answers
 _GRACE_S: Final = 1.0  # in which a living bridge replaces a leg between two serving nodes
-_REDIAL_S: Final = 0.1  # in which a living bridge offers its name again; the program's messages are at risk meanwhile
+_REDIAL_S: Final = 0.1  # in which a living bridge reaches its node again; the program's messages are at risk meanwhile
 _GRACE_ROUND_TRIPS: Final = 8
 _UNSTEADY_S: Final = 5.0  # after a silence, heartbeats may be old ones that a thawed node delivers
 
@@ -79,14 +78,14 @@ class RemoteEnd:
         if greeting.is_stopping and not self.greeting.is_stopping:
             for each in self.connections:
                 # Only a program's own bridge can stop it between two messages.
-                if each.program.exchange.local_type in (b"REQ", *SENDERS):
+                if each.program.exchange.local_type == b"REQ" or each.program.exchange.is_local_sender:
                     self._end.in_background(each.program.wind_down(math.inf, each.is_busy))
         self.greeting = greeting
 
     def on_lost(self, leg: TunnelLeg, search: Callable[[], Awaitable[None]] | None = None) -> None:
-        """Note that a leg has failed. Pass `search` if the end has left its node: one search then ends the grace."""
+        """Note that a leg has failed. A withdrawn leg gets a short grace, which ends with `search`."""
         is_abrupt = not self.is_silent and self._end.loop.time() >= self._steady_from
-        is_announced = search is not None and self.greeting.is_stopping
+        is_announced = leg.is_withdrawn and self.greeting.is_stopping
         if (is_abrupt or is_announced) and leg.route == self.route:
             self._positions = sum(it.position for it in self.connections)
             if self.verdict is not None:
@@ -160,11 +159,12 @@ class RemoteEnd:
         travel_s = _GRACE_ROUND_TRIPS * (now() - begun_at)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_GRACE_S + travel_s):
-                if search is None:
+                if not leg.is_withdrawn:
                     await self.succeeded.wait()
                 else:
                     await asyncio.sleep(_REDIAL_S + travel_s)
-                    await search()
+                    if search is not None:
+                        await search()
         are_nodes_well = self.heard_at == heard_at and await self._gets_reply(ping) and await self._are_nodes_serving()
         has_legs = any(it.leg is not None for it in self.connections)
         if are_nodes_well and not has_legs and self.heard_at == heard_at and leg.route == self.route:

@@ -101,19 +101,25 @@ class ServingEnd(TunnelEnd):
             elif not caller:
                 raise BadRequest("the connection has broken", hint="stream only bytes")
         finally:
-            receiving.cancel()
             if caller is None:
+                receiving.cancel()
                 connection.close(STOPPING if self.is_stopping else "its call has ended")
-            elif connection.leg is leg:
-                connection.detach(leg)
-                caller.on_lost(leg)
+            else:  # `receiving` first takes the step in which it reads the cause of a cancellation
+                self.loop.call_soon(receiving.cancel)
+                self.loop.call_soon(self._leave, caller, connection, leg)
+
+    def _leave(self, caller: RemoteEnd, connection: TunnelConnection, leg: TunnelLeg) -> None:
+        if connection.leg is leg:
+            connection.detach(leg)
+            caller.on_lost(leg)
 
     async def _receive(self, connection: TunnelConnection, leg: TunnelLeg, items: AsyncIterator[Any]) -> None:
         try:
             await connection.receive(leg, items)
         except BadRequest as error:
             connection.close(error)
-        except Error:
+        except Error as error:
+            leg.is_withdrawn = "withdrawn" in error.facts
             return  # the call has failed, which also cancels its handler
         if connection.leg is leg and connection.token and connection.is_finished:
             connection.close("both programs have closed it")

@@ -88,9 +88,9 @@ def own_node(tmp_path):
 
 @pytest.mark.parametrize("act", ["call", "serve"])
 def test_a_revoked_permission_resets_both_ends(own_node, link, listener, act, monkeypatch):
-    if act == "serve":  # the node's word must suffice, as after the serving bridge's death
-        monkeypatch.setattr("fdn.bridge.tunnels.remote_end._GRACE_S", 3600)
-        monkeypatch.setattr("fdn.bridge.tunnels.remote_end._SILENT_S", 3600)
+    # The node's word must suffice, as after a bridge's death.
+    monkeypatch.setattr("fdn.bridge.tunnels.remote_end._GRACE_S", 3600)
+    monkeypatch.setattr("fdn.bridge.tunnels.remote_end._SILENT_S", 3600)
     node, keys = own_node
     options = {"endpoint": node.endpoint, "key_file": keys.of("shop")}
     link(f"tunnel connect={listener.getsockname()[1]} serve=vault", **options)

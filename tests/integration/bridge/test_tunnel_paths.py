@@ -3,6 +3,7 @@
 import concurrent.futures
 import contextlib
 import itertools
+import json
 import logging
 import os
 import socket
@@ -15,7 +16,7 @@ import zmq
 import fdn
 import fdn.sync
 from fdn.bridge.tunnels.messages import RESUMABLE, LegHello
-from fdn.testing import eventually
+from fdn.testing import ProcessCluster, eventually, first_line
 from tests.integration.bridge.linking import PATIENCE_S
 
 _numbers = itertools.count()
@@ -106,6 +107,24 @@ def test_unread_bytes_of_both_directions_outlive_a_node(nodes, link, stack, list
         eventually("bytes are under way", lambda: serving.socket.received > 1_000_000, PATIENCE_S)
         nodes[stopping].stop()
         assert [read(end, len(data)) == data for end in ends] == [True, True]
+
+
+@pytest.mark.parametrize("calling", [0, 1], ids=["one node", "two nodes"])
+def test_a_killed_calling_bridge_gets_no_grace(nodes, link, stack, listener, monkeypatch, calling):
+    monkeypatch.setattr("fdn.bridge.tunnels.remote_end._GRACE_S", 3600)
+    monkeypatch.setattr("fdn.bridge.tunnels.remote_end._SILENT_S", 3600)
+    link(f"tunnel connect={listener.getsockname()[1]} serve=left", endpoint=nodes[0].endpoint)
+    words = "bridge", "--json", "--join", nodes[calling].endpoint, "--tunnel", "bind=0 call=left timeout=inf"
+    bridge = stack.enter_context(ProcessCluster()).spawn(*words, environment={"FDN_CLUSTER": "fdn"})
+    port = json.loads(first_line(bridge, 3 * PATIENCE_S))["sockets"][0]["socket"].rpartition(":")[2]
+    near = stack.enter_context(socket.create_connection(("127.0.0.1", int(port)), PATIENCE_S))
+    near.sendall(b"!")
+    far = stack.enter_context(listener.accept()[0])
+    far.settimeout(PATIENCE_S)
+    assert far.recv(1) == b"!"
+    bridge.kill()
+    with pytest.raises(ConnectionResetError):
+        far.recv(1)
 
 
 def test_a_resumption_needs_the_connections_secret(link, stack, listener, client, name):
@@ -260,6 +279,18 @@ def test_a_stop_awaits_a_reply_or_warns(path_to, context, caplog, stack, stoppin
         assert caller.recv() == b"answer"
     bridges[stopping].close()
     assert bool(warnings(caplog)) != is_answered
+
+
+@pytest.mark.parametrize("stopping", [0, 1], ids=["calling", "serving"])
+def test_a_stop_awaits_no_reply_to_a_one_way_dealer(path_to, context, caplog, stack, stopping, monkeypatch):
+    monkeypatch.setattr("fdn.bridge.tunnels.exchange._FIRST_REPLY_S", 0.2)
+    router = stack.enter_context(context.socket(zmq.ROUTER))
+    bridges = path_to(router.bind_to_random_port("tcp://127.0.0.1"), grace_s=2 * PATIENCE_S)
+    bridges[0].program("DEALER", reconnect_ivl=-1).send(b"line")
+    router.recv_multipart()
+    bridges[stopping].begin_stop()
+    eventually("the connection ends", lambda: not bridges[stopping].socket.programs, PATIENCE_S)
+    assert not warnings(caplog)
 
 
 @pytest.mark.parametrize("stopping", [0, 1], ids=["calling", "serving"])
