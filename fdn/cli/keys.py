@@ -107,9 +107,8 @@ def rotate(invocation: Invocation, /, name: str, folder: Path | None, days: floa
 
     To rotate without downtime, distribute `authorized`, restart NAME with the new key, then revoke the old key.
     """
-    # `former` is the entry of the old key, which the operator still has to revoke.
-    former = _issue(invocation, folder, name, days, client=False, rotate=True)
-    note(f"once {name} runs with it, revoke the old key: fdn keys revoke {former.key.hex()[:16]}")
+    for former in _issue(invocation, folder, name, days, client=False, rotate=True):
+        note(f"once {name} runs with it, revoke the old key: fdn keys revoke {former.key.hex()[:16]}")
 
 
 @examples("fdn keys rotate-storage")
@@ -211,11 +210,11 @@ def pull(invocation: Invocation, /, folder: Path | None) -> None:
 
 def _issue(
     invocation: Invocation, folder: Path | None, name: str, days: float | None, *, client: bool, rotate: bool
-) -> AuthorizedKey:
+) -> tuple[AuthorizedKey, ...]:
     """Create and authorise a key pair for `name`, and print its entry. `rotate` rotates an existing name's key.
 
     Returns:
-        The name's last entry from before this call, or the new entry if it had none.
+        The name's entries from before this call, which stay authorised.
     """
     from fdn.transports.zmq.keypair import new_keypair  # imported late, because it loads ZeroMQ
 
@@ -227,7 +226,7 @@ def _issue(
     path = keys.issue(entry, secret, is_rotation=rotate)
     (issued,) = [each for each in keys.authorized().entries_of(name) if each.key == public]
     invocation.emit(_row(issued) | {"file": str(path)}, *_COLUMNS, Column("file"))
-    return former[-1] if former else issued
+    return former
 
 
 def _entry(role: str, name: str, key: str, days: float | None) -> AuthorizedKey:

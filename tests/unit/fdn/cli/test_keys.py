@@ -47,3 +47,10 @@ def test_the_folder_is_that_of_the_settings(capsys: pytest.CaptureFixture[str], 
     assert Path("elsewhere/authorized").exists()
     monkeypatch.setenv("FDN_KEY_FILE", "elsewhere/n1.key")
     assert keys(capsys, "issue", "n1")["file"] == "elsewhere/n1.key"
+
+
+def test_a_repeated_rotation_names_each_key_to_revoke(capsys: pytest.CaptureFixture[str]):
+    keys(capsys, "init")
+    former = [keys(capsys, command, "n1")["key"][:16] for command in ("issue", "rotate")]
+    assert run(["keys", "rotate", "n1"]) == 0
+    assert [line.partition("fdn keys revoke ")[2] for line in capsys.readouterr().err.splitlines()] == former
