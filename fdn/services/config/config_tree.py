@@ -188,6 +188,11 @@ class ConfigTree:
                 section.schema.build(effective_values(stacked(local, *self._desired(self.saved.state))))
                 section.local = local
 
+    def ignored(self, keys: Iterable[str]) -> list[str]:
+        """Return the paths of the keys for this node whose section it declares without the field."""
+        paths = (path_of(key) for key in keys if key.partition("@")[2] in ("", self.saved.node))
+        return [path for path in paths if (it := self.sections.get(path.partition(".")[0])) and path not in it.local]
+
     def local_values(self, paths: Collection[str]) -> dict[str, Any]:
         """Return the values that defaults, files and variables give to the declared `paths` at this moment.
 

@@ -486,6 +486,11 @@ class Releaser:
                 notes.append(f"an override hides {it.path} on {', '.join(it.nodes)}")
         silent = sorted(validation.silent | {name for name, reason in missing.items() if reason != "left"})
         applied = {*(nodes or replies)}
+        for name, reply in validation.replies.items():
+            if name in applied and (ignored := [it for it in reply.get("ignored", ()) if it in map(path_of, keys)]):
+                notes += [f"{name} ignores {path}, because its class has no such field" for path in ignored]
+                if validation.known and not reply["known"]:  # a rollback may restore a field that all nodes lack
+                    applied.remove(name)
         if keys and release.state == "stable":
             doubtful = [name for name, problems in replies.items() if problems]
             rows = (await self._replica.request_members("describe", doubtful))[0] if doubtful else {}

@@ -160,7 +160,8 @@ class ConfigReplica:
             except ConfigError as error:
                 # `misfit` is the wire key of a validation error
                 return {"misfit": error.message, "hint": error.hint}
-            return {"known": known, "boot": self.port.boot, "busy": bool(request.trial and self.port.samples())}
+            is_busy = bool(request.trial and self.port.samples())
+            return {"known": known, "boot": self.port.boot, "busy": is_busy, "ignored": tree.ignored(request.values)}
         if request.op == "local":
             return tree.local_values(request.unset)
         if request.op == "drift":

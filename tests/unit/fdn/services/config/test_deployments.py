@@ -124,3 +124,14 @@ async def test_a_drift_repair_outlasts_a_short_absence_of_the_differing_node():
         for wait_s, layer in ((30, "cluster"), (60, "default")):
             await asyncio.sleep(wait_s)
             assert (await configs[0].explain("batch"))["layer"] == layer
+
+
+@pytest.mark.parametrize("verb", ["set", "override"])
+@pytest.mark.parametrize(("more", "nodes"), [({}, ("n1",)), ({"batch": 2}, ("n1", "n2"))])
+@virtual
+async def test_a_change_names_the_node_whose_class_lacks_the_field(verb, more, nodes):
+    async with Cluster(1) as cluster:
+        old, _ = await deployed(cluster, batch=32)
+        release = await getattr(old, verb)(limit=5, **more)
+        assert release.nodes == nodes
+        assert release.notes == ("n2 ignores deployed.limit, because its class has no such field",)
