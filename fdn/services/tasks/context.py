@@ -26,7 +26,6 @@ class RetryAfter(Exception):
         pause: A duration, or the value of the HTTP header `Retry-After`.
         args: New values of the first parameters, for all later runs. The other parameters keep their values.
         kwargs: New values of parameters by name, for all later runs.
-        countdown: Celery's name for `pause`.
 
     Attributes:
         pause_s: The delay in seconds.
@@ -41,17 +40,13 @@ class RetryAfter(Exception):
 
     def __init__(
         self,
-        pause: Duration | None = None,
+        pause: Duration,
         *,
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
-        countdown: Duration | None = None,
     ) -> None:
         from email.utils import mktime_tz, parsedate_tz
 
-        pause = countdown if pause is None else pause
-        if pause is None:
-            raise BadRequest("RetryAfter has no pause", hint="pass a duration, such as RetryAfter(30)")
         if isinstance(pause, str) and (date := parsedate_tz(pause)) is not None:
             pause = mktime_tz(date) - time.time()
         self.pause_s = min(max(0.0, to_seconds("pause", pause, longest=None, required=True)), 3e9)
