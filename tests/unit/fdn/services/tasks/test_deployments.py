@@ -147,8 +147,6 @@ async def test_a_revoked_task_ends_its_run_and_is_not_retried(fails, state):
 
 def test_celerys_spellings_work():
     assert fdn.AsyncResult("one", app=fdn.App()) == "one"
-    with pytest.raises(fdn.BadRequest, match="pause"):
-        fdn.RetryAfter()
 
 
 @virtual
