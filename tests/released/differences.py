@@ -30,10 +30,6 @@ DIFFERENCES = {
     "44a80b53": {
         **_FULL_REGISTERS,
         **_GRACE_OF_STEPS,
-        "The stored value has an unknown field and lacks a declared one. It loads, with the warning of a renaming.": [
-            f"test_verbs.py::test_each_class_passes[case_an_update_keeps_the_lifetime_and_unknown_fields-{kind}]"
-            for kind in ("Node", "sync.Node", "Client", "sync.Client")
-        ],
         "The test looks for a test of each runbook, and one that uses inner names is left out.": [
             "test_runbooks.py::test_every_runbook_has_a_test",
         ],
