@@ -21,6 +21,10 @@ __all__ = ("TunnelConnection", "TunnelLeg")
 _WINDOW_BYTES: Final = 4 * 1024 * 1024
 _ACK_BYTES: Final = _WINDOW_BYTES // 4
 _IN_FLIGHT_BYTES_MAX: Final = 8 * 1024 * 1024  # without `Ack`: more than the windows of all hops
+# Each chunk costs three processes a wake-up. So a stream's next bytes gather in the kernel for a moment.
+_GATHER_S: Final = 0.001
+_BURST_BYTES: Final = 4096  # a smaller chunk shows a light feed, which keeps its latency
+_STREAM_BYTES: Final = 1024 * 1024  # without any bytes from the remote program, after which a connection is a stream
 
 
 class TunnelLeg:
@@ -70,6 +74,7 @@ class TunnelConnection:
         self._end = end
         self._kept = collections.deque[bytes]()  # from `_kept_from` to `_read_bytes`
         self._kept_from = self._read_bytes = 0
+        self._answered_bytes = 0  # `_read_bytes` when the remote program last sent bytes
         self._confirmed = 0  # the position in the last received `Ack`
         self._acknowledged = 0  # the position in the last sent `Ack`
         self._has_remote_end = self._is_remote_reset = False
@@ -121,6 +126,9 @@ class TunnelConnection:
                     self._confirm(self._read_bytes + self.program.has_ended)
                 if type(item) is bytes and len(item) == len(self._end.buffer):  # further bytes probably wait
                     self._read()
+                elif type(item) is bytes and not leg.unsent and self._is_streaming(item):
+                    self.program.unwatch()
+                    await asyncio.sleep(_GATHER_S)
             # A serving end of 0.5.0 ends its reply only after the request stream.
             elif self.is_finished or (not self.token and self.program.has_ended and self._end.options.binds):
                 return
@@ -144,6 +152,7 @@ class TunnelConnection:
                 raise BadRequest("the remote end has exceeded its window", hint="wait for its acknowledgements")
             else:
                 self.position += len(item)
+                self._answered_bytes = self._read_bytes
                 program.write(item)
                 self.acknowledge(_ACK_BYTES)
                 while program.unwritten and not self.token:
@@ -184,6 +193,9 @@ class TunnelConnection:
 
     def _has_window(self) -> bool:
         return self._read_bytes - self._confirmed < _WINDOW_BYTES
+
+    def _is_streaming(self, chunk: bytes) -> bool:
+        return len(chunk) >= _BURST_BYTES and self._read_bytes - self._answered_bytes > _STREAM_BYTES
 
     def _last_item(self) -> Item:
         return Reset() if self.program.was_reset and self.token else MARK
