@@ -74,7 +74,7 @@ class TunnelConnection:
         self._end = end
         self._kept = collections.deque[bytes]()  # from `_kept_from` to `_read_bytes`
         self._kept_from = self._read_bytes = 0
-        self._answered_bytes = 0  # `_read_bytes` when the remote program last sent bytes
+        self._read_at_reply = 0  # `_read_bytes` when the remote program last sent bytes
         self._confirmed = 0  # the position in the last received `Ack`
         self._acknowledged = 0  # the position in the last sent `Ack`
         self._has_remote_end = self._is_remote_reset = False
@@ -152,7 +152,7 @@ class TunnelConnection:
                 raise BadRequest("the remote end has exceeded its window", hint="wait for its acknowledgements")
             else:
                 self.position += len(item)
-                self._answered_bytes = self._read_bytes
+                self._read_at_reply = self._read_bytes
                 program.write(item)
                 self.acknowledge(_ACK_BYTES)
                 while program.unwritten and not self.token:
@@ -195,7 +195,7 @@ class TunnelConnection:
         return self._read_bytes - self._confirmed < _WINDOW_BYTES
 
     def _is_streaming(self, chunk: bytes) -> bool:
-        return len(chunk) >= _BURST_BYTES and self._read_bytes - self._answered_bytes > _STREAM_BYTES
+        return len(chunk) >= _BURST_BYTES and self._read_bytes - self._read_at_reply > _STREAM_BYTES
 
     def _last_item(self) -> Item:
         return Reset() if self.program.was_reset and self.token else MARK
