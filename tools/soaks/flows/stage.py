@@ -131,7 +131,8 @@ class _Stage:
             await self._disturb()
         (self._folder / "over").touch()
         await self._drain(plan.of_role("steady", "flood", "moving"))
-        delayed = plan.of_role("acked", "paced")
+        # A flow with errors has failed already, and a deadlocked cycle would pass one message for each timeout.
+        delayed = [it for it in plan.of_role("acked", "paced") if not self.record.flows[it.name].failed]
         await self._watch(delayed, lambda: self._are_complete(delayed), _STALL_S)
         await self._recover()
         await self._ask(self._members, "count")
