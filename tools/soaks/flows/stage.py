@@ -131,9 +131,7 @@ class _Stage:
             await self._disturb()
         (self._folder / "over").touch()
         await self._drain(plan.of_role("steady", "flood", "moving"))
-        # A flow with errors has failed already, and a deadlocked cycle would pass one message for each timeout.
-        delayed = [it for it in plan.of_role("acked", "paced") if not self.record.flows[it.name].failed]
-        await self._watch(delayed, lambda: self._are_complete(delayed), _STALL_S)
+        await self._await_delayed()
         await self._recover()
         await self._ask(self._members, "count")
         self.record.growth_mb = {name: it.peak_mb() - it.start_mb for name, it in self._processes.items()}
@@ -172,6 +170,14 @@ class _Stage:
             self._hosts.heal()
         if paused or self._hosts:
             await asyncio.sleep(_RETURN_S)
+
+    async def _await_delayed(self) -> None:
+        """Wait for the delayed flows without errors. A deadlocked cycle would pass one message for each timeout."""
+        flows = self._plan.of_role("acked", "paced")
+        records = self.record.flows
+        await self._watch(
+            flows, lambda: self._are_complete([it for it in flows if not records[it.name].failed]), _STALL_S
+        )
 
     async def _block_a_receiver(self) -> None:
         """Fill every queue before a slow, hung or frozen receiver, and then use the other receivers."""
