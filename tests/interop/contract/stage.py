@@ -83,7 +83,7 @@ class Programs(list[Program]):
 
 @dataclasses.dataclass
 class Stage:
-    """What one scenario uses. Its cluster is shared, until it calls `use_own_cluster`."""
+    """The resources of one scenario. Its cluster is shared, until it calls `use_own_cluster`."""
 
     commands: Mapping[str, Command]
     cluster: ProcessCluster

@@ -1,4 +1,4 @@
-"""What each host program does with fdn. The variable SENDER chooses a client or a node, and SEED names the receiver."""
+"""The traffic of each host program. The variable SENDER chooses a client or a node, and SEED names the receiver."""
 
 import os
 
