@@ -193,7 +193,7 @@ class ClientHandover:
 
     def _waiting_targets(self, session: Session) -> Iterator[str]:
         """Yield the target or subject of each message on this node that a client's newer messages might overtake."""
-        yield from (it.envelope.to for it in self._queues.messages_of(session) if it.turn is None)
+        yield from (it.envelope.to for it in self._queues.messages_of(session) if it.envelope.kind != Kind.CALL)
         for unsent in self._barrier.unsent():
             if unsent.channel is session.channel and not self._queues.is_message(unsent.key):
                 yield unsent.to

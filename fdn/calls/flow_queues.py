@@ -36,11 +36,12 @@ from fdn.transports.wire.runs import run_length
 if TYPE_CHECKING:
     from fdn.calls.stall_fence import StallFence
 
-__all__ = ("FlowKeys", "FlowQueues", "WaitingMessage")
+__all__ = ("INTAKE", "FlowKeys", "FlowQueues", "WaitingMessage")
 
 _DEPARTED_BYTES_MAX: Final = 256 * 1024 * 1024  # the limit of the queued bytes of all ended sessions together
 _MESSAGE_BYTES: Final = 512  # the memory of a queued message, in addition to its body
 _SENDS_PER_PASS_MAX: Final = 1024
+_ROUTING_WAIT_S: Final = 1.0  # a node that cannot route, for lack of the streams, still confirms the receipt
 _STOPPED: Final = "the node has stopped"
 _DEPARTED: Final = "the receiver had no room, and too much of departed clients waited (links.sessions_max)"
 
@@ -60,6 +61,9 @@ class FlowKeys(NamedTuple):
     # `bool()` is False, so by default no receiver is full.
     is_blocked: Callable[[], bool] = bool
     node: str = ""
+
+
+INTAKE: Final = FlowKeys((("intake",),))  # the queue of a client's events that have no route yet
 
 
 class WaitingMessage:
@@ -227,6 +231,28 @@ class FlowQueues:
         if not turn.done():
             turn.add_done_callback(functools.partial(self._withdraw, session, self.backlogs[session], marker))
         return turn
+
+    def reply_when_routed(self, session: Session, ping: Envelope, ticket: Ticket) -> None:
+        """Reply to a client's ping when its earlier events have their receivers.
+
+        A subscription that ends after the client's `flush` would otherwise neither get nor count those events.
+        """
+        reply = Envelope(Kind.REPLY, "", ping.id)
+        if isinstance(ticket, NoTicket) or not self.must_wait(session, INTAKE):  # only credit bounds the queue
+            session.reply(reply)
+            return
+
+        def send_reply() -> None:
+            timer.cancel()
+            message.send = None
+            session.reply(reply)
+
+        async def on_turn(_: WaitingMessage) -> None:
+            send_reply()
+
+        timer = self._loop.call_later(_ROUTING_WAIT_S, send_reply)
+        message = WaitingMessage(INTAKE, ping, ticket, on_turn)
+        self.put(session, message)
 
     def when_empty(self, session: Session, callback: Callable[[], object]) -> None:
         """Call `callback` as soon as a session has no waiting message. It replaces the session's earlier callback."""

@@ -304,6 +304,11 @@ class Gateway:
             call.on_end = functools.partial(self._caller.recorder.end, recorded, node, call_id=call.call_id)
         return task
 
+    def reply_when_routed(self, origin: Origin, ping: Envelope, ticket: Ticket) -> None:
+        """See `FlowQueues.reply_when_routed`."""
+        assert isinstance(origin, Session)
+        self._queues.reply_when_routed(origin, ping, ticket)
+
     def reply_when_sent(self, origin: Origin, call_id: int) -> None:
         """Reply to a client's ping when its messages have reached their nodes. A later ping replaces a waiting ping."""
         assert isinstance(origin, Session)

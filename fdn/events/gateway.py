@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn.calls.client_probe import ClientProbe
-from fdn.calls.flow_queues import FlowKeys, FlowQueues, WaitingMessage
+from fdn.calls.flow_queues import INTAKE, FlowKeys, FlowQueues, WaitingMessage
 from fdn.errors import BadRequest, Error, Overloaded, to_wire
 from fdn.events.client_runs import ID_REUSED_ACK, ClientRuns
 from fdn.events.client_subscriptions import ClientSubscriptions
@@ -55,8 +55,6 @@ if TYPE_CHECKING:
 
 __all__ = ("EventGateway",)
 
-# The key of a client's intake queue in `FlowQueues`. `_INTAKE.path[0]` names the queue itself.
-_INTAKE: Final = FlowKeys((("intake",),))
 _ACKNOWLEDGED: Final = ("acknowledged",)  # the flow path of the events that use acknowledged delivery
 _HEADERS: Final = int(MetaKey.HEADERS)
 _RUN: Final = int(Kind.RUN)  # looking up an enum member costs as much as making an envelope
@@ -121,7 +119,7 @@ class EventGateway:
         assert isinstance(origin, Session)
         queues = self._queues
         # `must_wait` is true if earlier events of this client are still in the queue.
-        if not queues.must_wait(origin, _INTAKE):
+        if not queues.must_wait(origin, INTAKE):
             # The fence is shut after a stall of this node, until it knows which clients have left.
             if not queues.fence.is_shut() and self._try_forward(origin, envelope):
                 return
@@ -131,7 +129,7 @@ class EventGateway:
             self._refuse(origin, envelope, Overloaded("the client has sent more than its credit"))
         else:
             queues.put(
-                origin, WaitingMessage(_INTAKE, envelope, ticket, functools.partial(self._process_intake, origin))
+                origin, WaitingMessage(INTAKE, envelope, ticket, functools.partial(self._process_intake, origin))
             )
 
     def receiver_of(self, session: Session, subject: str) -> str:
@@ -143,7 +141,7 @@ class EventGateway:
         envelope = message.envelope
         has_capacity = self._storing + self._runs.waiting < self._waiting_max
         may_run = self._events.gate.is_active and has_capacity and session not in self._storing_singly
-        if may_run and self._runs.take(session, envelope, self._queues.queued(session, _INTAKE.path[0])):
+        if may_run and self._runs.take(session, envelope, self._queues.queued(session, INTAKE.path[0])):
             return
         if self._try_forward(session, envelope):
             return
@@ -179,7 +177,7 @@ class EventGateway:
     def _is_behind(self, session: Session, subject: str) -> bool:
         """Return whether an earlier event of this client waits for a receiver of `subject`."""
         backlog = self._queues.backlogs.get(session)
-        if backlog is None or backlog.queues.keys() == {_INTAKE.path[0]}:
+        if backlog is None or backlog.queues.keys() == {INTAKE.path[0]}:
             return False
         try:
             return any(self._queues.must_wait(session, flow) for flow in self._flows.of(subject))

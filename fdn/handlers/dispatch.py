@@ -90,6 +90,8 @@ class ClientForwarder(Protocol):
 
     def forward_run(self, origin: Origin, run: Envelope) -> int: ...
 
+    def reply_when_routed(self, origin: Origin, ping: Envelope, ticket: Ticket) -> None: ...
+
     def reply_when_sent(self, origin: Origin, call_id: int) -> None: ...
 
     def report_waiting(self, origin: Origin, call_id: int) -> None: ...
@@ -305,6 +307,8 @@ class Dispatcher(QueuedJobs):
                 forwarder.reply_when_sent(origin, envelope.id)
             elif forwarder is not None and envelope.body == _WAITING_PING_BODY:
                 forwarder.report_waiting(origin, envelope.id)
+            elif forwarder is not None:
+                forwarder.reply_when_routed(origin, envelope, ticket)
             else:
                 origin.reply(Envelope(_REPLY, "", envelope.id))
         elif origin.is_client and self.client_forwarder is not None:

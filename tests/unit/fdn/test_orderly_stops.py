@@ -8,6 +8,7 @@ import re
 import pytest
 
 import fdn
+from fdn.settings import DataSettings
 from fdn.testing import Cluster, virtual
 
 STEP_S = 0.002
@@ -463,3 +464,17 @@ async def test_a_single_event_that_meets_a_closed_subscription_is_logged_with_a_
         await subscription.close()
         await cluster.advance(1)
     assert dropped(caplog) == 1
+
+
+@pytest.mark.parametrize("how", ["drain", "close"])
+@pytest.mark.parametrize("queue", ["", "workers"])
+@virtual
+async def test_a_flushed_burst_is_routed_before_a_later_unsubscription(how, queue, caplog):
+    count, handled = 400, []
+    async with Cluster(1, data=DataSettings(sends_per_pass_max=4)) as cluster, cluster.client() as writer:
+        subscription = await cluster[0].subscribe("a.*", lambda it: handled.append(it), queue=queue)
+        for number in range(count):
+            await writer.publish(f"a.{number}", number)
+        await writer.flush()
+        await getattr(subscription, how)()
+    assert len(handled) + (dropped(caplog) if how == "close" else 0) == count
