@@ -22,7 +22,10 @@ from typing import Final
 __all__ = ("DOCUMENTS", "ROOT", "Block", "blocks", "commands", "matches", "name_of")
 
 ROOT: Final = Path(__file__).parents[2]
-DOCUMENTS: Final = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").rglob("*.md"))]
+DOCUMENTS: Final = [
+    *(ROOT / name for name in ("README.md", "CHANGELOG.md", "SECURITY.md")),
+    *sorted((ROOT / "docs").rglob("*.md")),
+]
 
 _FENCE: Final = re.compile(
     r"^(?:<!-- (?P<mark>file|append|program|output|background|run)(?:: (?:beside )?(?P<name>\S+))? -->\n)?"

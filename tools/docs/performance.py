@@ -134,7 +134,7 @@ def _blob(results: Results) -> list[str]:
         for way, name in names.items()
         for of in (blob[way],)
     )
-    head = (f"{_size(blob['size'])}", "MB/s", "more at its holder, MiB", "more where it went, MiB")
+    head = (f"{_size(blob['size'])}", "MB/s", "growth of the sender, MiB", "growth of the receiver, MiB")
     return _table(head, rows)
 
 

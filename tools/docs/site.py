@@ -23,7 +23,7 @@ _SETTINGS: Final = {
     "release": fdn.__version__,
     "extensions": ["myst_parser", __name__],
     "root_doc": "README",
-    "include_patterns": ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "docs/**"],
+    "include_patterns": ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "docs/**"],
     "exclude_patterns": [".*", "build", "fdn", "tests", "tools"],
     "myst_heading_anchors": 4,
     "smartquotes": False,  # they would turn `--flag` into a dash
