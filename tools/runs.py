@@ -7,6 +7,7 @@ This module needs only the standard library.
 import argparse
 import json
 import math
+import statistics
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -29,6 +30,7 @@ __all__ = (
     "report",
     "say",
     "table",
+    "with_range",
 )
 
 Misses = dict[str, str]  # the name of each missed target, and a sentence that says why
@@ -170,6 +172,11 @@ def announce(title: str, figures: _Figures) -> _Figures:
     sys.stderr.write(f"{title}: {_text(figures)}\n")  # one write, because several threads may announce
     sys.stderr.flush()
     return figures
+
+
+def with_range(ratios: Sequence[float]) -> str:
+    """Format the median of some turns' ratios, and their range."""
+    return f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
 
 
 def table(result: Any) -> list[str]:

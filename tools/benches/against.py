@@ -25,7 +25,7 @@ from fdn.errors import Error
 from tools.progress import StepFailedError
 from tools.runs import SOME, Targets, announce, report, say, table
 
-__all__ = ("ROUNDS", "compare", "run", "unpacked", "verdict")
+__all__ = ("ROUNDS", "compare", "interpreter", "run", "unpacked", "verdict")
 
 ROUNDS: Final = 5
 
@@ -111,7 +111,7 @@ def _round(title: str, group: _Group, trees: Mapping[str, Path], number: int) ->
     with contextlib.ExitStack() as stack:
         with concurrent.futures.ThreadPoolExecutor() as pool:  # much of a cluster's start is waiting
             sides = {
-                side: pool.submit(group, stack.enter_context(contextlib.ExitStack()), _interpreter(trees[side]))
+                side: pool.submit(group, stack.enter_context(contextlib.ExitStack()), interpreter(trees[side]))
                 for side in rotated(trees, number)
             }
         turn_of = {side: started.result() for side, started in sides.items()}
@@ -126,7 +126,8 @@ def _round(title: str, group: _Group, trees: Mapping[str, Path], number: int) ->
         }
 
 
-def _interpreter(tree: Path) -> tuple[str, ...]:
+def interpreter(tree: Path) -> tuple[str, ...]:
+    """Return the command of a Python that imports fdn from `tree`."""
     return "env", f"PYTHONPATH={tree}", "PYTHONDONTWRITEBYTECODE=", sys.executable, "-P"
 
 

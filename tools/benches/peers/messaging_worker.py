@@ -1,6 +1,7 @@
 """The processes of `bench nats`. fdn and NATS run the same loops and handlers, each with its library's defaults.
 
-The roles are `hub`, `receiver` and `sender`. A NATS worker runs in the peers' environment, which has no fdn. So each
+The roles are `hub`, `receiver`, `listener` and `sender`. The receiver has all handlers, and half of the fan-out's
+subscribers. The listener has the other half. A NATS worker runs in the peers' environment, which has no fdn. So each
 library is imported where it is used.
 """
 
@@ -10,7 +11,7 @@ import functools
 import importlib
 import statistics
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from tools.benches.peers.lines import Answer, arguments, serve_on_loop
@@ -21,6 +22,8 @@ PAYLOAD: Final = bytes(100)
 IN_FLIGHT: Final = 256
 BURST: Final = 500  # casts or events; at most two bursts are unhandled at a time
 _TIMEOUT_S: Final = 30.0
+_FANOUT_ROLES: Final = ("receiver", "listener")
+_FANOUT_SUBSCRIBERS: Final = 4  # in each process
 
 
 class _SendMethods(NamedTuple):
@@ -34,7 +37,8 @@ class _SendMethods(NamedTuple):
 class _HandledCount:
     """Counts the handled casts and events, so that the sender can wait for them without polling."""
 
-    def __init__(self) -> None:
+    def __init__(self, subscribers: int = 1) -> None:
+        self._subscribers = subscribers
         self._handled = 0
         self._waiters: dict[int, asyncio.Future[None]] = {}  # by the total that each waits for
 
@@ -44,17 +48,19 @@ class _HandledCount:
             self._waiters.pop(self._handled).set_result(None)
 
     async def wait(self, total: bytes) -> bytes:
-        """Return when `total` messages, a decimal number, have been handled since the start."""
-        if self._handled < int(total):
-            await self._waiters.setdefault(int(total), asyncio.Future())
+        """Return when `total` messages, a decimal number, have been handled by each subscriber."""
+        runs = int(total) * self._subscribers
+        if self._handled < runs:
+            await self._waiters.setdefault(runs, asyncio.Future())
         return b""
 
 
 class _SenderLoads:
     """The commands of a sender. Each returns its number of messages, and its figure."""
 
-    def __init__(self, sender: _SendMethods) -> None:
+    def __init__(self, sender: _SendMethods, tallies: Sequence[str]) -> None:
         self._sender = sender
+        self._tallies = tallies  # the services that answer when their process has handled a total
         self._sent = 0
 
     async def lone(self, seconds: float) -> Answer:
@@ -88,8 +94,8 @@ class _SenderLoads:
             for _ in range(BURST):
                 await send(target, PAYLOAD)
             self._sent += BURST
-            confirmations.append(asyncio.ensure_future(self._sender.call("handled", b"%d" % self._sent)))
-            await asyncio.sleep(0)  # lets that call leave before the next burst
+            confirmations.append(asyncio.gather(*(self._sender.call(it, b"%d" % self._sent) for it in self._tallies)))
+            await asyncio.sleep(0)  # lets those calls leave before the next burst
             if len(confirmations) > 1:
                 await confirmations.pop(0)
         await asyncio.gather(*confirmations)
@@ -97,10 +103,13 @@ class _SenderLoads:
 
 
 async def _send(sender: _SendMethods) -> None:
-    loads = _SenderLoads(sender)
+    loads = _SenderLoads(sender, ["handled"])
+    fanned = _SenderLoads(sender, [f"fanned.{role}" for role in _FANOUT_ROLES])
     casts = functools.partial(loads.one_way, sender.cast, "count")
     events = functools.partial(loads.one_way, sender.publish, "ticks")
-    await serve_on_loop({}, {"calls": loads.calls, "casts": casts, "events": events, "lone": loads.lone})
+    fanout = functools.partial(fanned.one_way, sender.publish, "news")
+    commands = {"calls": loads.calls, "casts": casts, "events": events, "fanout": fanout, "lone": loads.lone}
+    await serve_on_loop({}, commands)
 
 
 @contextlib.asynccontextmanager
@@ -118,33 +127,53 @@ async def _fdn(role: str, join: str = "", bind: str = "") -> None:
         return body
 
     async with _fdn_side(role, join, bind) as side:
+
+        async def serve(name: str, handler: Callable[[bytes], Awaitable[Any]]) -> None:
+            serving = side.serve(name, handler)
+            if not bind:
+                await serving
+
         if role == "sender":
             await _send(_SendMethods(side.call, side.cast, side.publish))
             return
         if role == "receiver":
             tally = _HandledCount()
-            for name, handler in (("echo", echo), ("count", tally.count), ("handled", tally.wait)):
-                serving = side.serve(name, handler)
-                if not bind:
-                    await serving
+            await serve("echo", echo)
+            await serve("count", tally.count)
+            await serve("handled", tally.wait)
             await side.subscribe("ticks", tally.count)
+        if role in _FANOUT_ROLES:
+            fanned = _HandledCount(_FANOUT_SUBSCRIBERS)
+            await serve(f"fanned.{role}", fanned.wait)
+            for _ in range(_FANOUT_SUBSCRIBERS):
+                await side.subscribe("news", fanned.count)
         await serve_on_loop({"endpoint": side.endpoint}, {})
 
 
 async def _nats(role: str, server: str) -> None:
-    client, tally = await importlib.import_module("nats").connect(server), _HandledCount()
+    client = await importlib.import_module("nats").connect(server)
 
     async def echo(message: Any) -> None:
         await message.respond(message.data)
 
-    async def handled(message: Any) -> None:
-        await message.respond(await tally.wait(message.data))
+    async def serve_tally(subject: str, tally: _HandledCount) -> None:
+        async def handled(message: Any) -> None:
+            await message.respond(await tally.wait(message.data))
+
+        await client.subscribe(subject, cb=handled)
 
     if role == "sender":
         await _send(_SendMethods(functools.partial(client.request, timeout=_TIMEOUT_S), client.publish, client.publish))
     else:
-        for subject, callback in (("echo", echo), ("ticks", tally.count), ("handled", handled)):
-            await client.subscribe(subject, cb=callback)
+        if role == "receiver":
+            tally = _HandledCount()
+            await client.subscribe("echo", cb=echo)
+            await serve_tally("handled", tally)
+            await client.subscribe("ticks", cb=tally.count)
+        fanned = _HandledCount(_FANOUT_SUBSCRIBERS)
+        await serve_tally(f"fanned.{role}", fanned)
+        for _ in range(_FANOUT_SUBSCRIBERS):
+            await client.subscribe("news", cb=fanned.count)
         await client.flush()  # waits until the server has the subscriptions
         await serve_on_loop({}, {})
     await client.close()
@@ -153,10 +182,10 @@ async def _nats(role: str, server: str) -> None:
 def main() -> None:
     """Run the role that the command line names. A NATS worker has the argument `server`."""
     role, given = arguments()
-    if role == "hub":
+    if given.pop("is_tuned", False):
         from fdn.hosting.process_tuning import settle_process
 
-        settle_process()  # the hub stands for `fdn node run`, which does so too
+        settle_process()  # the client's node stands for `fdn node run`, which does so too
     asyncio.run((_nats if "server" in given else _fdn)(role, **given))
 
 
