@@ -1,40 +1,38 @@
-"""Carries out the README's example: three processes, one task, and `kill -9` of the process that runs it."""
-
-import select
-import subprocess
+"""Carries out the README's example: three processes, `kill -9` of the lock's holder, and a call through the bridge."""
 
 from tests.docs.conftest import Stage
-from tests.docs.snippets import ROOT, blocks, commands
+from tests.docs.snippets import ROOT, blocks, commands, matches
+from tests.docs.transcript import Transcript
 
 __all__ = ("survive_kill",)
 
-_WAIT_S = 90
-
 
 def survive_kill(stage: Stage) -> None:
-    """Kill the process that runs the task, and require the result from another process."""
+    """Kill the process that holds the lock, and require the lock, calls and events of both other processes."""
     shown = blocks(ROOT / "README.md")
     (program,) = (block for block in shown if block.mark == "file")
     lines = [line for block in shown if block.language == "console" for line in commands(block)]
-    stage.write(program.name, program.text)
-    processes = [stage.start(command) for command, _ in lines if command.startswith(f"python {program.name}")]
-    ((submit, output),) = (line for line in lines if line[0].startswith("fdn task submit"))
-    submitter = stage.popen(submit)
+    *_, (bridge, _), _kill, (plain_call, reply) = lines
+    stage.write(program.name, program.text.replace("ttl=5", "ttl=15"))  # a busy machine pauses a living holder too
+    started = [stage.popen(command) for command, _ in lines if command == f"python {program.name}"]
+    processes = {process.pid: process for process in started}
+    terminals = {process.pid: Transcript(process.stdout) for process in started}
 
-    victim = _shipping(processes)
-    victim.kill()
-    victim.wait()
-    heir = _shipping([process for process in processes if process is not victim])
+    for terminal in terminals.values():
+        terminal.expect("holds the lock")
+    stage.start(bridge)
+    assert matches(reply, stage.run(plain_call))
+    terminal.skip()
+    holder = int(terminal.expect(r"process (\d+) holds the lock")[1])
+    processes[holder].kill()
+    processes[holder].wait()
+    del terminals[holder]
 
-    printed, complaint = submitter.communicate(timeout=_WAIT_S)
-    assert (submitter.returncode, printed) == (0, output.replace("21057", str(heir.pid))), complaint
-
-
-def _shipping(processes: list[subprocess.Popen[str]]) -> subprocess.Popen[str]:
-    """Wait for the process that starts the task."""
-    by_pipe = {process.stdout: process for process in processes}
-    ready, _, _ = select.select(list(by_pipe), [], [], _WAIT_S)
-    assert ready, "no process started the task"
-    process = by_pipe[ready[0]]
-    assert ready[0].readline() == f"process {process.pid} ships order-17\n"
-    return process
+    survivors = "|".join(map(str, terminals))
+    for terminal in terminals.values():
+        terminal.skip()
+    for terminal in terminals.values():
+        for survivor in terminals:
+            terminal.expect(f"process {survivor} holds the lock")
+        terminal.expect(f"process ({survivors}) measures the oven")
+    assert matches(reply, stage.run(plain_call))

@@ -15,7 +15,7 @@ from tools import door
 # What else a reader is told to type.
 SHELL = re.compile(
     r"source \.venv/bin/activate|kill -9 \d+|pip install /path/to/the/clone|dig @127\.0\.0\.1 -p \d+ .*"
-    r"|export FDN_JOIN=\S+"  # run by tests/hosts
+    r"|export FDN_JOIN=\S+|scp -p (keys/\S+ )+10\.0\.0\.2:bakery/"  # run by tests/hosts
     r"|curl -s .?127\.0\.0\.1:74\d\d/.*|sh work\.sh"  # run by test_snippets.py
     r"|traefik (--(entrypoints|providers\.consulcatalog)\.[\w.]+=\S+ ?)+"  # run by tests/integration/services
 )
@@ -54,7 +54,9 @@ def resolve(arguments: list[str]) -> tuple[click.Command, click.Context, list[st
 
 @pytest.mark.parametrize(("document", "line"), LINES)
 def test_command_exists(document: Path, line: str):
-    program, *arguments = shlex.split(re.sub(r"^FDN_TEST_\w+=\S+ | > [\w./]+$| \|\| true$", "", line), comments=True)
+    program, *arguments = shlex.split(
+        re.sub(r"^FDN_(TEST_\w+|KEY_FILE)=\S+ | > [\w./]+$| \|\| true$", "", line), comments=True
+    )
     if program == "fdn":
         command, parent, rest = resolve(arguments)
         assert not isinstance(command, click.Group), f"{line} is not a whole command"
@@ -62,7 +64,8 @@ def test_command_exists(document: Path, line: str):
     elif (program, *arguments[:2]) == ("python3", "-m", "tools"):
         assert arguments[2] in door.VERBS
     elif (program, *arguments[:1]) == ("python", "-c"):
-        assert any(line in block.text for block in blocks(document) if block.mark == "run")  # by test_snippets.py
+        is_marked = any(line in block.text for block in blocks(document) if block.mark == "run")
+        assert is_marked or document == ROOT / "README.md"  # run by test_snippets.py, or by test_readme.py
     elif program == "python":
         name = arguments[-1 if arguments[:2] == ["-m", "pytest"] else 0]
         assert name in {block.name for block in blocks(document)} or (ROOT / name).is_file()

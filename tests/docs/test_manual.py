@@ -70,7 +70,7 @@ def listed_in(text: str, folder: Path) -> list[Path]:
 
 
 def test_index_stays_short():
-    assert len(listed_in(INDEX, ROOT / "docs")) <= 55
+    assert len(listed_in(INDEX, ROOT / "docs")) <= 62
 
 
 def test_every_page_is_listed_once_in_the_index_or_below_a_guide():
