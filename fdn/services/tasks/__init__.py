@@ -13,6 +13,7 @@ node, the task's *holder*, under a fencing token. The holder executes one *run* 
 | `decisions/` | the leader's state machine, without I/O |
 | `worker/` | pulls tasks to a node, and runs them |
 | `part`, `task_leader` | handle users' requests on any node, and drive the queues of one partition |
+| `task_polls`, `group_commit` | the leader's long polls, and the commit that precedes each reply |
 | `requests`, `messages` | a user's requests to a node, and a node's requests to a partition's leader |
 | `records`, `arguments`, `value_encoding` | the stored form of tasks, arguments and results |
 | `context`, `infos`, `schedules` | the types and functions that all three folders share |

@@ -1,4 +1,4 @@
-"""The driver of the task queues on a partition's leader: request dispatch, long polls, timers and group commit.
+"""The driver of the task queues on a partition's leader: request dispatch, ticks and timers.
 
 The partitions create one `TaskLeader` for each partition that this node leads, as the *tenant* for tasks. The decisions
 themselves are pure, in `fdn.services.tasks.decisions`, with one `TaskQueue` for each task name.
@@ -7,12 +7,7 @@ A request is applied at once, to a write buffer. Then one *tick* per iteration o
 queues, and commits all their changes in one write. Only the names in `_touched` are stepped and saved, so whatever
 changes a queue must add its name there.
 
-Invariant: no reply is sent before the state that it shows is committed. Even a read waits for a commit, which proves
-that this node still leads. Three *stable* replies need only the latest write to be committed:
-
-- The empty reply to a pull that has waited in vain.
-- Successes that are so recent that no later leader can have reused their ids; see `_FINAL_S`.
-- The outcomes that `_gather` has held back. Their commits began during the poll, and have proved the leadership.
+`GroupCommit` holds each reply back until its state is committed, and `TaskPolls` keeps the open long polls.
 """
 
 import asyncio
@@ -21,26 +16,26 @@ import functools
 import logging
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from fdn.errors import BadRequest, Conflict, Denied, Error, NotFound, NotLeader, Overloaded, Unreachable
 from fdn.scopes.background import cancel
-from fdn.services.log.long_polls import LONG_POLL_S
-from fdn.services.partitions.tenant import OutboxEntry, partition_of
 from fdn.services.tasks import messages
 from fdn.services.tasks.decisions.child_tasks import keep_merged_child, may_be_retried, release_child
 from fdn.services.tasks.decisions.shared_limits import SharedLimits, take_credits
 from fdn.services.tasks.decisions.task_queue import TaskQueue
 from fdn.services.tasks.decisions.task_store import SCHEDULE_TIMER
-from fdn.services.tasks.decisions.task_views import counts_of, info_of, outcome_of, scan_tasks, schedule_info
+from fdn.services.tasks.decisions.task_views import counts_of, info_of, scan_tasks, schedule_info
 from fdn.services.tasks.decisions.write_buffer import PendingRows
+from fdn.services.tasks.group_commit import GroupCommit, PendingReply
 from fdn.services.tasks.maintenance_pacer import MaintenancePacer
-from fdn.services.tasks.messages import PULL_WAIT_S, PullReply
+from fdn.services.tasks.messages import PullReply
 from fdn.services.tasks.records import HEADER, NEVER, SEPARATOR, prefix_end, record_key
-from fdn.services.tasks.requests import ENDED, PAGE_MAX, GroupPage, TaskEnd
+from fdn.services.tasks.requests import ENDED, PAGE_MAX, GroupPage
 from fdn.services.tasks.settings import TaskSettings
+from fdn.services.tasks.task_polls import LATER, TaskPolls
 from fdn.services.tasks.value_encoding import too_large
 from fdn.services.tasks.warning_rejections import reused_id, warning_rejection
 from fdn.services.tasks.worker.deadlocks import trace_waits
@@ -54,19 +49,11 @@ if TYPE_CHECKING:
 __all__ = ("TaskLeader",)
 
 _log = logging.getLogger("fdn.services.tasks.leader")
-# The size of the write buffer from which `_checkpoint` commits early.
-_WRITE_BYTES_MAX: Final = 1024 * 1024
-_REPLY_BYTES_MAX: Final = 512 * 1024
 _RECHECK_S: Final = 30.0  # the longest timer, because the wall clock may be set while a timer waits
-_FINAL_S: Final = 1.0  # time after a task's success in which no other leader can have given its id to a new task
 _FIRST_PULL_S: Final = 2.0  # time within which a node that has started during a failover sends its first pull
-_GATHERED_IDS_MIN: Final = 8  # a wait for fewer tasks gets its reply at the first outcome
-# The longest time for which `_gather` waits for further outcomes.
-_GATHER_S_MAX: Final = 0.05
 # The timers, and the ended tasks of each state, that one `DropQueue` deletes.
 _DROP_MAX: Final = 1000
 _SCHEDULES_MAX: Final = 50  # in one reply
-_LATER: Final = object()
 # The first field of the stored id of each idempotent request. These texts are a stored format.
 _REQUEST_ID_PREFIXES: Final[dict[type, str]] = {
     messages.AddTasks: "AddTasks",
@@ -81,19 +68,8 @@ _CHANGES: Final[dict[str, Callable[[TaskQueue, str, float], bool]]] = {
     "cancel_after_run": TaskQueue.cancel_after_run,
     "retry": TaskQueue.retry,
 }
-_Reply: TypeAlias = "asyncio.Future[bytes]"
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(messages.ToTaskLeader).decode
-
-
-class _OpenWait(msgspec.Struct):
-    """An open long poll. `ends` holds the outcomes of the tasks in `ids` that await the reply, by id."""
-
-    timer: asyncio.TimerHandle
-    name: str
-    ids: list[str]
-    opened_at: float
-    ends: dict[str, TaskEnd] = {}
 
 
 class TaskLeader:
@@ -136,6 +112,7 @@ class TaskLeader:
         # Callbacks run in this empty context, so that they inherit no request's context variables.
         self._loop, self._context = asyncio.get_running_loop(), contextvars.Context()
         self._rows = PendingRows(table)
+        self._commits = GroupCommit(table, self._rows, self._save, self._context)
         # Each task name has the row `n/NAME`; `fdn.services.tasks.records` lists all rows. `2**31` means no limit.
         names = [key.removeprefix("n/") for key in self._rows.scan("n/", prefix_end("n/"), 2**31)]
         self.queues = {name: self._open(name) for name in names}
@@ -147,19 +124,8 @@ class TaskLeader:
         self._step_at: dict[str, float] = {}
         # the names whose last step has left maintenance undone; the timer steps one at a time
         self._backlogged: dict[str, None] = {}
-        # The replies that are sent when the next write has been committed.
-        self._replies: list[tuple[_Reply, bytes | Error]] = []
-        # Replies that stay true under every later leader. They wait for the latest write, and need no commit of their
-        # own.
-        self._stable_replies: list[tuple[_Reply, bytes | Error]] = []
-        self._outbox: list[OutboxEntry] = []
-        self._pulls: dict[str, dict[str, _Reply]] = {}  # the open pulls, by name and node
-        # The long polls for a task's end, by name and id. An id followed by `SEPARATOR` watches every change of a
-        # workflow.
-        self._watchers: dict[tuple[str, str], list[_Reply]] = {}
-        self._waits: dict[_Reply, _OpenWait] = {}
+        self._polls = TaskPolls(self.queues, self._commits, self._schedule_tick, wall, self._context)
         self._pending_tick: asyncio.Handle | None = None
-        self._written: asyncio.Future[None] | None = None  # the commit of the latest write
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         self._awaits_members = False  # whether a holder that is declared dead is in its grace period
@@ -172,7 +138,7 @@ class TaskLeader:
 
     def handle_request(self, sender: str, request: bytes) -> "asyncio.Future[bytes]":
         """Apply a request at once, and return the future of its reply, which is set after the commit."""
-        reply: _Reply = self._loop.create_future()
+        reply: PendingReply = self._loop.create_future()
         try:
             message = _decode(request)
         except (ValueError, RecursionError) as error:
@@ -184,12 +150,12 @@ class TaskLeader:
         try:
             # Only idempotent requests have the field `order`, their request id.
             if request_id := getattr(message, "order", ""):
-                self._replies.append((reply, self._apply_once(sender, message, reply, request_id)))
-            elif (value := self._apply(sender, message, reply)) is not _LATER:
-                self._replies.append((reply, _encode(value)))
+                self._commits.replies.append((reply, self._apply_once(sender, message, reply, request_id)))
+            elif (value := self._apply(sender, message, reply)) is not LATER:
+                self._commits.replies.append((reply, _encode(value)))
         except Error as error:
-            self._replies.append((reply, error))
-        self._checkpoint()
+            self._commits.replies.append((reply, error))
+        self._commits.checkpoint()
         self._schedule_tick()
         return reply
 
@@ -229,9 +195,9 @@ class TaskLeader:
     def close(self) -> None:
         """End the leadership. The requesters retry their open requests at the next leader."""
         self._is_closed = True
-        cancel(self._pending_tick, self._timer, *(it.timer for it in self._waits.values()))
-        for reply in [*self._waits, *(reply for reply, _ in self._replies + self._stable_replies)]:
-            reply.cancel()
+        cancel(self._pending_tick, self._timer)
+        self._polls.close()
+        self._commits.close()
 
     def idle_s(self) -> float:
         """Return the seconds until the next planned step; 0 while a task runs."""
@@ -252,7 +218,7 @@ class TaskLeader:
 
     # -- requests
 
-    def _apply_once(self, sender: str, message: messages.ToTaskLeader, reply: _Reply, request_id: str) -> bytes:
+    def _apply_once(self, sender: str, message: messages.ToTaskLeader, reply: PendingReply, request_id: str) -> bytes:
         """Apply an idempotent request once, and store its reply with its effects. A duplicate gets the stored reply."""
         request_id = SEPARATOR.join((_REQUEST_ID_PREFIXES[type(message)], message.name, request_id))
         if (first := self._table.reply_cache.find(request_id)) is not None:
@@ -270,8 +236,8 @@ class TaskLeader:
         for key, row in rows.items():
             self._rows.put(key, row)
 
-    def _apply(self, sender: str, message: messages.ToTaskLeader, reply: _Reply) -> Any:
-        """Apply one request, and return the value of its reply, or `_LATER` if the reply is queued elsewhere."""
+    def _apply(self, sender: str, message: messages.ToTaskLeader, reply: PendingReply) -> Any:
+        """Apply one request, and return the value of its reply, or `LATER` if the reply is queued elsewhere."""
         name, now = message.name, self._wall()
         queue = self.queues.get(name)
         selected = ([queue] if queue else []) if name else list(self.queues.values())
@@ -280,7 +246,7 @@ class TaskLeader:
                 self._authorize(sender, "call", f"fdn.task.{name}")
                 is_promised = message.is_promised
                 queue, refusal = self._queue(name, is_promised), self._table.refusal
-                merged = queue.add(
+                merged = queue.admission.add(
                     message.tasks,
                     now,
                     refusal,
@@ -304,7 +270,7 @@ class TaskLeader:
                 self._authorize(sender, "serve", f"fdn.task.{name}")
                 return self._pull(sender, message, reply, now)
             case messages.AwaitEnds():
-                return self._await_outcomes(queue, message, reply)
+                return self._polls.await_outcomes(queue, message, reply)
             case messages.StoreTaskChunk():
                 self._authorize(sender, "serve" if message.is_result else "call", f"fdn.task.{name}")
                 if message.file.size > self._settings.value_bytes_max:
@@ -334,7 +300,7 @@ class TaskLeader:
             case messages.SteerTasks():
                 self._authorize(sender, "write", f"fdn.task/{name}")
                 is_early = message.action != "retry" and self._loop.time() < self._pulls_known_at
-                if is_early and queue is not None and any(map(queue.may_skip_undos, message.ids)):
+                if is_early and queue is not None and any(map(queue.lifecycle.may_skip_undos, message.ids)):
                     # The requester retries after `NotLeader`, and by then the nodes may have pulled.
                     raise NotLeader(f"the new leader of {name} does not know yet whether a node runs it")
                 if message.action == "retry" and queue and any(queue.is_expired(it, now) for it in message.ids):
@@ -361,17 +327,16 @@ class TaskLeader:
                     take_credits(queue.store, message)
             case messages.AddChild():
                 self._authorize(sender, "call", f"fdn.task.{name}")
-                # A child is *promised*: its submitter has already committed to it, so no limit refuses it.
-                self._queue(name, True).add_child(message, now)
+                self._queue(name, is_promised=True).lifecycle.add_child(message, now)
             case messages.DeliverSignal() if message.start is not None:
                 self._authorize(sender, "call", f"fdn.task.{name}")
                 return self._apply_to_workflow(sender, self._queue(name), message, now)
             case messages.AwaitWorkflowReply():
-                return self._await_workflow_reply(queue, message, reply)
+                return self._polls.await_workflow_reply(queue, message, reply)
             case messages.RequestChildRelease():
                 self._authorize(sender, "call", f"fdn.task.{name}")
                 if queue is None or not may_be_retried(queue.store, message.link):
-                    self._post([messages.ReleaseChild(message.child, message.child_id, message.link.sequence)])
+                    self._commits.post([messages.ReleaseChild(message.child, message.child_id, message.link.sequence)])
             case _ if queue is not None:
                 return self._apply_to_workflow(sender, queue, message, now)
             case messages.DeliverSignal() | messages.RewindFlow() | messages.LoadSteps():
@@ -392,7 +357,7 @@ class TaskLeader:
                 if (refusal := self._table.refusal) is not None:
                     raise refusal
                 queue = self._queue(name)
-                queue.name_arguments([message.schedule])
+                queue.admission.name_arguments([message.schedule])
                 queue.scheduler.put(message.schedule, now)
             case messages.ChangeSchedule():
                 self._authorize(sender, "write", f"fdn.task/{name}")
@@ -438,7 +403,7 @@ class TaskLeader:
                 return page
             case messages.ReportWorkflowNote():
                 self._authorize(sender, "serve", f"fdn.task.{name}")
-                queue.store_workflow_note(message)
+                queue.lifecycle.store_workflow_note(message)
             case messages.RecordRuns():
                 return [self._apply_to_workflow(sender, queue, it, now) for it in message.records]
             case messages.RecordSteps():
@@ -465,7 +430,7 @@ class TaskLeader:
                 if is_id_reused := workflows.inbox.is_id_reused(message):
                     place, detail = reused_id(name, message.signal)
                     self._reject_or_warn(message.accepts, place, SIGNAL_ID_REUSED, detail)
-                queue.signal(message, now)
+                queue.lifecycle.signal(message, now)
                 return is_id_reused or None
             case messages.RewindFlow():
                 self._authorize(sender, "write", f"fdn.task/{name}")
@@ -485,7 +450,7 @@ class TaskLeader:
             case messages.EndChild():
                 self._authorize(sender, "call", f"fdn.task.{name}")
                 if workflows.end_child(message, now):
-                    queue.wake(message.link.id, now)
+                    queue.lifecycle.wake(message.link.id, now)
         return None
 
     def _authorize(self, sender: str, act: str, subject: str) -> None:
@@ -518,14 +483,16 @@ class TaskLeader:
 
     def _open(self, name: str) -> TaskQueue:
         may_serve = functools.partial(self._may_serve, name=name)
-        return TaskQueue(name, self._rows, self._settings, self._checkpoint, self._is_upgraded, self._node, may_serve)
+        return TaskQueue(
+            name, self._rows, self._settings, self._commits.checkpoint, self._is_upgraded, self._node, may_serve
+        )
 
     def _is_alive(self, node: str, generation: int) -> bool:
         """Return whether a node is alive, and has not restarted since its boot `generation`."""
         return node in self._alive and generation >= self._generation_of(node)
 
-    def _pull(self, node: str, pull: messages.PullTasks, reply: _Reply, now: float) -> Any:
-        """Open a node's pull as a long poll, which ends the node's previous pull."""
+    def _pull(self, node: str, pull: messages.PullTasks, reply: PendingReply, now: float) -> Any:
+        """Open the pull of a living node, unless a newer pull has overtaken it."""
         queue = self._queue(pull.name)
         if not self._is_alive(node, pull.generation):
             # these tasks were taken back from the node
@@ -535,103 +502,8 @@ class TaskLeader:
         if not queue.pull(node, pull, now):
             return PullReply()
         self._boots.add((node, pull.generation))
-        pulls = self._pulls.setdefault(pull.name, {})
-        if (former := pulls.get(node)) is not None:
-            self._end_wait(former, PullReply())
-        pulls[node] = reply
-        # a leaving node waits for this reply, so it gets it at once
-        wait_s = PULL_WAIT_S if pull.slots or pull.running else 0.0
-        # `stands` marks an idle node's pull, which stays open far longer.
-        if pull.stands:
-            wait_s = LONG_POLL_S
-            reply.add_done_callback(functools.partial(self._on_pull_abandoned, pull.name, node), context=self._context)
-        self._wait(reply, wait_s, pull.name, [], functools.partial(self._end_pull, pull.name, node, wait_s > 0))
-        return _LATER
-
-    def _on_pull_abandoned(self, name: str, node: str, reply: _Reply) -> None:
-        """End an idle node's long poll that the node has stopped renewing."""
-        if self._pulls[name].get(node) is reply and not self._is_closed:
-            self._end_pull(name, node, True)
-
-    def _end_pull(self, name: str, node: str, may_be_stable: bool = False) -> None:
-        """Reply to a node's open pull. With `may_be_stable`, an empty reply needs no commit of its own."""
-        queue, pull_reply = self.queues.get(name), None
-        if queue is not None and (puller := queue.pullers.get(node)) is not None:
-            pull_reply, puller.reply = puller.reply, None
-            if pull_reply is not None:
-                pull_reply.waited_s = self._wall() - puller.opened_at
-        is_empty = pull_reply is not None and not pull_reply.grants and not pull_reply.revoked
-        self._end_wait(self._pulls[name].pop(node), pull_reply or PullReply(), is_stable=is_empty and may_be_stable)
-
-    def _await_outcomes(self, queue: TaskQueue | None, message: messages.AwaitEnds, reply: _Reply) -> Any:
-        """Reply with the outcomes of the tasks that have ended, or open a long poll if none has."""
-        ends: list[TaskEnd] = []
-        is_final = True
-        final_from = math.inf if queue is None else self._wall() - min(queue.policy.keep_s, _FINAL_S)
-        for task_id in message.ids:
-            record = None if queue is None else queue.store.get(task_id)
-            if record is None or record.state in ENDED:
-                ends.append(TaskEnd(task_id, "unknown") if record is None else outcome_of(record))
-                is_final &= record is not None and record.state == "succeeded" and record.finished_at > final_from
-        if ends and is_final:
-            self._stable_replies.append((reply, _encode(_bounded(ends))))
-            return _LATER
-        if ends or not message.wait_s:
-            return _bounded(ends)
-        ids = list(dict.fromkeys(message.ids))
-        for task_id in ids:
-            self._watchers.setdefault((message.name, task_id), []).append(reply)
-        self._wait(reply, message.wait_s, message.name, ids, functools.partial(self._end_wait, reply, []))
-        return _LATER
-
-    def _await_workflow_reply(
-        self, queue: TaskQueue | None, message: messages.AwaitWorkflowReply, reply: _Reply
-    ) -> Any:
-        """Reply to an update or a query, or open a long poll that ends at the workflow's next change."""
-        if queue is None or (record := queue.store.get(message.id)) is None:
-            raise NotFound(f"no workflow {message.name} has the id {message.id!r}")
-        workflow_reply = queue.store.workflows.reply_to(message, record.state)
-        if workflow_reply.state != "pending" or not message.wait_s:
-            return workflow_reply
-        self._watchers.setdefault((message.name, watched := message.id + SEPARATOR), []).append(reply)
-        self._wait(reply, message.wait_s, message.name, [watched], functools.partial(self._end_wait, reply, None))
-        return _LATER
-
-    def _wait(self, reply: _Reply, seconds: float, name: str, ids: list[str], expire: Callable[[], None]) -> None:
-        timer = self._loop.call_later(seconds, expire, context=self._context)
-        self._waits[reply] = _OpenWait(timer=timer, name=name, ids=ids, opened_at=self._loop.time())
-
-    def _gather(self, reply: _Reply, found: list[TaskEnd]) -> None:
-        """Add outcomes to a long poll. Reply at once, or briefly wait for more if the poll covers many tasks.
-
-        Several nodes run a batch, and each reports separately. Separate replies would also split the submitter's next
-        batch, and each fragment costs its own commits.
-        """
-        wait = self._waits[reply]
-        is_first = not wait.ends
-        for end in found:
-            wait.ends.setdefault(end.id, end)
-
-        def send_reply() -> None:  # the commits of these outcomes began during the poll, which proves the leadership
-            self._end_wait(reply, _bounded([*wait.ends.values()]), is_stable=True)
-
-        if len(wait.ends) == len(wait.ids) or len(wait.ids) < _GATHERED_IDS_MIN:
-            self._end_wait(reply, _bounded([*wait.ends.values()]))
-        elif is_first:
-            wait.timer.cancel()
-            delay_s = min(2 * (self._loop.time() - wait.opened_at), _GATHER_S_MAX)
-            wait.timer = self._loop.call_later(delay_s, send_reply, context=self._context)
-
-    def _end_wait(self, reply: _Reply, value: Any, *, is_stable: bool = False) -> None:
-        """Close a long poll, and queue its reply. `is_stable` marks a reply that needs no commit of its own."""
-        wait = self._waits.pop(reply)
-        wait.timer.cancel()
-        for task_id in wait.ids:
-            (watchers := self._watchers[wait.name, task_id]).remove(reply)
-            if not watchers:
-                del self._watchers[wait.name, task_id]
-        (self._stable_replies if is_stable else self._replies).append((reply, _encode(value)))
-        self._schedule_tick()
+        self._polls.open_pull(node, pull, reply)
+        return LATER
 
     def _drop(self, queue: TaskQueue) -> bool:
         """Delete a batch of a name's ended tasks, and the name itself with the last batch.
@@ -696,10 +568,10 @@ class TaskLeader:
                 self._backlogged.pop(name, None)
                 if self._step_at[name] <= now and not has_replies:
                     self._backlogged[name] = None
-                self._checkpoint()
+                self._commits.checkpoint()
             if self._limits.step_at <= now:
                 self._limits.step(now)
-            self._commit()
+            self._commits.commit()
         finally:
             self._pending_tick = None
         self._touched.clear()
@@ -713,7 +585,7 @@ class TaskLeader:
             self._timer, self._timer_at = self._loop.call_later(delay_s, self.on_clock, context=self._context), at
 
     def _warn_of_headers(self, name: str, queue: TaskQueue) -> None:
-        if (headers := queue.mixed_headers) and (name, "unique") not in self._warned:
+        if (headers := queue.admission.mixed_headers) and (name, "unique") not in self._warned:
             self._warned.add((name, "unique"))
             text = (
                 "task %s has merged submissions that differ in the header %s; to keep them apart, "
@@ -731,74 +603,20 @@ class TaskLeader:
 
     def _complete_waits(self, name: str, queue: TaskQueue) -> None:
         """Reply to the pulls and long polls that a queue's step has completed, and log the unread signals."""
-        for node in queue.granter.reply_ready:
-            if node in self._pulls.get(name, ()):
-                self._end_pull(name, node)
-        queue.granter.reply_ready.clear()
-        ends: dict[_Reply, list[TaskEnd]] = {}
-        for record in queue.ended:
-            if record.state in ENDED:
-                for reply in self._watchers.get((name, record.id), ()):
-                    ends.setdefault(reply, []).append(outcome_of(record))
-        queue.ended.clear()
+        self._polls.complete(name, queue)
         while queue.store.workflows.ended_with_unread:
             task_id, unread = queue.store.workflows.ended_with_unread.pop(0)
             words = ", ".join(f"{it} ({count:,})" for it, count in unread.items())
             _log.warning("workflow %s %s has ended without reading: %s", name, task_id, words, extra={"task": name})
-        for reply, found in ends.items():
-            self._gather(reply, found)
-        while queue.store.workflows.changed:
-            for reply in [*self._watchers.get((name, queue.store.workflows.changed.popitem()[0] + SEPARATOR), ())]:
-                self._end_wait(reply, None)
 
     def _save(self) -> None:
         """Write the changes of the touched queues into the write buffer, and collect their outgoing messages."""
         for name in self._touched:
             (store := self.queues[name].store).save()
             if store.workflows.outbox:
-                self._post(store.workflows.outbox)
+                self._commits.post(store.workflows.outbox)
         if self._limits.outbox:
-            self._post(self._limits.outbox)
-
-    def _post(self, outbox: list[messages.ToTaskLeader]) -> None:
-        self._outbox += [OutboxEntry(partition_of(it.name), messages.TENANT, _encode(it)) for it in outbox]
-        outbox.clear()
-
-    def _checkpoint(self) -> None:
-        """Commit early if the write buffer has grown large."""
-        if self._rows.size > _WRITE_BYTES_MAX:
-            self._commit()
-
-    def _commit(self) -> None:
-        """Start the commit of all changes, and attach the stable replies to the latest write."""
-        self._write()
-        if self._stable_replies:
-            stable, self._stable_replies = self._stable_replies, []
-            self._written = self._written or self._table.write({})
-            self._written.add_done_callback(functools.partial(_deliver, stable), context=self._context)
-
-    def _write(self) -> None:
-        """Hand the buffered changes and messages to the table, and send the ordinary replies after that commit."""
-        self._save()
-        changes, replies, self._replies = self._rows.take(), self._replies, []
-        outbox, self._outbox = self._outbox, []
-        if changes or replies or outbox:
-            commit = self._written = self._table.write(changes, outbox)
-            commit.add_done_callback(functools.partial(_deliver, replies), context=self._context)
-
-
-def _deliver(replies: list[tuple[_Reply, bytes | Error]], commit: "asyncio.Future[None]") -> None:
-    """Send the replies of a finished commit. If the commit has failed, cancel them, so that the requesters retry."""
-    is_lost = commit.cancelled() or commit.exception() is not None
-    for reply, value in replies:
-        if is_lost:
-            reply.cancel()
-        elif reply.done():
-            continue
-        elif isinstance(value, Error):
-            reply.set_exception(value)
-        else:
-            reply.set_result(value)
+            self._commits.post(self._limits.outbox)
 
 
 def _is_pulling(queue: TaskQueue) -> bool:
@@ -806,13 +624,3 @@ def _is_pulling(queue: TaskQueue) -> bool:
     return bool(queue.store.count("waiting")) and any(
         puller.reply is None and puller.pull.slots for puller in queue.pullers.values()
     )
-
-
-def _bounded(ends: list[TaskEnd]) -> list[TaskEnd]:
-    """Truncate a list of outcomes to fit one message. The requester polls again for the rest."""
-    size = 0
-    for count, end in enumerate(ends):
-        size += len(end.packed) + (len(_encode(end.error)) if end.error else 0)
-        if size > _REPLY_BYTES_MAX:
-            return ends[:count]
-    return ends

@@ -10,15 +10,15 @@ is idle, and takes the first case that applies:
 - New calls are queued: check and start them, once the cancelled steps have cleaned up.
 - Only waits are left: poll the leader. Suspend if no wait is over, and neither a step nor external work is running.
 
-Undos are the compensations of the saga pattern: after a failure or a cancellation, they run in the reverse order of
-their steps. `run` therefore drives twice: first the workflow's function, and then, with `_is_undoing`, the undos. With
-`_must_undo`, the first phase only replays the history, so that the code registers its undos.
+A failure or a cancellation runs the undos; see `fdn.services.workflows.compensations`. `run` therefore drives twice:
+first the workflow's function, and then, with `_is_undoing`, the undos. With `_must_undo`, the first phase only replays
+the history, so that the code registers its undos.
 
 Invariants:
 
 - An outcome is stored before the code receives it, so that each replay sees what the first run saw.
 - A new call that may be a changed form of an unmatched entry starts only after a rehearsal, so that a code change does
-  not repeat an effect.
+  not repeat an effect; see `ChangeReview`.
 - Every record carries the grant's fencing token, so a run whose grant is revoked stops at its next record.
 - The fast paths `_can_start_now` and `_on_idle` bypass `_start_all`. So `_can_fast_start` must be false whenever
   `_start_all` has something to check or to send.
@@ -30,7 +30,7 @@ import contextlib
 import contextvars
 import functools
 import logging
-from collections.abc import Awaitable, Callable, Container, Iterable
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 import msgspec
@@ -42,23 +42,25 @@ from fdn.scopes.background import cancel, start_task
 from fdn.services.tasks import messages
 from fdn.services.tasks.decisions.parked_tasks import parked_error
 from fdn.services.tasks.messages import RunReport, StepPage, TaskGrant
-from fdn.services.tasks.records import BEFORE, UNDO, StepRow, WorkflowRow, owed_undos
+from fdn.services.tasks.records import UNDO, StepRow, WorkflowRow
 from fdn.services.tasks.requests import STEP_BYTES_MAX, NewTask, TaskEnd
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.value_encoding import join_file_chunks
 from fdn.services.tasks.worker.task_runner import RunInterrupted
-from fdn.services.workflows.call_identity import Call, function_of
+from fdn.services.workflows.call_identity import Call
+from fdn.services.workflows.change_review import RESTORE_HINT, ChangeReview
+from fdn.services.workflows.compensations import open_children, plan_undos, run_undos
 from fdn.services.workflows.deterministic_scheduler import owner_var
-from fdn.services.workflows.hazards import ambiguous_keys, replaced_by, swallowed_signals
+from fdn.services.workflows.hazards import swallowed_signals
 from fdn.services.workflows.history_cursor import FlowCursor
 from fdn.services.workflows.pending_timers import has_timer
 from fdn.services.workflows.rehearsal import Rehearsal
 from fdn.services.workflows.step_errors import unpack_error
-from fdn.services.workflows.steps import define_step, name_of
+from fdn.services.workflows.steps import name_of
 from fdn.services.workflows.unsettled_steps import GRACE_S, UnsettledSteps
 from fdn.services.workflows.waits import OpenWaits
 from fdn.services.workflows.warning_reporter import FlowWarningReporter
-from fdn.services.workflows.workflow_pass import Body, Undo, Work, WorkflowPass, is_cause, undo_key
+from fdn.services.workflows.workflow_pass import Body, Undo, Work, WorkflowPass, is_cause
 from fdn.values.units import format_duration
 from fdn.warnings import WarningKind
 from fdn.warnings.work import (
@@ -66,8 +68,6 @@ from fdn.warnings.work import (
     CANCELLED_STEP_RUNS,
     LOCK_OVER_WAIT,
     SIGNAL_LOST_IN_RACE,
-    STEP_KEY_IN_DOUBT,
-    STEP_REPLACED,
     STEP_SKIPPED,
 )
 
@@ -80,10 +80,6 @@ _BATCH_MAX: Final = 500
 _ROWS: Final = list[StepRow]
 # A page after this key has no entries, and so loads only the head.
 _AFTER_ALL_KEYS: Final = "\U0010ffff"
-_RESTORE_HINT: Final = "start a node with code that fits"
-_OVERRIDE_HINT: Final = (
-    f"{_RESTORE_HINT}; resume(keep=True) takes the stored result, and resume(force=True) runs a new step"
-)
 
 
 class Replay(WorkflowPass):
@@ -130,12 +126,10 @@ class Replay(WorkflowPass):
         self._waits = OpenWaits()
         self._step_tasks: dict[asyncio.Task[str], StepRow] = {}  # the tasks that run a step's function
         self._stopping: set[asyncio.Task[str]] = set()  # cancelled step tasks; new steps wait for their clean-up
-        self._adopted: dict[str, str] = {}  # see `Rehearsal.adopted`
-        # for each new call that a rehearsal found harmless: whether it is inserted
-        self._approved: dict[str, bool] = {}
+        # If the history names no build, a crash counts as a possible change of build.
+        self._review = ChangeReview(follows_other_build=bool(grant.crashes))
         self.size = 0
         self.is_loaded = False
-        self._logged_skips: set[str] = set()  # the skipped entries that have been logged
         # The number of the last poll, by which the leader recognises a duplicate.
         self._polls = 0
         # Whether this run only replays the history and then runs the undos: after a cancellation, a timeout, or begun
@@ -147,16 +141,12 @@ class Replay(WorkflowPass):
         self._reporter = reporter
         self._has_cleanup = False  # whether the unloaded code has called a step
         self._is_final = False  # whether the workflow ends or restarts, so no later pass continues this one
-        # Whether another build wrote the history. If no build is stored, a crash counts as a possible change of build.
-        self._follows_other_build = bool(grant.crashes)
         self._tickets: list[ClaimTicket] = []  # the locks that the code has taken outside steps
-        self._omitted: Container[str] = ()  # the entries that the last rehearsal has not reached
-        self._replacing: dict[str, StepRow] = {}  # the new calls, by the key of the entry in whose place they run
 
     # -- called by the workflow's tasks
 
     def find(self, call: Call) -> StepRow | None:
-        return self.history.match(call, self._adopted.get(call.row.key, call.row.key))
+        return self.history.match(call, self._review.adopted.get(call.row.key, call.row.key))
 
     async def admit(self, call: Call) -> StepRow | None:
         key = call.row.key
@@ -165,7 +155,7 @@ class Replay(WorkflowPass):
             # run.
             bisect.insort(self._starts, (call, future := self._new_future()), key=lambda it: it[0].number)
             await self._await_start(call, future)
-        if key not in self._adopted:
+        if key not in self._review.adopted:
             return None
         known = self.find(call)
         if known is not None and not known.is_open:
@@ -253,7 +243,7 @@ class Replay(WorkflowPass):
             if not future.done():
                 future.set_exception(error)
         elif park_reason := task.result():
-            self._request_park(
+            self.request_park(
                 park_reason, "remove the cause and resume, which repeats the step with its key", is_mismatch=False
             )
         elif not step.outlasts_cancellation:
@@ -314,7 +304,7 @@ class Replay(WorkflowPass):
             self._park_reason = ""
             self._turns.clear()  # the workflow's own branches get no more outcomes
             self._waits = OpenWaits()
-            tasks.append(undoing := self._scheduler.spawn(self._undo(await self._prepare_undos(body))))
+            tasks.append(undoing := self._scheduler.spawn(run_undos(self, await self._prepare_undos(body))))
             undoing.add_done_callback(self.wake_driver)
             await self._drive(undoing, body)
             undoing.result()
@@ -325,7 +315,7 @@ class Replay(WorkflowPass):
         finally:
             if self._limit_timer is not None:
                 self._limit_timer.cancel()
-            self._warn_of_edits()
+            self._review.warn_of_edits(self, self._stored_until)
             await self._end_run(tasks, is_node_stopping)
 
     def freeze(self, on_callback: Callable[[], None]) -> None:
@@ -435,22 +425,6 @@ class Replay(WorkflowPass):
             self._limit_timer = asyncio.get_running_loop().call_later(left_s, on_limit)
         return left_s <= 0
 
-    def _warn_of_edits(self) -> None:
-        """Warn about effects that this run may have repeated after a code change.
-
-        Call it at the run's end, because only then is it known which entries the code has left out.
-        """
-        while self._replacing:
-            key, new = self._replacing.popitem()
-            if (old := self.history.unmatched.get(key)) is not None and new.key in self.history.steps:
-                self.warn(
-                    STEP_REPLACED, f"{new.kind} {new.name}", f"it runs in place of the finished {old.kind} {old.name}"
-                )
-        for name in ambiguous_keys(self.history, self._stored_until) if self._follows_other_build else ():
-            detail = "two functions share this name and its arguments, and either may have had the first stable key"
-            self.warn(STEP_KEY_IN_DOUBT, f"step {name}", detail)
-        self._follows_other_build = False
-
     def _causes(self, error: BaseException | None) -> list[str]:
         """Return the keys of the entries whose errors have caused `error`."""
         return [key for key, it in self.raised.items() if is_cause(it, error)]
@@ -475,10 +449,8 @@ class Replay(WorkflowPass):
         if reason:
             if causes := self._causes(error):  # store them, so that a resume retries an inserted step
                 await self._record(causes=causes)
-            self._request_park(
-                reason, f"{_RESTORE_HINT}; resume(force=True) goes on without the entry", is_mismatch=True
-            )
-        self._check_determinism()
+            self.request_park(reason, f"{RESTORE_HINT}; resume(force=True) goes on without the entry", is_mismatch=True)
+        self._review.check_determinism(self)
         if self._park_reason:
             raise self._parked()
         self._is_final = True
@@ -500,44 +472,15 @@ class Replay(WorkflowPass):
             names = self.flow._workflow.signature.parameter_list
             raise RunInterrupted(RunReport(self._token, "restarted", self._restart_arguments or b"", parameters=names))
 
-    def _check_determinism(self, new: Iterable[Call] = (), reason: str = "") -> None:
-        """Park the workflow if unchanged code skips an entry of its history. Only log the skips that are harmless."""
-        harmless, others = self.history.skipped_by_same_build(new)
-        for passed in () if others else harmless:
-            if passed.key in self._logged_skips:
-                continue
-            self._logged_skips.add(passed.key)
-            text = "workflow %s %s passes over the %s %s of its history; %s"
-            hint = "read clocks and caches in steps, and wait for a time with flow.sleep_until"
-            _log.warning(text, self.name, self.id, passed.kind, passed.name, hint, extra={"task": self.name})
-        for skipped in others[:1]:
-            reason = reason or f"the unchanged code does not reach the {skipped.kind} {skipped.name} of its history"
-            hint = "move what differs between runs into a step, and resume; resume(force=True) goes on without it"
-            # Not a mismatch, which would resume by itself: another build could not tell this skip from a removed step.
-            self._request_park(reason, hint, is_mismatch=False)
-
     async def _prepare_undos(self, body: Body) -> dict[str, Undo]:
         """Return the compensations by key, and request that the leader cancel the children.
 
         Raises:
             RunInterrupted: The code lacks a compensation that the history needs.
         """
-        steps, registered = self.history.steps, self.undos
-        if self.history.unmatched:  # the code has stopped at a new step that must not run; rehearse to find later undos
-            await (rehearsal := Rehearsal(self)).run(body)
-            registered = rehearsal.undos | registered
-        undos = {call.row.key: undo for call, undo in registered.items() if call.row.key in steps}
-        children = [it for it in steps.values() if it.kind == "child" and it.is_open]
-        undos |= dict.fromkeys(_duplicate_undos(steps, undos), _REPLACED)
-        for step in (*owed_undos(steps.values()), *(it for it in children if it.has_undo)):
-            if (key := undo_key(step)) in undos:
-                undos[step.key] = undos[key]
-            elif (function := function_of(step.undo)) is not None:
-                undos[step.key] = Undo(define_step(function, ""), None)
-            else:
-                reason = f"the code does not reach the step {step.name}, which needs its undo"
-                self._request_park(reason, f"{_RESTORE_HINT}, or cancel to skip the undos", is_mismatch=True)
-                raise self._parked()
+        if (undos := await plan_undos(self, body)) is None:
+            raise self._parked()
+        children = open_children(self.history)
         if undos and children and not self.history.head.undoing_from:
             await self._record(stops_children=True)
             self.history.head.undoing_from = (await self._load_page(_AFTER_ALL_KEYS)).head.undoing_from
@@ -545,18 +488,6 @@ class Replay(WorkflowPass):
                 for child in children:
                     await self._send_request(messages.CancelChild(child.name, child.child_id, child.sequence))
         return undos
-
-    async def _undo(self, undos: dict[str, Undo]) -> None:
-        """Wait for the cancelled children, and then run the compensations, the newest step's first."""
-        steps = self.history.steps
-        if self.history.head.undoing_from:
-            for child in [it for it in steps.values() if it.kind == "child" and it.is_open]:
-                await self.wait(Call(child, "", ""))
-        done = [steps[key] for key in undos if steps[key].has_effect]
-        # The placeholders for duplicate undos come last.
-        for step in sorted(done, key=lambda it: (undos[it.key] is not _REPLACED, it.sequence), reverse=True):
-            assert self.flow is not None
-            await self.flow._undo(undos[step.key], step)
 
     async def result_of(self, step: StepRow) -> bytes:
         if not step.is_too_large:
@@ -580,7 +511,7 @@ class Replay(WorkflowPass):
             steps += (page := await self._load_page(steps[-1].key)).steps
         self.history = FlowCursor(page.head, steps, self.build, page.now)
         if page.head.build:
-            self._follows_other_build = page.head.build != self.build
+            self._review.follows_other_build = page.head.build != self.build
         self._unsettled.load(page.head.unsettled)
         self.size = page.head.size
         self.visible.labels.update(page.head.labels)
@@ -705,50 +636,26 @@ class Replay(WorkflowPass):
         steps = self.history.steps
         new = [call for call, _ in starts if call.row.key not in steps and call.row.kind != "undo"]
         if new and self.history.unmatched:
-            await self._classify_new_calls(new, body)
+            await self._review.classify_new_calls(self, new, body)
             # calls that adopt an entry go first, so that the code catches up before any new effect
-            if adopting := [it for it in starts if it[0].row.key in self._adopted]:
+            if adopting := [it for it in starts if it[0].row.key in self._review.adopted]:
                 self._starts += [it for it in starts if it not in adopting]
                 starts, new = adopting, []
         if new and self._is_full(len(new)):
             reason = f"the step {new[0].row.name} would exceed tasks.steps_max or tasks.history_bytes_max"
             hint = "raise the setting and resume; flow.restart continues with an empty history"
-            self._request_park(reason, hint, is_mismatch=False)
+            self.request_park(reason, hint, is_mismatch=False)
         if not self._park_reason and any(call.function for call, _ in starts):
             rows = (call.row for call, future in starts if call.is_attempting and not future.done())
-            self._unsettled.announced |= {it.key: it.name for it in rows if it.has_undo and it.key not in self._adopted}
+            self._unsettled.announced |= {
+                it.key: it.name for it in rows if it.has_undo and it.key not in self._review.adopted
+            }
             await self._send_changes()
         if self._scheduler.timers.unsent or self._unsettled.needs_record(steps):
             await self._record()
         for _, future in () if self._park_reason else starts:
             if not future.done():
                 future.set_result(None)
-
-    async def _classify_new_calls(self, new: list[Call], body: Body) -> None:
-        """Decide for each new call whether it adopts a stored entry, is an addition, or parks the workflow."""
-        history = self.history
-        suspect = [it for it in new if it.row.key not in self._approved and history.needs_rehearsal(it)]
-        if suspect:
-            await (rehearsal := Rehearsal(self)).run(body)
-            self._adopted |= rehearsal.adopted
-            mismatches = (rehearsal.mismatch(it) for it in suspect if it.row.key not in self._adopted)
-            if reason := next(filter(None, mismatches), "") or rehearsal.certain_mismatch():
-                self._request_park(reason, _OVERRIDE_HINT, is_mismatch=True)
-                return
-            # The second list has the skipped entries that are not harmless.
-            if rehearsal.history.skipped_by_same_build(new)[1]:
-                self._check_determinism(new, next(filter(None, map(rehearsal.mismatch, rehearsal.new.values())), ""))
-            harmless = (it for it in rehearsal.new.values() if not rehearsal.mismatch(it))
-            self._approved |= {it.row.key: rehearsal.is_inserted(it) for it in harmless}
-            self._omitted = rehearsal.history.unmatched
-        if not history.ahead() and not any(map(history.with_same_name, suspect)):
-            self._check_determinism(new)
-        for call in new:
-            old = None if call.row.key in self._adopted else replaced_by(call, history)
-            if old is not None and old.key in self._omitted:
-                self._replacing.setdefault(old.key, call.row)
-            is_inserted = self._approved.get(call.row.key, False)
-            history.place(call, "inserted" if is_inserted else "astray" if history.is_astray() else "")
 
     async def _flush(self) -> None:
         """Commit one batch of the queued writes, and queue the turns of their outcomes."""
@@ -852,13 +759,6 @@ class Replay(WorkflowPass):
         return msgspec.convert(reply, _ROWS)
 
 
-async def _replaced_undo() -> None:
-    """Do nothing. This fills the history's entry for a step's second undo, which must not run."""
-
-
-_REPLACED: Final = Undo(define_step(_replaced_undo, "replaced"), None)
-
-
 def _note_hold(tickets: list[ClaimTicket], ticket: ClaimTicket) -> None:
     if owner_var.get() is not None:  # `owner_var` is None inside a step's function
         tickets[:] = [*(it for it in tickets if not it.is_released), ticket]
@@ -867,22 +767,6 @@ def _note_hold(tickets: list[ClaimTicket], ticket: ClaimTicket) -> None:
 def _control_state(head: WorkflowRow) -> tuple[object, ...]:
     """Return the fields of the head that a restart, a retry or a cancellation changes."""
     return head.round, head.rounds, head.accepted, head.kept, head.rewound, head.is_cancelling, head.undoing_from
-
-
-def _duplicate_undos(steps: dict[str, StepRow], registered: Container[str]) -> list[str]:
-    """Return the keys of the entries whose undo must be skipped, because it would be a step's second undo.
-
-    That happens after a code change between `undo=` and `undo_before=`.
-    """
-    done = {key for key, it in steps.items() if it.state == "succeeded"}
-    found = []
-    for before in (it for it in done if it.startswith(BEFORE) and it.removeprefix(BEFORE) in done):
-        pair = (before, before.removeprefix(BEFORE))
-        # The undo that counts is the one that has run, or else the one that the code registers, or else the first.
-        chosen = [it for it in pair if f"undo/{it}" in done] or [it for it in pair if it in registered] or pair
-        others = (it for it in pair if it != chosen[0])
-        found += [it for it in others if it in registered or steps[it].has_undo]
-    return found
 
 
 def _error_of(code: "asyncio.Task[Any]") -> BaseException | None:

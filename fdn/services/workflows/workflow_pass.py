@@ -293,10 +293,10 @@ class WorkflowPass:
         With `is_mismatch`, the workflow resumes by itself on a node with other code. Otherwise an operator must resume
         it.
         """
-        self._request_park(reason, hint, is_mismatch=is_mismatch)
+        self.request_park(reason, hint, is_mismatch=is_mismatch)
         await self.block_until_unload()
 
-    def _request_park(self, reason: str, hint: str, *, is_mismatch: bool) -> None:
+    def request_park(self, reason: str, hint: str, *, is_mismatch: bool) -> None:
         """Record the first reason to park the workflow. The driver acts on it."""
         if not self._park_reason:
             self._park_reason, self._park_hint, self._is_mismatch = reason, hint, is_mismatch

@@ -4,7 +4,8 @@ Its driver is `TaskLeader`, which commits the changed rows before it sends any r
 
 | module | job |
 |---|---|
-| `task_queue` | the entry point for one task name: admission, run outcomes, retries and expiry |
+| `task_queue` | the entry point for one task name: run outcomes, retries and expiry |
+| `task_admission`, `workflow_lifecycle` | new tasks, and the changes of state that only workflows have |
 | `task_store`, `write_buffer`, `time_index`, `task_files` | the stored rows of one name, and their indexes |
 | `workflow_store`, `workflow_inbox`, `child_tasks` | the histories, signals and child tasks of workflows |
 | `task_assignment`, `key_limits`, `shared_limits`, `parked_tasks` | which task starts on which node, and when |

@@ -64,7 +64,7 @@ class Leader:
 
     def submit(self, id, *args, **options):
         new = new_task("work", None, args, {}, lambda: NOW, id=id, **options)
-        return self.queue.add([new], NOW, None, may_merge=True).get(id, id)
+        return self.queue.admission.add([new], NOW, None, may_merge=True).get(id, id)
 
     def commit(self):
         self.queue.store.save()

@@ -85,7 +85,7 @@ def test_a_grant_whose_reply_was_lost_is_granted_again_and_is_no_crash():
 def test_the_tasks_of_one_batch_expire_together():
     leader = Leader(expires=60)
     leader.pull()
-    leader.queue.add([new_task("work", None, (it,), {}, lambda: NOW, id=it) for it in "abc"], NOW, None)
+    leader.queue.admission.add([new_task("work", None, (it,), {}, lambda: NOW, id=it) for it in "abc"], NOW, None)
     assert {leader.queue.store.get(it).expires_at for it in "abc"} == {NOW + 60}
 
 

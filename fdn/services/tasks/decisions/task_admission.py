@@ -1,0 +1,265 @@
+"""The admission of new tasks of one name: known ids, limits, and merging by unique key. Pure.
+
+A *promised* task is one that its submitter has already committed to, such as a workflow's child or a schedule's run.
+Nobody could handle its refusal, so no limit refuses it.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Protocol
+
+import msgspec
+
+from fdn.errors import BadRequest, Cancelled, Conflict, Error, Overloaded, to_wire
+from fdn.services.tasks.arguments import arguments_digest, conflicting_id, has_equal_arguments
+from fdn.services.tasks.decisions.declared_names import name_arguments
+from fdn.services.tasks.decisions.ignored_options import ignored_for_known_id, ignored_for_new_ids, submitted_options
+from fdn.services.tasks.decisions.task_assignment import Granter
+from fdn.services.tasks.decisions.task_store import TaskStore
+from fdn.services.tasks.decisions.unique_keys import UniqueKeys, debounced_until, expiry_of
+from fdn.services.tasks.records import TaskRecord
+from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewSchedule, NewTask, TaskState
+from fdn.services.tasks.settings import TaskSettings
+from fdn.services.tasks.value_encoding import outline_of
+from fdn.warnings import WarningKind
+from fdn.warnings.work import TASK_ID_REUSED
+
+__all__ = ("TaskAdmission",)
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class _Queue(Protocol):
+    """The part of `TaskQueue` that the admission uses."""
+
+    store: TaskStore
+    granter: Granter
+    unique: UniqueKeys
+
+    @property
+    def unfinished(self) -> int: ...
+    def transition(self, record: TaskRecord, state: TaskState, now: float, due_at: float = 0.0) -> None: ...
+    def cancel(self, task_id: str, now: float, *, error: Error | None = None) -> bool: ...
+
+
+class TaskAdmission:
+    """Turns the submissions of one name into stored tasks.
+
+    Args:
+        is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
+
+    Attributes:
+        mixed_headers: The headers that last differed between a merged submission and its task, for a warning.
+    """
+
+    def __init__(self, queue: _Queue, settings: TaskSettings, is_upgraded: Callable[[], bool]) -> None:
+        self.mixed_headers: list[str] = []
+        self._queue = queue
+        self._store = queue.store
+        self._unique = queue.unique
+        self._keys = queue.granter.keys
+        self._pullers = queue.granter.pullers
+        self._settings = settings
+        self._is_upgraded = is_upgraded
+
+    def add(
+        self,
+        tasks: Sequence[NewTask],
+        now: float,
+        refusal: Error | None,
+        *,
+        is_promised: bool = False,
+        may_merge: bool = False,
+        is_constrained: bool = True,
+        on_warning: Callable[[WarningKind, str], None] | None = None,
+    ) -> dict[str, str]:
+        """Store the tasks whose ids are new: all of them, or none.
+
+        Args:
+            refusal: The error with which the partition refuses new work, such as a full disk; or None.
+            may_merge: Whether a submission may merge into an unfinished task with the same unique key.
+            is_constrained: The value for `TaskRecord.is_constrained`.
+            on_warning: Called with each warning before any task is stored. It may raise, unless the tasks are promised.
+
+        Returns:
+            For each merged submission, the id of the task into which it has merged, by submitted id.
+
+        Raises:
+            Conflict: An id is known with other arguments. A promised task is stored as failed instead.
+            Overloaded: The name has too many unfinished tasks.
+            BadRequest: A task names a file that is incomplete.
+            Error: `refusal`, if a task is new.
+        """
+        self.name_arguments(tasks)
+        store, new = self._store, dict[str, NewTask]()
+        for task in tasks:
+            known = new.get(task.id) or store.get(task.id)
+            if known is None:
+                new[task.id] = task
+            elif not self._is_duplicate(known, task):
+                message = f"task {store.name} has the id {task.id!r} already, with other arguments"
+                if not is_promised:
+                    raise Conflict(message, hint="use another id; an id is free again when its task has passed keep=")
+                if store.get(own_id := conflicting_id(task)) is None:
+                    error = Conflict(message, hint="this task has not run; a retry runs it")
+                    self.store_task(msgspec.structs.replace(task, id=own_id), now, is_promised=True, error=error)
+            elif on_warning and (detail := ignored_for_known_id(known, task, self._store.row.policy, now)):
+                on_warning(TASK_ID_REUSED, detail)
+        if on_warning:
+            for kind, detail in ignored_for_new_ids(store, self._unique, new.values(), now):
+                on_warning(kind, detail)
+        if new and not is_promised:
+            self._admit(new.values(), refusal)
+        stored = {
+            key: self.store_task(task, now, is_promised=is_promised, may_merge=may_merge, is_constrained=is_constrained)
+            for key, task in new.items()
+        }
+        return {key: task_id for key, task_id in stored.items() if task_id != key}
+
+    def name_arguments(self, work: Iterable[NewTask | NewSchedule]) -> None:
+        """Give the declared parameter names to new work whose submitter lacks the function."""
+        name_arguments(work, self._store.row.policy, (it.pull for it in self._pullers.values() if it.pull.slots))
+
+    def submit_scheduled(self, task: NewTask, now: float, schedule: str) -> None:
+        if self._store.get(task.id) is None:
+            self.store_task(task, now, is_promised=True, schedule=schedule)
+
+    def store_task(
+        self,
+        task: NewTask,
+        now: float,
+        *,
+        is_promised: bool,
+        may_merge: bool = False,
+        is_constrained: bool = True,
+        schedule: str = "",
+        error: Error | None = None,
+    ) -> str:
+        """Store a new task, or merge it into an unfinished one. Return the id of the resulting task.
+
+        With `error`, the task is stored as failed. `schedule` is the id of the stored schedule that submits it.
+        """
+        store, policy, is_upgraded = self._store, self._store.row.policy, self._is_upgraded()
+        received_at, now = now, store.next_time(now)
+        priority = policy.priority if task.priority is None else task.priority
+        # The 0 is a placeholder for the stamp, which `transition` sets. The last argument is `submitted_at`.
+        record = TaskRecord(task.id, "waiting", 0, priority, task.packed, task.file, task.trace, now)
+        # Selects the format of a workflow's history keys; see `WorkflowRow` in `fdn.services.tasks.records`.
+        record.has_bare_keys = is_upgraded
+        record.is_constrained = is_constrained and not schedule  # a stored schedule may predate the constraint check
+        record.schedule = schedule
+        record.start_at = task.at
+        record.group_size = task.group_size
+        record.options = submitted_options(task)
+        task.at = store.break_tie(task.at, now)
+        due_at, target = max(now + task.after_s, task.at), None
+        # `needs_upgrade` means that the submission itself sets a unique key, a debounce or an expiry.
+        if policy.has_unique_or_expiry or (task.needs_upgrade and (is_upgraded or not is_promised)):
+            record.canonical = self._unique.resolve_key(task)
+            target = self._unique.merge_target(task) if task.unique and may_merge else None
+            # Give a whole batch the same expiry. Otherwise each task's expiry would let the next start, with
+            # microseconds left.
+            record.expires_at = expiry_of(msgspec.structs.replace(task, at=record.start_at), target, received_at)
+            if target is not None:
+                self._merge(task, target, record.expires_at)
+                if task.debounce_s is None:
+                    return target.id
+                record = target
+            due_at = debounced_until(task, record.submitted_at, now)
+            record.unique = str(task.unique or "")
+            record.debounced_at = 0.0 if task.debounce_s is None else now
+        record.packed, record.file = task.packed, task.file
+        record.parameters = task.parameters
+        record.headers = task.headers
+        record.is_checked = task.is_checked
+        record.is_unvalidated = record.is_constrained and not task.is_checked
+        if task.file is not None:
+            store.files.claim(task.file)
+        else:  # large arguments from an outbox arrive inline, and are moved to a file here
+            self.put_arguments(record, task.packed, now)
+        record.error = record.error if error is None else _encode(to_wire(error))
+        self._queue.transition(record, "waiting" if error is None else "failed", now, due_at)
+        if target is None:
+            store.tally("submitted")
+            if policy.per:
+                self._keys.block_early(record)
+        if record.debounced_at:
+            self.drop_stale_retry(record.unique, now)
+        return record.id
+
+    def put_arguments(self, record: TaskRecord, packed: bytes, now: float) -> None:
+        record.packed, record.file = packed, None
+        if len(packed) > INLINE_BYTES_MAX:
+            record.file = self._store.files.store(f"{self._store.next_stamp(now):016x}", packed)
+            record.packed = outline_of(packed)
+
+    def digest_of(self, task: TaskRecord | NewTask) -> str:
+        return arguments_digest(task, self._store.arguments(task), self._store.row.policy)
+
+    def drop_stale_retry(self, key: str, now: float) -> None:
+        """Cancel a unique key's first task if its retry would delay a task with newer arguments.
+
+        The newer task gets the later of the two expiries.
+        """
+        if key and (found := self._unique.stale_retry(key)) is not None:
+            stale, newer = found
+            if newer.expires_at:
+                self._store.unindex(newer)
+                newer.expires_at = stale.expires_at and max(stale.expires_at, newer.expires_at)
+                self._store.index(newer)
+            text = f"task {self._store.name} {stale.id} has failed, and the newer task {newer.id} replaces its retry"
+            self._queue.cancel(
+                stale.id, now, error=Cancelled(text, hint="wait for the newer task", replaced_by=newer.id)
+            )
+
+    def _admit(self, tasks: Iterable[NewTask], refusal: Error | None) -> None:
+        """Raise an error unless the partition and the name can accept all of these new tasks."""
+        if refusal is not None:
+            raise refusal
+        files = [task.file for task in tasks]
+        if self._queue.unfinished + len(files) > self._settings.unfinished_max:
+            raise Overloaded(
+                f"task {self._store.name} has {self._queue.unfinished:,} unfinished tasks; "
+                f"tasks.unfinished_max is {self._settings.unfinished_max:,}",
+                hint="start more nodes that run it, cancel tasks, or raise the setting",
+            )
+        for file in filter(None, files):
+            if not self._store.files.is_complete(file) or files.count(file) > 1:
+                raise BadRequest(f"file {file.id} is incomplete or taken", hint="upload each task's file before it")
+
+    def _is_duplicate(self, known: TaskRecord | NewTask, task: NewTask) -> bool:
+        """Return whether a submission is a duplicate of the task with its id.
+
+        It must have the task's arguments, or the first arguments that a debounce or a retry has replaced.
+        """
+        if has_equal_arguments(known, task, self._store.row.policy):
+            return True
+        if any(it.file and not self._store.files.is_complete(it.file) for it in (known, task) if type(it) is NewTask):
+            return False
+        first = known.first_arguments if isinstance(known, TaskRecord) else ""
+        return self.digest_of(task) in (first, self.digest_of(known))
+
+    def _merge(self, task: NewTask, target: TaskRecord, expires_at: float) -> None:
+        """Merge a submission into the unfinished task `target`.
+
+        Under `debounce`, this leaves `target` unindexed and without its file. The caller then stores the new arguments.
+        """
+        store = self._store
+        store.tally("merged")
+        store.is_changed = True
+        # A named group's ids are `GROUP/NUMBER`. Only a submission from outside the target's group counts.
+        if not (task.group_size and task.id.rpartition("/")[0] == target.id.rpartition("/")[0]):
+            target.merges += 1
+            store.touch(target)
+        if differing := (task.headers or {}).items() ^ (target.headers or {}).items():
+            self.mixed_headers = sorted({header for header, _ in differing})
+        if task.debounce_s is None and expires_at == target.expires_at:
+            return
+        store.unindex(target)
+        target.expires_at = expires_at
+        if task.debounce_s is None:
+            store.index(target)
+            return
+        target.first_arguments = target.first_arguments or self.digest_of(target)
+        target.errors = 0
+        store.files.delete(target.file)
+        self._keys.release_key(target)

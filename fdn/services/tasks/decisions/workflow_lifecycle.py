@@ -1,0 +1,301 @@
+"""What a workflow adds to a task's state machine: signals, children, suspension, parking, undos and retries. Pure.
+
+A workflow's *head* is its `WorkflowRow`. An *undo* is a step's compensation. A *parked* workflow waits for other code,
+or for an operator. A plain task is parked in the same way if its arguments do not fit its function.
+"""
+
+from collections.abc import Callable
+from typing import Final, Protocol
+
+import msgspec
+
+from fdn.errors import BadRequest, Conflict, Error, NotFound, from_wire, to_wire
+from fdn.services.tasks import messages
+from fdn.services.tasks.decisions.child_tasks import notify_parent
+from fdn.services.tasks.decisions.crashes import reset_crashes
+from fdn.services.tasks.decisions.parked_tasks import is_mismatch_error, parked_error
+from fdn.services.tasks.decisions.task_admission import TaskAdmission
+from fdn.services.tasks.decisions.task_assignment import Granter
+from fdn.services.tasks.decisions.task_store import TaskStore
+from fdn.services.tasks.messages import RunReport
+from fdn.services.tasks.records import NEVER, TaskRecord, WorkflowRow
+from fdn.services.tasks.requests import ENDED, TaskState
+from fdn.warnings.work import STEP_SKIPPED
+
+__all__ = ("WorkflowLifecycle",)
+
+_CLEANUP_CHARACTERS_MAX: Final = 200
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class _Queue(Protocol):
+    """The part of `TaskQueue` that the workflows use."""
+
+    store: TaskStore
+    granter: Granter
+    admission: TaskAdmission
+
+    def transition(self, record: TaskRecord, state: TaskState, now: float) -> None: ...
+    def release(self, record: TaskRecord, state: TaskState, now: float, due_at: float = 0.0) -> None: ...
+    def retry(self, task_id: str, now: float) -> bool: ...
+
+
+class WorkflowLifecycle:
+    """Changes the state of the workflows of one name. `WorkflowStore` holds their histories.
+
+    Args:
+        is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
+
+    Attributes:
+        reopening: The ids of the ended workflows whose unread signals may start a new run.
+    """
+
+    def __init__(self, queue: _Queue, is_upgraded: Callable[[], bool]) -> None:
+        self.reopening: dict[str, None] = {}
+        self._queue = queue
+        self._store = queue.store
+        self._admission = queue.admission
+        self._granter = queue.granter
+        self._keys = queue.granter.keys
+        self._parked = queue.granter.parked
+        self._is_upgraded = is_upgraded
+
+    # -- requests
+
+    def signal(self, message: messages.DeliverSignal, now: float) -> None:
+        """Store a signal, and wake or start its workflow.
+
+        Raises:
+            NotFound: No such workflow is stored.
+            Conflict: The workflow has ended.
+            Overloaded: The workflow has too many unread signals.
+            BadRequest: The value is not MessagePack.
+        """
+        try:
+            msgspec.msgpack.decode(message.packed, type=msgspec.Raw)
+        except (ValueError, RecursionError) as error:
+            raise BadRequest(f"the value of the signal {message.signal} is not MessagePack: {error}") from None
+        if message.reopens and (message.start is None or message.start.file is not None):
+            raise BadRequest("reopen= needs start=, with arguments of up to 16 KiB", hint="such as start=()")
+        self._admission.name_arguments(filter(None, [message.start]))
+        if message.start is not None and self._store.get(message.id) is None:
+            self._admission.add([message.start], now, None)
+        if (record := self._store.get(message.id)) is None:
+            raise NotFound(f"no workflow {message.name} has the id {message.id!r}")
+        if self._store.workflows.inbox.is_duplicate(message):
+            return
+        if record.state in ENDED:
+            if not message.reopens or self._store.workflows.has_skipped_undos(record.id):
+                raise Conflict(f"workflow {message.name} {message.id} takes no signal: its state is {record.state}")
+            self.reopening[record.id] = None
+        self._store.workflows.signal(message, now)
+        self.wake(message.id, now)
+
+    def wake(self, task_id: str, now: float) -> None:
+        """Make a suspended workflow ready. A running workflow gets a flag, so that it is requeued when it suspends."""
+        record, head = self._store.get(task_id), self._store.workflows.head(task_id)
+        head.is_woken = True
+        self._store.workflows.save(task_id, head)
+        if record is not None and record.state == "scheduled" and head.is_suspended:
+            self._store.unindex(record)
+            self._queue.transition(record, "waiting", now)
+
+    def add_child(self, message: messages.AddChild, now: float) -> None:
+        """Store a workflow's child task with the link to its parent. A duplicate or older link changes nothing.
+
+        If the child exists under an earlier link, its success is reported again, and a failed or cancelled child is
+        retried.
+        """
+        task_id = message.task.id
+        head = self._store.workflows.head(task_id)
+        if head.parent is not None and head.parent.sequence >= message.link.sequence:
+            return
+        head.parent = message.link
+        self._store.workflows.save(task_id, head)
+        if (record := self._store.get(task_id)) is None:
+            self._admission.add([message.task], now, None, is_promised=True, is_constrained=message.is_constrained)
+        elif record.state == "succeeded":
+            notify_parent(self._store, record, head)
+        elif record.state in ENDED:
+            self._queue.retry(task_id, now)
+
+    def store_workflow_note(self, note: messages.ReportWorkflowNote) -> None:
+        """Store a worker's warning or cleanup note about a workflow's code. It may arrive after the workflow's end."""
+        if (record := self._store.get(note.id)) is None:
+            return
+        head = self._store.workflows.head(note.id)
+        if note.warning:
+            head.add_warning(note.warning)
+        elif note.token >= head.poll[0]:  # ignore the note of a run that a later run has superseded
+            head.cleanup = note.cleanup[:_CLEANUP_CHARACTERS_MAX]
+            self._warn_of_cleanup(record, head)
+        self._store.workflows.save(note.id, head)
+
+    def may_skip_undos(self, task_id: str) -> bool:
+        """Return whether a cancellation would skip a workflow's undos, because no known node has the code."""
+        if self._store.runners or (record := self._store.get(task_id)) is None or record.state in ENDED:
+            return False
+        return not record.holder and self._store.workflows.head(task_id).is_cancelling
+
+    # -- called by `TaskQueue`
+
+    def unload(self, record: TaskRecord, report: RunReport, now: float) -> None:
+        """Release a workflow whose run reports `suspended`, `parked`, `restarted` or `cancelled`.
+
+        Also update its marks and key ownership, and schedule its next run.
+        """
+        workflows, due_at = self._store.workflows, now
+        head = workflows.head(record.id)
+        head.is_suspended, record.expires_at, record.error = report.outcome == "suspended", 0.0, b""
+        reset_crashes(record)
+        workflows.set_owned_key(record.id, head, record.key if self._store.row.policy.per else "")
+        # Marks index workflows: "t" waits under an asyncio timer, "m" has a misspelt signal, and "p" is parked.
+        workflows.mark("t", record.id, head.is_suspended and bool(report.packed))
+        misspelt = workflows.inbox.find_misspelt(record.id, head.awaited) if head.is_suspended and head.unread else None
+        workflows.mark("m", record.id, misspelt is not None)
+        if report.outcome == "parked" and is_mismatch_error(report.packed):
+            self._record_mismatch(record)
+        else:
+            self._parked.forget(record.id)
+        if head.is_suspended:
+            record.error = report.packed
+            self._granter.on_suspended(record.id)
+            workflows.review_unsettled(record.id, head, now)
+        if report.outcome == "parked":
+            record.error, due_at = report.packed, NEVER
+            workflows.mark("p", record.id, True)
+        elif report.outcome == "restarted":
+            self._store.files.delete(record.file)
+            self._admission.put_arguments(record, report.packed, now)
+            record.parameters = report.parameters
+            record.is_checked = True  # the workflow's own function has checked the new arguments
+            workflows.restart(record.id, head, now)
+            if self._store.row.policy.per and self._keys.key_of(record) != record.key:
+                workflows.set_owned_key(record.id, head, "")
+        # A workflow that was woken during its run is ready at once. `wake_at` is 0 if no awaited entry has a due time.
+        elif not head.is_woken:
+            due_at = head.wake_at or NEVER
+        workflows.save(record.id, head)
+        self._queue.release(record, "cancelled" if report.outcome == "cancelled" else "waiting", now, due_at)
+
+    def park_failed(self, record: TaskRecord, error: bytes, now: float, *, is_mismatch: bool) -> None:
+        """Park a failed workflow that still owes undos, because ending it would skip them."""
+        cause = from_wire(msgspec.msgpack.decode(error)).message
+        hint = "remove the cause and resume; resume(undo=True) runs the undos, and cancel skips them"
+        packed = parked_error(f"the workflow has failed before its undos: {cause}", hint, is_mismatch=is_mismatch)
+        self.unload(record, RunReport(record.stamp, "parked", packed), now)
+
+    def park_mismatch(self, record: TaskRecord, report: RunReport, now: float) -> bool:
+        """Park a task whose arguments do not fit its holder's function. Return False if the task must fail instead.
+
+        It fails if no other running node may fit it, and no submitter has checked the arguments against the function.
+        """
+        if not self._record_mismatch(record) and not record.is_checked:
+            return False
+        workflows, cause = self._store.workflows, from_wire(msgspec.msgpack.decode(report.packed)).message
+        hint = "start a node whose function takes them, or cancel the task"
+        record.error = parked_error(f"on {record.node}, {cause}", hint, is_mismatch=True, arguments=True)
+        workflows.save(record.id, workflows.head(record.id))
+        workflows.mark("p", record.id, True)
+        self._keys.retain_key(record)
+        self._granter.refund_start(record)
+        self._queue.release(record, "waiting", now, NEVER)
+        return True
+
+    def begin_undos(self, record: TaskRecord, now: float, may_skip: bool) -> bool:
+        """Start the cancellation of a workflow that must first run its undos.
+
+        Return False if the task must end at once.
+        """
+        workflows = self._store.workflows
+        if (head := workflows.find(record.id)) is None:
+            return False
+        is_parked, pulls = workflows.is_parked(record.id), self._granter.pulls()
+        # Changed code may have given an undo to a stored step.
+        is_changed = head.steps and not is_parked and any(it.build not in ("", head.build) for it in pulls)
+        if not head.has_undo and not is_changed:
+            return False
+        if is_parked and may_skip and not self._parked.is_untried(record.id, pulls):
+            return False
+        # A repeated cancellation ends the workflow at once only if no node can run its undos, and `may_skip` is set.
+        if head.is_cancelling:
+            return bool(self._store.runners or record.holder) or not may_skip
+        head.is_cancelling = True
+        workflows.stop_children(record.id, head)
+        workflows.save(record.id, head)
+        workflows.mark("p", record.id, False)
+        self._parked.forget(record.id)
+        self._store.unindex(record)
+        self._queue.transition(record, "waiting", now)
+        self._granter.revoke(record)
+        return True
+
+    def rewind(self, record: TaskRecord, request: messages.RewindFlow, now: float) -> None:
+        """Prepare a workflow's history for a retry. A plain task has none, and stays unchanged.
+
+        Raises:
+            NotFound: The history has no step with the requested name.
+        """
+        workflows, step = self._store.workflows, request.step
+        if workflows.find(record.id) is None and not step:
+            return
+        head = workflows.head(record.id)
+        if head.is_suspended and not step and not request.undo:  # a plain retry only makes the workflow poll its waits
+            return
+        if not workflows.rewind(record.id, head, step, now, is_upgraded=self._is_upgraded()):
+            hint = f"`fdn task show {record.id}` lists the steps"
+            raise NotFound(f"{self._store.name} {record.id} has no step named {step!r}", hint=hint)
+        # Up to these sequence numbers, changed code parks nothing (`accepted`), and may reuse results (`kept`).
+        head.accepted = head.sequence if request.force else head.accepted
+        head.kept = head.sequence if request.keep else head.kept
+        head.is_cancelling |= request.undo
+        head.causes, record.error = [], b""
+        workflows.save(record.id, head)
+        self._parked.forget(record.id)
+
+    def reopen(self, now: float) -> None:
+        """Start a new run of each ended workflow that has unread `reopen` signals, once its old run has stopped."""
+        for task_id in [*self.reopening]:
+            record = self._store.get(task_id)
+            if record is not None and record.state in ENDED:
+                if record.holder:
+                    continue
+                if (start := self._store.workflows.reopen(task_id, now)) is not None:
+                    self._store.delete(record, keeps_workflow=True)
+                    self._admission.store_task(start, now, is_promised=True)
+            del self.reopening[task_id]
+
+    def on_end(self, record: TaskRecord, head: WorkflowRow) -> None:
+        """Finish a task that has a workflow row: record skipped undos, notify its parent, and release its `per` key."""
+        workflows, key = self._store.workflows, head.key
+        workflows.review_unsettled(record.id, head, record.finished_at, is_final=True)
+        if record.state == "cancelled" and head.unsettled:
+            text = f"cancelled without the undos of {', '.join(dict.fromkeys(head.unsettled.values()))}"
+            record.error = _encode(to_wire(Error(text, hint="check these interrupted steps, and undo them by hand")))
+        if record.state == "cancelled" and (skipped := workflows.owed_undo_names(record.id)):
+            names = ", ".join(dict.fromkeys(skipped))
+            hint = "undo these steps by hand, or resume(undo=True)"
+            record.error = _encode(to_wire(Error(f"cancelled without the undos of {names}", hint=hint)))
+            # The mark "x" indexes the workflows that were cancelled without their undos.
+            workflows.mark("x", record.id, True)
+        self._warn_of_cleanup(record, head)
+        workflows.end(record.id, head)
+        self._granter.suspended.discard(record.id)
+        if head.unread:
+            self.reopening[record.id] = None
+        workflows.save(record.id, head)
+        self._parked.forget(record.id)
+        if not record.holder:  # otherwise `release` notifies the parent when the run has stopped
+            notify_parent(self._store, record, head)
+        self._keys.unblock(key)
+
+    def _record_mismatch(self, record: TaskRecord) -> bool:
+        """Record that a task does not fit its holder's code, and return whether another running node may fit it."""
+        holder = self._granter.pullers.get(record.holder)
+        return self._parked.park(record.id, holder.pull.build if holder else "")
+
+    def _warn_of_cleanup(self, record: TaskRecord, head: WorkflowRow) -> None:
+        if head.cleanup and record.state == "cancelled":
+            detail = f"the cancellation skips the step {head.cleanup} of a finally or except block"
+            self._store.warnings[STEP_SKIPPED] = detail
+            head.add_warning(STEP_SKIPPED.line(detail))
