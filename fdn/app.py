@@ -20,7 +20,7 @@ from fdn.declarations import (
     missing_name_error,
 )
 from fdn.errors import ConfigError
-from fdn.events.handler_options import limited_handler
+from fdn.events.handler_options import check_latest, limited_handler
 from fdn.events.handler_subscriptions import OrderedBy
 from fdn.events.subscriptions import policy_of
 from fdn.handlers.pool_options import mark_service, service_pool_limits, service_timeout_s, subscription_pool_limits
@@ -190,6 +190,7 @@ class App(AppContents, AppDecorators):
         memory: int | str | None = None,
         recycle_after: int | None = None,
         handler_timeout: Duration | None = None,
+        latest: bool = False,
     ) -> Callable[[H], H]:
         """Declare a handler for the events of a subject or pattern. `fdn.Node.subscribe` describes the options.
 
@@ -205,6 +206,7 @@ class App(AppContents, AppDecorators):
         valid_queue(queue)
         # Called only to raise `ConfigError` for an unknown policy.
         policy_of(policy)
+        check_latest(latest, is_durable=bool(durable))
 
         def declare(handler: H) -> H:
             retry_count = subscription_retries(retries, handler, durable)
@@ -218,7 +220,17 @@ class App(AppContents, AppDecorators):
             # Without a pool, a wrapper enforces `handler_timeout`.
             run = handler if pool else limited_handler(pattern, handler, handler_timeout)
             subscription = DeclaredSubscription(
-                pattern, run, queue, policy, queue_max, effective_concurrency, ordered_by, retry_count, durability, pool
+                pattern,
+                run,
+                queue,
+                policy,
+                queue_max,
+                effective_concurrency,
+                ordered_by,
+                retry_count,
+                durability,
+                pool,
+                latest,
             )
             self._check_unused(f"the handler of {pattern}", f"call node.subscribe({pattern!r}, handler)")
             check_subscription(subscription)

@@ -75,6 +75,7 @@ class DeclaredSubscription:
     retries: int = 0
     durability: dict[str, Any] | None = None  # the arguments `durable`, `since` and `backoff`
     pool: "PoolLimits | None" = None
+    latest: bool = False
 
 
 @dataclass(frozen=True, slots=True)

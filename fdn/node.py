@@ -558,8 +558,9 @@ class Node(
         options["handler"] = self._event_handler(
             subscription.pattern, subscription.handler, options.pop("pool"), subscription.concurrency
         )
-        durability = options.pop("durability") or {}
-        return options | durability
+        if durability := options.pop("durability"):
+            del options["latest"]
+        return options | (durability or {})
 
     def _add_service(
         self,

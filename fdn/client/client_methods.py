@@ -20,6 +20,7 @@ from fdn.events.handler_options import (
     OrderedBy,
     SubscribeOptions,
     check_concurrency,
+    check_latest,
     limited_handler,
     own_subscription_var,
 )
@@ -270,6 +271,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         backoff: Duration | None = None,
         handler_timeout: Duration | None = None,
         on_gap: Callable[[], object] | None = None,
+        latest: bool = False,
     ) -> ClientSubscription | DurableSubscription[Any]:
         """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`.
 
@@ -297,11 +299,14 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
                 its `async def`; on `fdn.sync.Client`, the thread goes on beside the next run.
             on_gap: A function without arguments that runs as soon as events may have been missed, for example to clear
                 a cache. After a lost connection, it runs at once, and again when the subscription is restored.
+            latest: Keep only the newest waiting event of each subject, and never slow a publisher of at-most-once
+                events. Acknowledged events are not replaced. A durable subscription refuses the option.
 
         Raises:
             ConfigError: The pattern, the handler or an option is invalid.
             Overloaded: The node has too many subscriptions, or their names exceed its record.
         """
+        check_latest(latest, is_durable=bool(durable))
         # The last argument is the number of handler threads; 0 on an event loop.
         handler = limited_handler(pattern, handler, handler_timeout, max(1, concurrency) if self._BLOCKS else 0)
         concurrency_options: dict[str, Any] = {"concurrency": concurrency, "ordered_by": ordered_by}
@@ -321,7 +326,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             from fdn.client.gap_notices import GapNotices
 
             notify = GapNotices(self, pattern, on_gap).notify
-        inbox = await resolved(self._run_steps(self._operations.subscribe(pattern, queue, timeout, notify)))
+        inbox = await resolved(self._run_steps(self._operations.subscribe(pattern, queue, timeout, notify, latest)))
         inbox.has_handler = handler is not None
         return self._SUBSCRIPTION(self, inbox, handler, retries, convert, **concurrency_options)
 

@@ -32,6 +32,7 @@ from fdn.client.codec import Encoded, Meta, encode, headers_of, valid_target
 from fdn.client.connection import CHANNELS, ClientLink, Phase
 from fdn.client.core import Core, closed_meanwhile
 from fdn.client.inbox import ClientEvent, Inbox
+from fdn.client.latest_inbox import LatestInbox
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.scopes import has_deadline
 from fdn.client.serving import ClientJob, ServedName
@@ -698,7 +699,12 @@ class ClientOperations:
             )
 
     def subscribe(
-        self, pattern: str, queue: str, timeout: Duration | None, on_gap: Callable[[], object] = bool
+        self,
+        pattern: str,
+        queue: str,
+        timeout: Duration | None,
+        on_gap: Callable[[], object] = bool,
+        latest: bool = False,
     ) -> Steps[Inbox]:
         """Subscribe, and return the subscription's inbox when the node has confirmed it."""
         timeout = to_seconds("timeout", timeout)
@@ -706,7 +712,8 @@ class ClientOperations:
         valid_queue(queue)
         deadline_at = self._deadline_at(None) + (_SUBSCRIBE_S if timeout is None else timeout)
         yield from self._wait_sendable("events", deadline_at)
-        inbox = Inbox(pattern, queue, self.core.new_number(), None if timeout is None else int(timeout * 1000))
+        kind = LatestInbox if latest else Inbox
+        inbox = kind(pattern, queue, self.core.new_number(), None if timeout is None else int(timeout * 1000))
         inbox.on_gap = on_gap
         if (twin := self.core.twin_of(inbox)) is not None and twin.confirmed:
             yield from self.pass_events_in_flight()  # they are older than this subscription

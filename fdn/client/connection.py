@@ -179,6 +179,7 @@ class ClientLink:
         dialled: Whether the channel has a socket.
         ready: Whether the node has sent WELCOME.
         supports_match: Whether the node applies `match` on this channel.
+        has_latest: Whether the node obeys `latest` in SUBSCRIBE.
         ends_subscriptions: Whether the node replies to the drain of a subscription with END.
         has_streams: Whether the node may store some subjects in durable streams.
         resolving: Whether the driver is looking up the endpoint's host name.
@@ -207,6 +208,7 @@ class ClientLink:
         self.ready = False
         self.is_dormant = False
         self.supports_match = self.has_streams = self.ends_subscriptions = self.has_flows = self.has_progress = False
+        self.has_latest = False
         self._reports: Reports | None = None
         self.endpoint = ""
         # The handshake's deadline at the current IP address. `_dial_ends_at` is the deadline for all addresses of the
@@ -805,6 +807,7 @@ class ClientConnection:
             link.has_flows = isinstance(features, list) and _FLOWS in features
             link.has_progress = isinstance(features, list) and _PROGRESS in features
             link.ends_subscriptions = isinstance(features, list) and "subscription_end" in features
+            link.has_latest = isinstance(features, list) and "latest" in features
             link.on_welcome(pair_of(body.get("credit")) or (0, 0))
             self._fail_unsent(link, link.send_queue.on_welcome(body), now)
             self._announce(link, now)

@@ -540,7 +540,7 @@ class Core(CoreJobs, ConnectionListener):
         if received.kind == Kind.RUN:
             self._count_discarded(inbox, len(received.body) if isinstance(received.body, list) else 0, reason)
         elif Meta.SEQUENCE not in received.meta:
-            is_repeated = inbox.is_repeated(str(received.meta.get(Meta.ORIGIN)), received.meta.get(Meta.STAMP))
+            is_repeated = inbox.is_repeated(received)
             self._count_discarded(inbox, not is_repeated, reason)
 
     def take_event(self, inbox: Inbox) -> ClientEvent:
@@ -759,7 +759,7 @@ class Core(CoreJobs, ConnectionListener):
             return
         if received.kind == Kind.EVENT:
             event = event_of(received)
-            if Meta.STAMP in received.meta and inbox.is_repeated(event.origin, received.meta[Meta.STAMP]):
+            if Meta.STAMP in received.meta and inbox.is_repeated(received):
                 if event.missed:
                     inbox.skip(event.missed - 1)
                 return
@@ -983,6 +983,10 @@ class Core(CoreJobs, ConnectionListener):
         body: dict[str, Any] = {"queue": inbox.queue, "timeout_ms": inbox.timeout_ms}
         if any(former.sends_for(inbox.number) for former in self.formers):
             body["moved"] = True
+        if inbox.is_latest:
+            body["latest"] = True
+            if not self.connection.links["events"].has_latest:
+                self.warn(f"{inbox.title} gets every event despite latest=True, because its node is older than 0.6.0")
         self.connection.links["events"].has_receivers = True
         self._put("events", QueuedEnvelope(Kind.SUBSCRIBE, inbox.pattern, inbox.number, encode(body)))
 

@@ -163,6 +163,7 @@ class Inbox:
 
     channel = "events"
     shared: "SharedInbox | None" = None
+    is_latest = False  # whether the subscription has `latest=True`
     is_barrier = False  # whether the subscription exists only for its drain, and has no reader
     dropped_last = 1  # the events that `put` has dropped when it last returned False
     _reliable_mark = 0  # the last mark that has followed an at-least-once event
@@ -195,7 +196,8 @@ class Inbox:
         self._is_in_gap = False  # from the loss of a node until the next node's confirmation
         self._numberings: list[_Numbering] = []  # oldest first; all but the last still await a report
         self._last_number = self._reported = 0
-        self._stamps: collections.OrderedDict[tuple[str, int], None] = collections.OrderedDict()
+        # The last stamp, by origin and stamp. For the events of a series, the key is that series instead.
+        self._stamps: collections.OrderedDict[tuple[str, object], int] = collections.OrderedDict()
         self.has_new_stamps = False
         self.capacity = _WAITING_MAX
         self.unshare: Callable[[ClientEvent], ClientEvent] | None = None
@@ -226,7 +228,7 @@ class Inbox:
 
     def can_share_with(self, new: "Inbox") -> bool:
         """Return whether a new subscription may share this one at the node."""
-        if self.pattern != new.pattern or self.queue or new.queue:
+        if self.pattern != new.pattern or self.queue or new.queue or self.is_latest or new.is_latest:
             return False
         is_ending = self.is_draining or self.is_discarding or new.is_discarding
         # With the timeout 0, the node's reply does not prove that the members know the subscription.
@@ -288,13 +290,20 @@ class Inbox:
         """Return whether an at-least-once event from a link is not reported yet."""
         return self._reported < self._last_number and any(it.link is link for it in self._numberings)
 
-    def is_repeated(self, origin: str, stamp: object) -> bool:
-        """Return whether another node has delivered a stamped event before. A queue group gets only one copy."""
-        if self.queue or type(stamp) is not int:
+    def is_repeated(self, received: ReceivedEnvelope) -> bool:
+        """Return whether another node has delivered a stamped event before, or a newer event of its series.
+
+        A queue group gets only one copy.
+        """
+        if self.queue or type(stamp := received.meta.get(Meta.STAMP)) is not int:
             return False
-        if (origin, stamp) in self._stamps:
+        origin = str(received.meta.get(Meta.ORIGIN))
+        series = series_of(origin, received.to, received.meta)
+        # each node numbers the series of `latest=True` by itself
+        key = origin, stamp if series is None else received.to if self.is_latest else series
+        if stamp <= self._stamps.get(key, -1):
             return True
-        self._stamps[origin, stamp] = None
+        self._stamps[key] = stamp
         self.has_new_stamps = True
         if len(self._stamps) > _STAMPS_MAX:
             self._stamps.popitem(last=False)

@@ -278,7 +278,7 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
 
     @property
     def superseded(self) -> int:
-        """The number of events that a newer event with the same `latest` name has replaced in the client."""
+        """The number of events that a newer event has replaced in the client, by either side's `latest`."""
         # The base class counts the events that were replaced while `ordered_by` held them back.
         return self._inbox.superseded + self._superseded
 

@@ -30,14 +30,18 @@ class ClientEventQueue(EventQueue):
 
     Args:
         on_dropped: Called for each dropped at-most-once event.
+        is_latest: Whether the subscription has `latest=True`, and so has no grace period.
 
     Attributes:
+        has_grace: Whether the client gets a grace period whenever it has caught up.
         is_in_grace: Whether at-most-once publishers wait, while only the limit on bytes is reached.
     """
 
-    __slots__ = ("_burst_bytes", "_delivery", "_held_in_grace", "_on_dropped", "_window", "is_in_grace")
+    __slots__ = ("_burst_bytes", "_delivery", "_held_in_grace", "_on_dropped", "_window", "has_grace", "is_in_grace")
 
-    def __init__(self, window: ClientWindow, settings: Settings, on_dropped: Callable[[], None]) -> None:
+    def __init__(
+        self, window: ClientWindow, settings: Settings, on_dropped: Callable[[], None], *, is_latest: bool = False
+    ) -> None:
         super().__init__(OverflowPolicy.DROP_OLDEST, settings.events.queue_max, settings.events.queue_bytes_max)
         self._window = window
         self._delivery = settings.delivery
@@ -45,7 +49,7 @@ class ClientEventQueue(EventQueue):
         self._on_dropped = on_dropped
         self._held_in_grace: collections.deque[Ticket] = collections.deque()
         # Only a client that returns flow-control marks shows its progress, and so gets a grace period.
-        self.is_in_grace = window.has_marks
+        self.is_in_grace = self.has_grace = window.has_marks and not is_latest
 
     @property
     def level(self) -> int:

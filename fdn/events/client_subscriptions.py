@@ -53,6 +53,7 @@ _RUN: Final = int(Kind.RUN)  # looking up an enum member costs as much as making
 _HEADERS: Final = int(MetaKey.HEADERS)
 _STAMP: Final = int(MetaKey.STAMP)
 _RUN_BYTES_MAX: Final = 16 * 1024  # the limit of every batch to a client, because `answers_hwm` batches may be queued
+_LATEST_WINDOW_BYTES: Final = 256 * 1024  # small, because no event can be replaced on its way to a blocked client
 _STALL_GRACE_S: Final = 2.0  # how long publishers wait for a client that takes no event
 _BURST_GRACE_S: Final = 30.0  # how long publishers wait for a client that takes events but does not catch up
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
@@ -65,11 +66,13 @@ class SubscribeBody(msgspec.Struct, frozen=True):
         queue: The queue group, or empty.
         timeout_ms: How long the reply may wait for members to confirm. None means `events.subscribe_timeout_s`.
         moved: Whether the client still has this subscription at a draining node.
+        latest: Whether a newer at-most-once event replaces the waiting event of its subject.
     """
 
     queue: str = ""
     timeout_ms: int | None = None
     moved: bool = False
+    latest: bool = False
 
 
 _subscribe_decoder = msgspec.msgpack.Decoder(SubscribeBody | None)
@@ -117,7 +120,7 @@ class _SlowClientGrace:
                 self._queue.end_grace()
         if not self._queue.count:
             self.is_lagging = False
-            self._queue.is_in_grace = self._window.has_marks
+            self._queue.is_in_grace = self._queue.has_grace
 
 
 class ClientSubscriptions:
@@ -201,6 +204,7 @@ class ClientSubscriptions:
                 policy=OverflowPolicy.DROP_OLDEST,
                 queue_max=None,
                 concurrency=1,
+                latest=request.latest,
                 decoder=_raw,
             )
         except Error as error:
@@ -212,9 +216,10 @@ class ClientSubscriptions:
         subscription._is_for_client = subscription._warns_of_discards = True
         subscription._has_long_drain = origin.has_handover  # an older client gives up after a few seconds
         timeout_s = None if request.timeout_ms is None else max(0.0, request.timeout_ms / 1000)
-        self._windows[key] = ClientWindow(origin, envelope.id, self._window_bytes, self._loop)
+        window_bytes = min(self._window_bytes, _LATEST_WINDOW_BYTES) if request.latest else self._window_bytes
+        self._windows[key] = ClientWindow(origin, envelope.id, window_bytes, self._loop)
         on_dropped = functools.partial(self._drops.report, "event", subscription.pattern, "a client reads too slowly")
-        self._queues[key] = ClientEventQueue(self._windows[key], self._settings, on_dropped)
+        self._queues[key] = ClientEventQueue(self._windows[key], self._settings, on_dropped, is_latest=request.latest)
         subscription._use_queue(self._queues[key])
         task = self._start(self._serve(origin, envelope.id, subscription, timeout_s, request.moved))
         self._forwarding[key], self._subscriptions[key] = task, subscription
@@ -338,7 +343,7 @@ class ClientSubscriptions:
             return True
 
         # `fdn.events.publisher.Publisher.try_forward` calls it with a run that a client has published.
-        subscription._forward_run = pass_on if takes_runs else None
+        subscription._forward_run = pass_on if takes_runs and not subscription._is_latest else None
         async for event in subscription:
             if isinstance(event, Gap):
                 missed += event.count

@@ -1,7 +1,7 @@
 """Validation and helpers for a subscription's handler options. Nodes and clients share this module.
 
-The options are `concurrency`, `ordered_by` and `handler_timeout`. `own_subscription_var` keeps a handler that drains
-its own subscription from waiting for itself.
+The options are `concurrency`, `ordered_by`, `latest` and `handler_timeout`. `own_subscription_var` keeps a handler that
+drains its own subscription from waiting for itself.
 """
 
 from collections.abc import Callable, Hashable, Mapping
@@ -14,7 +14,15 @@ from fdn.values.durations import Duration
 if TYPE_CHECKING:
     from fdn.warnings.kinds import Warn
 
-__all__ = ("OrderedBy", "SubscribeOptions", "check_concurrency", "field_of", "limited_handler", "own_subscription_var")
+__all__ = (
+    "OrderedBy",
+    "SubscribeOptions",
+    "check_concurrency",
+    "check_latest",
+    "field_of",
+    "limited_handler",
+    "own_subscription_var",
+)
 
 OrderedBy: TypeAlias = str | Callable[..., Hashable]
 # The subscription whose handler runs the current code, or has started the current task. Such code must not wait for
@@ -26,6 +34,7 @@ class SubscribeOptions(TypedDict, total=False):
     """The options of `subscribe` that all four API variants share, and that do not change its result type."""
 
     queue: str
+    latest: bool
     concurrency: int
     ordered_by: OrderedBy | None
     retries: int | None
@@ -42,6 +51,14 @@ def check_concurrency(handler: object, concurrency: int, ordered_by: OrderedBy |
         )
     if concurrency < 1:
         raise ConfigError(f"concurrency={concurrency}", hint="expected at least 1")
+
+
+def check_latest(latest: object, *, is_durable: bool) -> None:
+    """Raise `ConfigError` unless a subscription can obey `latest`."""
+    if not isinstance(latest, bool):
+        raise ConfigError(f"latest={latest!r}", hint="expected True or False; only a publisher passes a name")
+    if latest and is_durable:
+        raise ConfigError("latest=True with a durable subscription", hint="omit one: a durable group gets every event")
 
 
 def limited_handler(pattern: str, handler: Any, handler_timeout: Duration | None, threads: int = 0) -> Any:

@@ -1,8 +1,8 @@
 """Subscriptions that run a handler for each event. The handler's annotations give the payload's type.
 
-A plain `def` runs inline, where the event arrives, unless it has retries or interceptors. Every other handler runs on
-worker tasks, one event at a time unless `concurrency` is higher. Events with the same key (`ordered_by`) always run one
-at a time.
+A plain `def` runs inline, where the event arrives, unless it has retries, interceptors or `latest`. Every other
+handler runs on worker tasks, one event at a time unless `concurrency` is higher. Events with the same key
+(`ordered_by`) always run one at a time.
 
 Waiting events stay in the subscription's bounded queue, where the overflow policy applies to them. The workers' own
 queue gets one empty `_EventJob` for each event, and a worker fills it from the subscription's queue when it starts the
@@ -31,8 +31,8 @@ import msgspec
 from fdn.errors import ConfigError
 from fdn.events.handler_options import OrderedBy, check_concurrency, field_of, own_subscription_var
 from fdn.events.key_order import KeyOrder
-from fdn.events.queue import Delivery, Gap, OverflowPolicy
-from fdn.events.subscriptions import Subscription, missed_of, wake
+from fdn.events.queue import Delivery, Gap, OverflowPolicy, missed_of
+from fdn.events.subscriptions import Subscription, wake
 from fdn.handlers.handler_retries import run_with_retries
 from fdn.handlers.inline_runs import run_observed
 from fdn.handlers.jobs import scope_of
@@ -131,6 +131,7 @@ class HandledSubscription(Subscription[Any]):
         withdraw: Callable[[Subscription[Any]], Awaitable[None]],
         recorder: Recorder | None = None,
         observer: Observer | None = None,
+        latest: bool = False,
     ) -> None:
         super().__init__(
             pattern,
@@ -143,6 +144,7 @@ class HandledSubscription(Subscription[Any]):
             detach=detach,
             withdraw=withdraw,
             recorder=recorder,
+            latest=latest,
         )
         self._warns_of_discards = self._has_long_drain = True
         self._now = self._meters.now
@@ -156,10 +158,10 @@ class HandledSubscription(Subscription[Any]):
         # the decoder of a handler that takes one argument and no context
         single = self._signature.single if self._signature.context_name is None else None
         self._fast_decode = single.decode if single is not None and intercept is None and not retries else None
-        self._is_inline = not is_coroutine and intercept is None and not retries
+        self._is_inline = not is_coroutine and intercept is None and not retries and not latest
         self._retries = retries
-        if retries and not is_coroutine and intercept is None:
-            self._intercept = _call  # a plain function waits for its retries on a worker
+        if not self._is_inline and not is_coroutine and intercept is None:
+            self._intercept = _call  # a plain function runs on a worker, which awaits a coroutine
         warn = self._warnings.warn
         self._key_of = None if ordered_by is None else key_function(ordered_by, self._signature, pattern, warn)
         # Holds events back while their key is busy. None without `ordered_by`, or with one worker, which keeps the

@@ -179,6 +179,7 @@ class Events:
         concurrency: int,
         ordered_by: OrderedBy | None = None,
         retries: int = 0,
+        latest: bool = False,
         decoder: "msgspec.msgpack.Decoder[Any]",
     ) -> Subscription[Any]:
         """Add a subscription. It gets this node's own events at once; `announced` makes it known to the cluster.
@@ -193,6 +194,7 @@ class Events:
         common: dict[str, Any] = {
             "queue": queue,
             "policy": policy_of(policy),
+            "latest": latest,
             "events_max": self._settings.queue_max if queue_max is None else queue_max,
             "bytes_max": self._settings.queue_bytes_max,
             "loop": self._loop,

@@ -15,18 +15,18 @@ Pure: the queue has no clock and no task, and notifies its reader through a call
 
 import collections
 import enum
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
 import msgspec
 
 from fdn.messages.conflation import LATEST, Series, series_of
 from fdn.messages.delivery_receipt import Receipt
 from fdn.runtime.data.data_plane import NoTicket, Ticket
-from fdn.transports.wire.envelope import Envelope
+from fdn.transports.wire.envelope import Envelope, MetaKey
 from fdn.values.progress import EXHAUSTED, NORMAL, OVERFULL
 
-__all__ = ("Delivery", "Dropped", "EventQueue", "Gap", "OverflowPolicy")
+__all__ = ("Delivery", "Dropped", "EventQueue", "Gap", "OverflowPolicy", "missed_of")
 
 
 # A body is a view into its received batch. Small bodies are copied, or each could keep 64 KiB alive.
@@ -36,6 +36,7 @@ _RESERVE_EVENTS: Final = 16 * 12_288
 _RESERVE_BYTES: Final = 192 * 1024 * 1024
 _OVERFULL_SHARE: Final = 3 / 16
 _RUN_EVENTS_MAX: Final = 511  # the most events in a run, after its first event
+_MISSED: Final = int(MetaKey.MISSED)
 
 
 class OverflowPolicy(enum.StrEnum):
@@ -54,6 +55,12 @@ class Gap(msgspec.Struct, frozen=True):
     """
 
     count: int
+
+
+def missed_of(meta: Mapping[int, Any] | None) -> int:
+    """Return the number of events that were dropped before the event with this meta."""
+    count = None if meta is None else meta.get(_MISSED)
+    return count if type(count) is int and count > 0 else 0
 
 
 class Delivery(msgspec.Struct, gc=False):
@@ -79,6 +86,16 @@ class Delivery(msgspec.Struct, gc=False):
     def series(self) -> Series | None:
         """The series of an event that a newer event may replace, or None."""
         return None if self.receipt is not None else series_of(self.origin, self.envelope.to, self.envelope.meta)
+
+    @property
+    def missed(self) -> int:
+        """The number of dropped events that this event reports."""
+        return missed_of(self.envelope.meta)
+
+    def add_missed(self, count: int) -> None:
+        """Report further dropped events. The envelope is copied, because other subscriptions share it."""
+        meta = {**(self.envelope.meta or {}), _MISSED: self.missed + count}
+        self.envelope = msgspec.structs.replace(self.envelope, meta=meta)
 
     def handled(self) -> None:
         """Report that one subscription has finished the event."""
@@ -302,8 +319,12 @@ class EventQueue:
             newer.envelope.body = body.copy()
         self.size += len(body) - len(place.envelope.body)
         self.full = self.full or self.size >= self._bytes_max
+        missed = place.missed
         place.envelope = newer.envelope
+        place.origin = newer.origin
         place.deadline_at = newer.deadline_at
+        if missed:
+            place.add_missed(missed)
         self.on_superseded()
 
     def _unindex_series(self, taken: Delivery) -> None:

@@ -28,7 +28,8 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 
 from fdn.errors import BadRequest, ConfigError
-from fdn.events.queue import Delivery, Dropped, EventQueue, Gap, OverflowPolicy
+from fdn.events.latest_queue import LatestQueue, SubjectSeries
+from fdn.events.queue import Delivery, Dropped, EventQueue, Gap, OverflowPolicy, missed_of
 from fdn.handlers.worker_tasks import yield_to_loop
 from fdn.messages.conflation import LATEST, Series, series_of
 from fdn.messages.delivery_receipt import Receipt, attempt_of
@@ -48,7 +49,7 @@ from fdn.transports.wire.envelope import Envelope, MetaKey
 from fdn.values.durations import Duration, to_seconds
 from fdn.warnings.messages import DELIVERY_ENDS_EARLY
 
-__all__ = ("Event", "Subscription", "meta_to_forward", "missed_of", "policy_of", "wake")
+__all__ = ("Event", "Subscription", "meta_to_forward", "policy_of", "wake")
 
 T = TypeVar("T")
 I_co = TypeVar("I_co", covariant=True)  # the item type of the iterator: `Event[T]`, or `Event[T] | Gap`
@@ -59,6 +60,7 @@ _STAMP: Final = int(MetaKey.STAMP)
 _discards_log = logging.getLogger("fdn.events.subscriptions")
 _TRACE, _TRACESTATE, _HEADERS = int(MetaKey.TRACE), int(MetaKey.TRACESTATE), int(MetaKey.HEADERS)
 _OVERRUN: Final = "the queue is full, and the event came along a tree or without credit; raise queue_max"
+_TOO_MANY_SUBJECTS: Final = "the newest events of all subjects exceed queue_max or events.queue_bytes_max"
 _EVENTS_PER_PASS_MAX: Final = 256  # events read without waiting, before the reader yields to the event loop
 # The task that last read an at-least-once event. A child task, as `asyncio.wait_for` starts one, reads on its behalf.
 _reader_var: "contextvars.ContextVar[asyncio.Task[Any] | None]" = contextvars.ContextVar("fdn_reader", default=None)
@@ -110,7 +112,7 @@ class Event(msgspec.Struct, Generic[T], frozen=True):
 
     @property
     def missed(self) -> int:
-        """The number of earlier at-most-once events that publishers have dropped while this node was blocked."""
+        """The number of earlier events dropped by publishers while this node was blocked, or by `latest=True`."""
         return 0
 
 
@@ -118,12 +120,6 @@ class _EventAfterGap(Event[T], frozen=True):
     """An event with a count of missed events. A field of `Event` would shift the fields of `DurableEvent`."""
 
     missed: int = 0
-
-
-def missed_of(meta: Mapping[int, Any] | None) -> int:
-    """Return the number of events that publishers have dropped before the event with this meta."""
-    count = None if meta is None else meta.get(_MISSED)
-    return count if type(count) is int and count > 0 else 0
 
 
 def meta_to_forward(event: Event[Any]) -> dict[int, Any]:
@@ -158,7 +154,7 @@ class Subscription(Generic[I_co]):
             learn of it once reachable.
         failed: Events whose payload did not fit, or whose handler raised.
         expired: Events dropped because the publisher's deadline had passed before they were read.
-        superseded: Events that a newer event with the same `latest` name has replaced in the queue.
+        superseded: Events that a newer event has replaced in the queue, by the publisher's or subscriber's `latest`.
         deliver: The callback through which the node queues an event. Applications do not call it.
     """
 
@@ -176,6 +172,7 @@ class Subscription(Generic[I_co]):
         withdraw: "Callable[[Subscription[Any]], Awaitable[None]]",
         observer: Observer | None = None,
         recorder: Recorder | None = None,
+        latest: bool = False,
     ) -> None:
         recorder = recorder or Recorder(loop)
         self._drops = recorder.drops
@@ -222,7 +219,12 @@ class Subscription(Generic[I_co]):
         self._forward_run: Callable[[str, Sequence[msgspec.Raw], dict[int, Any] | None], bool] | None = None
         self._observer = observer
         self.deliver: Callable[[Delivery, Ticket], None]
-        self._use_queue(EventQueue(policy, events_max, bytes_max))
+        self._is_latest = latest
+        if latest and policy is OverflowPolicy.WAIT:
+            on_dropped = functools.partial(self._drops.report, "event", self.pattern, _TOO_MANY_SUBJECTS)
+            self._use_queue(LatestQueue(events_max, bytes_max, on_dropped))
+        else:
+            self._use_queue(EventQueue(policy, events_max, bytes_max))
 
     def _use_queue(self, queue: EventQueue) -> None:
         """Set the queue, before the first event arrives."""
@@ -232,6 +234,8 @@ class Subscription(Generic[I_co]):
         queue.on_overrun = functools.partial(self._drops.report, "event", self.pattern, _OVERRUN)
         self._takes = queue.takes
         self.deliver = queue.put if self._observer is None else self._put_observed
+        if self._is_latest:
+            self.deliver = SubjectSeries(self.deliver).deliver
 
     def __repr__(self) -> str:
         return f"<subscription {self.pattern!r} queue={self.queue!r} pending={self.pending}>"
@@ -374,9 +378,9 @@ class Subscription(Generic[I_co]):
             if self.deliver is deliver_with_count:
                 self.deliver = deliver
             count, self._unreported = self._unreported, 0
-            # Other subscriptions share the delivery and its envelope.
-            meta = {**(delivery.envelope.meta or {}), _MISSED: count}
-            own = msgspec.structs.replace(delivery, envelope=msgspec.structs.replace(delivery.envelope, meta=meta))
+            # Other subscriptions share the delivery.
+            own = msgspec.structs.replace(delivery)
+            own.add_missed(count)
             deliver(own if count else delivery, ticket)
             delivery.is_refused |= own.is_refused
 

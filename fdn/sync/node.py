@@ -21,7 +21,7 @@ from fdn.app import App
 from fdn.calls.retry import Retry
 from fdn.client.client_operations import resolved
 from fdn.errors import Error
-from fdn.events.handler_options import OrderedBy, SubscribeOptions, check_concurrency, limited_handler
+from fdn.events.handler_options import OrderedBy, SubscribeOptions, check_concurrency, check_latest, limited_handler
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event
 from fdn.handlers.thread_construction import blocks_loop
@@ -268,12 +268,14 @@ class Node(BlockingNodeVerbs):
         since: "Moment | None" = None,
         backoff: Duration | None = None,
         handler_timeout: Duration | None = None,
+        latest: bool = False,
     ) -> "NodeSubscription[T] | BlockingDurableSubscription[T]":
         """Blocking form of `fdn.Node.subscribe`. Iterate over the result, or pass `handler`.
 
         The handler receives each event or `Gap` in turn, on its own thread. Its exceptions are logged.
         With `concurrency`, it runs on that many threads. A function in `ordered_by` receives the event.
         """
+        check_latest(latest, is_durable=bool(durable))
         handler = limited_handler(pattern, handler, handler_timeout, max(1, concurrency))
         options: dict[str, Any] = {"payload": payload, "queue": queue, "policy": policy, "queue_max": queue_max}
         concurrency_options: dict[str, Any] = {"concurrency": concurrency, "ordered_by": ordered_by}
@@ -290,7 +292,7 @@ class Node(BlockingNodeVerbs):
             return self._do(lambda: subscribe_node(self._node, pattern, handler, timeout=timeout, **options))
         check_concurrency(handler, concurrency, ordered_by)
         retries = subscription_retries(retries, handler)
-        subscription = self._do(lambda: self._node.subscribe(pattern, timeout=timeout, **options))
+        subscription = self._do(lambda: self._node.subscribe(pattern, timeout=timeout, latest=latest, **options))
         return NodeSubscription(self, subscription, handler, retries, **concurrency_options)
 
     def serve(

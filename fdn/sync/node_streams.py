@@ -122,7 +122,7 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
 
     @property
     def superseded(self) -> int:
-        """The number of events that a newer event with the same `latest` name has replaced."""
+        """The number of events that a newer event has replaced, by the publisher's or subscriber's `latest`."""
         return self._subscription.superseded + self._superseded
 
     async def _drain(self) -> None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
 
 from fdn.errors import ConfigError
 from fdn.events.delivery.guarantees import DeliveryClass, DeliveryGuarantees, delivery_guarantees
-from fdn.events.handler_options import SubscribeOptions, limited_handler
+from fdn.events.handler_options import SubscribeOptions, check_latest, limited_handler
 from fdn.events.handler_subscriptions import OrderedBy
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription
@@ -264,6 +264,7 @@ class NodeEventMethods(PoolOwner):
         memory: int | str | None = None,
         recycle_after: int | None = None,
         handler_timeout: Duration | None = None,
+        latest: bool = False,
     ) -> "Subscription[Any] | DurableSubscription[T]":
         """Subscribe to a subject or pattern. Iterate over the result, or pass `handler`.
 
@@ -300,6 +301,8 @@ class NodeEventMethods(PoolOwner):
             recycle_after: The number of events after which a worker process is replaced.
             handler_timeout: The time limit of one run. A run beyond it fails with `WorkerTimeout`. A plain `def` needs
                 `threads` or `processes`. See docs/how-to/slow-receivers.md.
+            latest: Keep only the newest waiting event of each subject, and never slow a publisher of at-most-once
+                events. Acknowledged events are not replaced. A durable subscription refuses the option.
 
         Raises:
             ConfigError: The pattern, the handler or an option is invalid.
@@ -307,6 +310,7 @@ class NodeEventMethods(PoolOwner):
             NotFound: With `durable`, no stream stores `pattern`.
             Conflict: The durable group exists with another `pattern` or `ordered_by`.
         """
+        check_latest(latest, is_durable=bool(durable))
         # `pool` holds only the limits, or None without `processes` and `threads`
         if pool := subscription_pool_limits(
             pattern, handler, processes, threads, handler_timeout, memory, recycle_after
@@ -350,6 +354,7 @@ class NodeEventMethods(PoolOwner):
                 concurrency=concurrency,
                 ordered_by=ordered_by,
                 retries=0 if retries is None else retries,
+                latest=latest,
                 decoder=PLAIN if payload is None else decoder_for(payload),  # type: ignore[arg-type]
             )
             await self._events.announced(subscription, timeout)
