@@ -159,7 +159,7 @@ class ClaimCleanup:
     def _wait_until_over(self, ends_at: float) -> Steps[bool]:
         if not self._is_over:
             yield from self._operations.sleep(ends_at - self._port.steady(), self._ended)
-        self._operations._check_open()
+        self._operations.check_open()
         return self._is_over
 
 

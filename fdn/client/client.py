@@ -12,13 +12,10 @@ a handler of this client.
 
 from __future__ import annotations  # evaluating annotations would slow the start of a script
 
-import atexit
 import contextlib
 import functools
 import os
 import threading
-import time
-import weakref
 from collections.abc import (
     AsyncIterable,
     AsyncIterator,
@@ -37,12 +34,13 @@ from fdn.client.client_sockets import ClientSockets
 from fdn.client.connection import Phase
 from fdn.client.core import CancelJob, StartJob
 from fdn.client.decoded import UNTYPED, Decoded
-from fdn.client.driver import DROPPED_POLL_S, converter
+from fdn.client.driver import converter
 from fdn.client.handler_coroutines import feed
 from fdn.client.pending import Pending
 from fdn.client.scopes import enter, meta_of, replied, within_deadline
 from fdn.client.serving import ClientJob
 from fdn.client.streams import ClientService, ClientStream, ClientSubscription, end_task, load_asyncio, start_task
+from fdn.client.unclosed_clients import EXITS, close_at_exit, close_dropped, open_clients
 from fdn.client.wait_timeouts import WaitTimeouts, delay_s
 from fdn.errors import Error, raised_by_handler
 from fdn.parts import TASK_WORKER, resolve
@@ -71,10 +69,6 @@ _ONE_WAY_BATCH: Final = 320
 # messages of one loop iteration that are sent early; further ones fill the send queue, so that their sender waits and
 # the loop runs
 _EARLY_MAX: Final = 1024
-_EXIT_S: Final = 1.0  # how long the program's exit waits for a client's loop that runs on another thread
-_EXITS: Final = "the program exits"
-# The clients that are bound to a loop, for `_close_at_exit`.
-_open: weakref.WeakSet[Client] = weakref.WeakSet()
 
 
 class Client(ClientMethods):
@@ -160,10 +154,10 @@ class Client(ClientMethods):
         if self._in_memory or self._core.connection.phase is Phase.IDLE:
             self._sockets.close()
         elif self._loop is not None:
-            _open.add(self)
+            open_clients.add(self)
             self._update_pin()
             with contextlib.suppress(RuntimeError):  # no thread can start, so the exit closes the client
-                start_daemon("fdn-client-close", functools.partial(_close_dropped, self, self._loop))
+                start_daemon("fdn-client-close", functools.partial(close_dropped, self, self._loop))
 
     async def __aenter__(self) -> Client:
         await self.connect()
@@ -223,13 +217,13 @@ class Client(ClientMethods):
         import asyncio
 
         await asyncio.gather(*tasks, return_exceptions=True)
-        self._core.log_drops()  # also the casts whose handlers were just cancelled
+        self._core.notices.flush()  # also the casts whose handlers were just cancelled
         self._closing = True
         self._push()
         self._closing = False
         while (context := self._sockets.release()) is not None:  # a call in flight may have dialled again
             await _terminate(self._loop or asyncio.get_running_loop(), context)
-        _open.discard(self)
+        open_clients.discard(self)
         self._reference.pinned = None
         self._timeouts.stop()
         self._checked_on = 0
@@ -382,22 +376,22 @@ class Client(ClientMethods):
         if delivery is not None or id is not None or durable:
             self._check_delivery(delivery, latest)
             return await self._run_steps(
-                self._operations.publish_acknowledged(subject, payload, headers, send_options, delivery, id, durable)
+                self._publishing.publish_acknowledged(subject, payload, headers, send_options, delivery, id, durable)
             )
         if self._checked_on != get_ident():
             self._bind()
         # Three paths: the fast one for a plain event, the general one, and the fast one for a durable stream.
-        if self._operations.try_publish(subject, payload, headers, send_options):
+        if self._publishing.try_publish(subject, payload, headers, send_options):
             self._send_soon(_ONE_WAY_BATCH)
         elif (
             headers
             # 0 means that the client knows of no durable stream.
             or not self._core.stream_changes
-            or (pending := self._operations.begin_storing(subject, payload, send_options)) is None
+            or (pending := self._publishing.begin_storing(subject, payload, send_options)) is None
         ):
-            await self._run_steps(self._operations.publish(subject, payload, headers, send_options))
+            await self._run_steps(self._publishing.publish(subject, payload, headers, send_options))
         elif not await self._wait_for_success(pending):
-            await self._run_steps(self._operations.finish_storing(pending, send_options))
+            await self._run_steps(self._publishing.finish_storing(pending, send_options))
         return None
 
     async def serve(
@@ -531,8 +525,8 @@ class Client(ClientMethods):
                 self._loop, self._timeouts = loop, WaitTimeouts(loop, self._clock)
                 for descriptor in self._sockets.descriptors:  # only a dropped client has left its loop with sockets
                     self._watch(descriptor)
-            _open.add(self)
-            run_at_child_exit(_close_at_exit, self._pid)
+            open_clients.add(self)
+            run_at_child_exit(close_at_exit, self._pid)
         if self._flush_handle is not None:
             self._checked_on = get_ident()
         return loop
@@ -618,7 +612,7 @@ class Client(ClientMethods):
         self._pump_all()
 
     def _watch(self, descriptor: int) -> None:
-        if self._loop is not None:  # otherwise `_close_now` polls
+        if self._loop is not None:  # otherwise `fdn.client.unclosed_clients` polls
             self._loop.add_reader(descriptor, self._reference.call, Client._pump, self._sockets.pump, (descriptor,))
 
     def _unwatch(self, descriptor: int) -> None:
@@ -636,7 +630,7 @@ class Client(ClientMethods):
         """Start a job. A plain `def` runs inline, and any other handler runs in a task."""
         job = effect.job
         if self._loop is None:  # the program exits
-            self._core.abandon(job, _EXITS, self._clock())
+            self._core.abandon(job, EXITS, self._clock())
             return
         handler: Handler = job.service.handler
         if handler.is_async or handler.is_generator or handler.wraps_async:
@@ -701,99 +695,3 @@ def _terminate(loop: asyncio.AbstractEventLoop, context: Any) -> asyncio.Future[
     from fdn.transports.offload import EXECUTOR
 
     return loop.run_in_executor(EXECUTOR, context.term)
-
-
-def _close_dropped(client: Client, loop: asyncio.AbstractEventLoop) -> None:
-    """Close a client that the program has dropped. A thread does so, because the loop may end at any moment."""
-    checked = threading.Event()
-
-    def leave_if_idle() -> None:
-        if client._loop is loop and not client._core.has_work:
-            _leave_loop(client)
-        checked.set()
-
-    checked.set()
-    while client._loop is loop and not loop.is_closed():
-        time.sleep(DROPPED_POLL_S)
-        if checked.is_set():
-            checked.clear()
-            with contextlib.suppress(RuntimeError):  # the loop has just closed
-                loop.call_soon_threadsafe(leave_if_idle)
-            checked.wait(DROPPED_POLL_S)
-    with client._without_loop:
-        if client._loop is None or client._loop.is_closed():  # otherwise a finalizer has used the client again
-            _close_blocking(client, waits=True)
-
-
-@atexit.register
-def _close_at_exit() -> None:
-    """Close the clients that are still open when the program exits. Ctrl-C ends the wait for their nodes."""
-    waits = True
-    for client in list(_open):
-        if client._pid != os.getpid():
-            continue
-        loop, begun, done = client._loop, threading.Event(), threading.Event()
-        try:
-            # the loop runs on a daemon thread, and ZeroMQ's sockets are not thread-safe
-            if loop is not None and loop.is_running():
-                with contextlib.suppress(RuntimeError):  # the loop has just closed
-                    loop.call_soon_threadsafe(_close_now, client, waits, begun, done)
-                if begun.wait(_EXIT_S):
-                    done.wait()
-                if begun.is_set() or loop.is_running():
-                    continue
-            _close_now(client, waits, begun, done)
-        except KeyboardInterrupt:
-            waits = False
-
-
-def _close_now(client: Client, waits: bool, begun: threading.Event, done: threading.Event) -> None:
-    """Close a client without its event loop, and block meanwhile."""
-    begun.set()
-    try:
-        with client._without_loop:
-            _close_blocking(client, waits=waits)
-    finally:
-        done.set()
-
-
-def _leave_loop(client: Client) -> None:
-    for descriptor in client._sockets.descriptors:
-        client._unwatch(descriptor)
-    client._loop = None
-    client._checked_on = 0
-
-
-def _close_blocking(client: Client, *, waits: bool) -> None:
-    _leave_loop(client)
-    try:
-        client._core.discard_backlogs()
-        for job in client._jobs.abandon() if client._jobs else ():
-            client._core.abandon(job, _EXITS, client._clock())
-        if waits and not client._in_memory:  # a node in memory has ended with the loop
-            _run_blocking(client, client._stops.confirm_goodbye(runs_handlers=False))
-    finally:
-        client._sockets.push()
-        client._core.close()
-        client._sockets.push()
-        client._sockets.close()
-        client._reference.pinned = None
-
-
-def _run_blocking(client: Client, steps: Steps[None]) -> None:
-    """Run an operation by polling the sockets, because the client's event loop has ended."""
-    import select
-
-    with contextlib.closing(steps):
-        for wait in steps:
-            fired: list[None] = []
-            wait.signal.add(functools.partial(fired.append, None))
-            while True:
-                has_more = client._sockets.pump()
-                until = min(wait.until, client._core.next_deadline() or wait.until)
-                if fired or client._clock() >= wait.until:
-                    break
-                poll = select.poll()
-                for descriptor in client._sockets.descriptors:
-                    poll.register(descriptor, select.POLLIN)
-                poll.poll(0 if has_more else 1000 * min(max(0.0, until - client._clock()), _EXIT_S) + 1)

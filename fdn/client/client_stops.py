@@ -12,8 +12,9 @@ import contextlib
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
+from fdn.client.client_link import ClientLink
 from fdn.client.client_operations import FOREVER, ClientOperations, Steps
-from fdn.client.connection import ClientLink, Phase
+from fdn.client.connection import Phase
 from fdn.client.inbox import Inbox
 from fdn.client.pending import Confirmation
 from fdn.client.serving import ClientJob, ServedName
@@ -66,7 +67,7 @@ class ClientStops:
             yield from self._confirm_own([inbox])
         shared = inbox.shared
         if shared is None:
-            self._core.drain(inbox, self._clock())
+            self._core.receivers.drain(inbox, self._clock())
             yield from self._wait_drained(inbox)
         elif inbox.expects_messages:
             yield from self._drain_reader(inbox, shared)
@@ -98,19 +99,19 @@ class ClientStops:
         core, operations = self._core, self._operations
         yield from self._confirm_own([shared])
         if shared.is_draining or all(it.is_draining for it in shared.readers):
-            core.drain(shared, self._clock())
+            core.receivers.drain(shared, self._clock())
             yield from self._wait_drained(shared)
             return
         barrier = Inbox(shared.pattern, "", core.new_number(), 0)
         barrier.is_barrier = barrier.is_discarding = True
-        core.subscribe(barrier)
+        core.receivers.subscribe(barrier)
         try:
-            core.drain(barrier, self._clock())
+            core.receivers.drain(barrier, self._clock())
             yield from self._wait_drained(barrier)
         finally:
-            core.unsubscribe(barrier)
+            core.receivers.unsubscribe(barrier)
         if barrier.error is not None:
-            core.warn(f"the drain of {shared.pattern} may miss events in flight: {barrier.error.message}")
+            core.notices.warn(f"the drain of {shared.pattern} may miss events in flight: {barrier.error.message}")
         enough = shared.received + _NODE_BACKLOG_MAX
         received, silent_at = -1, 0.0
         while shared.expects_messages and shared.received < enough and not shared.is_in_gap:
@@ -120,7 +121,7 @@ class ClientStops:
             elif self._clock() >= silent_at:
                 raise self._too_late(shared)
             marked = shared.marked
-            is_open = not shared.owes_mark and shared.number not in core.held
+            is_open = not shared.owes_mark and shared.number not in core.receivers.held
             if is_open and (yield from operations.pass_events_in_flight()) and marked == shared.marked:
                 return
             yield from operations.sleep(_PROGRESS_POLL_S)
@@ -132,15 +133,15 @@ class ClientStops:
     def drain_service(self, service: ServedName) -> Steps[None]:
         """Drain a service: stop further calls and casts, finish the accepted ones, and withdraw it."""
         yield from self._confirm_own([service])
-        self._core.drain(service, self._clock())
+        self._core.receivers.drain(service, self._clock())
         yield from self._finish_service(service)
 
     def drain_all(self) -> Steps[None]:
         """Drain all subscriptions and services, and wait for their handlers."""
-        yield from self._confirm_own(self._core.receivers())
-        receivers = self._core.receivers()
+        yield from self._confirm_own(self._core.receivers.all())
+        receivers = self._core.receivers.all()
         for receiver in receivers:
-            self._core.drain(receiver, self._clock())
+            self._core.receivers.drain(receiver, self._clock())
         for receiver in receivers:
             if isinstance(receiver, ServedName):
                 yield from self._finish_service(receiver)
@@ -158,7 +159,9 @@ class ClientStops:
         """Wait for the END of a subscription's drain, for as long as events arrive or are read."""
         link = self._core.connection.links["events"]
         if inbox.expects_messages and link.ready and not link.ends_subscriptions:
-            self._core.warn_once(f"{link.endpoint} is too old to drain a subscription, so events in flight may be lost")
+            self._core.notices.warn_once(
+                f"{link.endpoint} is too old to drain a subscription, so events in flight may be lost"
+            )
             yield from self._confirm("events")  # the reply follows the last event
             inbox.on_drained()
         silence_s = self._operations.timeout_s + (_MEMBERS_S if link.has_handover else _OLD_MEMBERS_S)
@@ -173,14 +176,16 @@ class ClientStops:
     def _finish_service(self, service: ServedName) -> Steps[None]:
         link = self._core.connection.links["data"]
         if link.ready and not link.has_handover and service.expects_messages:
-            self._core.warn_once(f"{link.endpoint} is too old to drain a service, so messages in flight may be lost")
+            self._core.notices.warn_once(
+                f"{link.endpoint} is too old to drain a service, so messages in flight may be lost"
+            )
             yield from self._wait_idle(service, self._clock() + self._operations.timeout_s)
         else:
             while service.expects_messages:
                 yield Wait(service.signal, FOREVER)
             yield from self._wait_idle(service, FOREVER)
         yield from self._confirm("data")  # the withdrawal needs no credit, and would overtake a large reply
-        self._core.withdraw(service)
+        self._core.receivers.withdraw(service)
         yield from self._wait_idle(service, FOREVER)
 
     def _wait_idle(self, service: ServedName, until: float) -> Steps[None]:
@@ -208,17 +213,17 @@ class ClientStops:
         """
         core, operations = self._core, self._operations
         if not runs_handlers:
-            core.discard_backlogs()
+            core.receivers.discard_backlogs()
         until = self._clock() + operations.timeout_s
         while operations.close_hooks and self._has_node() and self._clock() < until:
             with contextlib.suppress(Error):
                 yield from operations.close_hooks.popitem()[1]()
-        inboxes = core.discard_backlogs()
+        inboxes = core.receivers.discard_backlogs()
         until = self._clock() + min(_HANDLERS_S, operations.timeout_s)
         while runs_handlers and self._clock() < until and self._has_running_handlers(inboxes):
             yield from operations.sleep(_POLL_S)
         for inbox in inboxes:
-            core.unsubscribe(inbox)
+            core.receivers.unsubscribe(inbox)
         yield from self.wait_confirmed()
 
     def _has_node(self) -> bool:

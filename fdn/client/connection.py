@@ -24,38 +24,38 @@ The three TCP connections end in no particular order, and a stopping node sends 
 client reads all sockets (`DrainSockets`) before it acts on a loss. After a BYE on another channel, the outstanding
 replies on `data` get a short grace period.
 
-Wire format: `docs/spec/0001-wire.md`, sections 3 and 5.
+`fdn.client.client_link` holds the state of each channel. Wire format: `docs/spec/0001-wire.md`, sections 3 and 5.
 """
 
 import enum
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from fdn.client.addresses import SeedAddresses, host_name, usual_endpoint
-from fdn.client.attachment_decoding import FEATURE
-from fdn.client.chunks import BULK, Frames, reassembled
-from fdn.client.chunks import FEATURE as CHUNKS
-from fdn.client.client_send_queue import ClientSendQueue, ConnectionCredit, QueuedEnvelope
+from fdn.client import dial_errors
+from fdn.client.addresses import SeedAddresses, usual_endpoint
+from fdn.client.chunks import BULK, reassembled
+from fdn.client.client_link import MOVED, ClientLink
+from fdn.client.client_send_queue import QueuedEnvelope
 from fdn.client.codec import Kind, ReceivedEnvelope, batch, decode, encode, envelope, pair_of
+from fdn.client.handshake import (
+    HANDOVER,
+    client_features,
+    features_of,
+    hello_frame,
+    identity_of,
+    process_of,
+    refusal_of,
+)
 from fdn.client.signals import Signal
-from fdn.errors import ConfigError, Denied, Error, Unreachable, VersionMismatch, may_have_run, to_wire
-from fdn.messages.allowances import Allowances
-from fdn.values.dtypes import FEATURE as DTYPES
-
-if TYPE_CHECKING:
-    from fdn.client.fence import Fence
-    from fdn.client.serving import ClientJob
-    from fdn.messages.received_reports import Reports
+from fdn.errors import ConfigError, Denied, Error, Unreachable
 
 __all__ = (
     "ATTEMPT_S_MAX",
     "CHANNELS",
-    "MOVED",
     "PROBE",
     "SILENCE_S",
     "UNACKNOWLEDGED_S",
     "ClientConnection",
-    "ClientLink",
     "CloseSocket",
     "ConnectionEffect",
     "ConnectionListener",
@@ -70,38 +70,15 @@ CHANNELS: Final = ("coordination", "data", "events")
 PROBE: Final = "scout"  # the socket name of the connection that `ClientConnection.make_probe` returns
 # After the handshake, only these kinds can concern the connection itself.
 _CONNECTION_KINDS: Final = frozenset({Kind.BYE, Kind.CREDIT, Kind.CORE})
-# The feature that allows a RUN of events with headers.
-_HEADER_RUNS: Final = "header_runs"
-# The feature that allows a RUN of casts with headers, and any RUN of casts to a client.
-_CAST_RUNS: Final = "cast_runs"
-# by channel, the feature that allows RUN envelopes, which pack several messages
-_RUNS: Final = {"data": "runs", "events": "event_runs"}
-# The lowest and the highest protocol version that this client speaks.
-_VERSIONS: Final = (1, 1)
 # The least time that one endpoint gets in a round, unless the whole timeout is shorter.
 _ATTEMPT_S_MIN: Final = 0.5
 ATTEMPT_S_MAX: Final = 30.0  # per address, so that a silent address yields to the next one even without a timeout
-# The least time that one IP address of a host name gets.
-_ADDRESS_S_MIN: Final = 0.25
-_HANDSHAKE_ROUND_TRIPS: Final = 8  # a handshake with keys needs five after TCP's own
-_FAR_S: Final = 0.1  # from this round trip on, the distance may explain a timeout
 _BYE: Final = batch([envelope(Kind.BYE, "", 0, 0, None, encode({"reason": "closed"}))])
 _BYE_MOVED: Final = batch([envelope(Kind.BYE, "", 0, 0, None, encode({"reason": "closed", "code": "moved"}))])
-MOVED: Final = "fdn.moved"  # the `to` of the CORE that names a lost connection, and of the node's answer
-_HANDOVER: Final = "handover"  # the feature with which a client leaves a draining node without a gap
-_NO_CREDIT: Final = ConnectionCredit((0, 1), 0)
-_FLOWS: Final = "flows"  # the feature of flow control for each receiver; see `Allowances`
 # The `to` of the CORE envelope in which the node reports full receivers.
 _ALLOWANCES: Final = "fdn.flows"
-_PROGRESS: Final = "progress"  # the feature of reports on full receivers; see `fdn.values.progress`
 _REPORTS: Final = "fdn.progress"
 _BYE_GRACE_S: Final = 0.25  # after a BYE, the time in which outstanding replies may still arrive
-_STALL_HINT: Final = (
-    "a slow `def` or a blocking client may be blocking the node's event loop, or its process is stopped; "
-    "`fdn debug stacks` shows what it runs"
-)
-_FAR_HINT: Final = "give `timeout` seven round trips for a first request; if it has them, the node is stalled"
-_SILENCE_HINT: Final = "is the node running, and the address right?"
 SILENCE_S: Final = 5  # after which the heartbeats end a `coordination` connection
 UNACKNOWLEDGED_S: Final = 20  # after which the kernel ends a `data` or `events` connection
 _LINK_PROBE: Final = "fdn.probe"  # the `to` of a CORE that needs no credit, and that the node answers
@@ -159,147 +136,6 @@ class LogNotice(NamedTuple):
 
 
 ConnectionEffect = OpenSocket | CloseSocket | SetAside | DrainSockets | LogNotice
-
-
-class ClientLink:
-    """The state of one channel to the node. Its send queue outlives connections.
-
-    Attributes:
-        allowances: The limits that the node has set for full receivers.
-        has_flows: Whether the node keeps a separate queue for each flow.
-        has_progress: Whether the node reports on full receivers, and finds cycles.
-        epoch: The number that the HELLO has given to this channel's current connection.
-        former: The node id and the epoch of a lost connection, whose messages may still wait at that node; or None.
-            The link sends no message until its node has answered the name of that connection.
-        fences: The fences of former nodes, which hold new messages back.
-        jobs: By the node's request id, the incoming calls that run or wait. Casts have the id 0, and are not listed.
-        has_receivers: Whether this connection has carried a SUBSCRIBE, and so perhaps replies and reports.
-        has_handover: Whether the node has the feature `handover`.
-        is_dormant: Whether the link has outlived the rest of its connection.
-        dialled: Whether the channel has a socket.
-        ready: Whether the node has sent WELCOME.
-        supports_match: Whether the node applies `match` on this channel.
-        has_latest: Whether the node obeys `latest` in SUBSCRIBE.
-        ends_subscriptions: Whether the node replies to the drain of a subscription with END.
-        has_streams: Whether the node may store some subjects in durable streams.
-        resolving: Whether the driver is looking up the endpoint's host name.
-        accepted: Whether the endpoint has accepted the TCP connection.
-        round_trip_s: The round trip of TCP's handshake; 0 if it is unknown.
-        is_early: Whether the link dials its usual port beside `coordination`, before the node has named its endpoint.
-        early_reply: The node's reply to such a dial, while `coordination` is not ready.
-        host: The IP address of the host name that was dialled last.
-        untried: The remaining IP addresses of the host name.
-        refusal: The error from a node at an earlier IP address of the host name.
-    """
-
-    def __init__(self, name: str) -> None:
-        self.name = name
-        self.send_queue = ClientSendQueue(name)
-        self.allowances = Allowances(are_patterns=name == "events")
-        # A placeholder until `on_welcome`.
-        self.credit = ConnectionCredit((0, 0), 0)
-        self.epoch = 0
-        self.former: tuple[str, int] | None = None
-        self.is_former_named = False
-        self.fences: list[Fence] = []
-        self.jobs: dict[int, ClientJob] = {}
-        self.has_receivers = self.has_handover = False
-        self.dialled = False
-        self.ready = False
-        self.is_dormant = False
-        self.supports_match = self.has_streams = self.ends_subscriptions = self.has_flows = self.has_progress = False
-        self.has_latest = False
-        self._reports: Reports | None = None
-        self.endpoint = ""
-        # The handshake's deadline at the current IP address. `_dial_ends_at` is the deadline for all addresses of the
-        # endpoint.
-        self.deadline_at = 0.0
-        self.dialled_at = 0.0
-        self.resolving = self.accepted = False
-        self.round_trip_s = 0.0
-        self.is_early = False
-        self.early_reply: ReceivedEnvelope | None = None
-        self.host = ""
-        self.untried: list[str] = []
-        self.refusal: Error | None = None
-        self._hello = b""
-        self._dial_ends_at = 0.0
-        # The frame to send before any other: the HELLO, or a frame from `put_back`.
-        self._unsent: bytes | Frames | None = None
-
-    def next_frame(self, now: float) -> bytes | Frames | None:
-        """Return the next frame to send, or None."""
-        if self._unsent is not None:
-            frame, self._unsent = self._unsent, None
-            return frame
-        if not self.ready or self.is_dormant:
-            return None
-        if self.former is None or not self.send_queue.has_queued_message:
-            return self.send_queue.next_batch(self.credit, now)
-        if not self.is_former_named:
-            self.is_former_named = True
-            self.send_queue.put(QueuedEnvelope(Kind.CORE, MOVED, 0, encode(self.former)))
-        return self.send_queue.next_batch(_NO_CREDIT, now)
-
-    @property
-    def reports(self) -> "Reports":
-        """The node's reports on the receivers for which this client's messages wait."""
-        if self._reports is None:
-            from fdn.messages.received_reports import Reports  # imported late, because most clients never wait
-
-            self._reports = Reports(are_patterns=self.name == "events")
-        return self._reports
-
-    def name_former(self, former: tuple[str, int]) -> None:
-        """Remember a lost connection, unless an earlier one is still unnamed, or the node cannot be told any more."""
-        if self.former is None and (self.has_handover or not self.ready):
-            self.former = former
-            self.is_former_named = False
-
-    def put_back(self, frame: bytes | Frames) -> None:
-        """Put back a frame that the socket has not accepted, so that `next_frame` returns it again."""
-        self._unsent = frame
-
-    @property
-    def has_frame(self) -> bool:
-        """Whether a frame can be sent now."""
-        return self._unsent is not None or (self.ready and self.send_queue.ready(self.credit) and not self.is_dormant)
-
-    def begin(self, endpoint: str, epoch: int, hello: bytes, deadline_at: float) -> None:
-        """Reset the link for a new socket, whose first frame is `hello`."""
-        self.endpoint, self.epoch, self._unsent, self.deadline_at = endpoint, epoch, hello, deadline_at
-        self.dialled, self.ready, self.accepted = True, False, False
-        self._hello, self._dial_ends_at = hello, deadline_at
-        self.resolving, self.untried, self.refusal = False, [], None
-
-    def next_address(self, now: float) -> str:
-        """Return the endpoint at the next untried address, which gets its share of the remaining time."""
-        self.deadline_at = now + max((self._dial_ends_at - now) / len(self.untried), _ADDRESS_S_MIN)
-        self.host, self._unsent = self.untried.pop(0), self._hello
-        return f"tcp://{self.host}:{self.endpoint.rpartition(':')[2]}"
-
-    def on_accepted(self, round_trip_s: float, now: float) -> None:
-        """Record that TCP has connected, and give the handshake with a far node the time that it needs."""
-        self.accepted = True
-        if round_trip_s:
-            self.round_trip_s = round_trip_s
-            self.deadline_at = max(self.deadline_at, now + _HANDSHAKE_ROUND_TRIPS * round_trip_s)
-
-    def on_welcome(self, granted: tuple[int, int]) -> None:
-        """Mark the link as ready, with the initial credit of the node's WELCOME."""
-        self.ready = True
-        self.is_early = False
-        self.has_receivers = False
-        if self.is_former_named or not self.has_handover:
-            self.former = None
-        self.credit = ConnectionCredit(granted, self.epoch)
-
-    def end(self) -> None:
-        """Reset the link after its socket has closed."""
-        self.dialled = self.ready = self.is_dormant = self.is_early = False
-        self.round_trip_s = 0.0
-        self._unsent = self.early_reply = None
-        self.allowances.clear()
 
 
 class ConnectionListener:
@@ -421,18 +257,13 @@ class ClientConnection:
         Each call returns a new instance, because many callers raise it.
         """
         failures, link = self._failures, self.links["coordination"]
-        is_far = self.phase is Phase.DIALLING and link.round_trip_s >= _FAR_S
+        is_far = self.phase is Phase.DIALLING and link.round_trip_s >= dial_errors.FAR_S
         if is_far and {type(each) for each in failures} == {Unreachable}:
-            failures = [*failures, _timed_out(link)]
-        if len(failures) <= 1:
-            only = failures[0] if failures else self._denial or self._channel_failure or self._unanswered()
-            return type(only)(only.message, hint=only.hint)
-        kinds = {type(each) for each in failures}
-        reasons = "; ".join(each.message for each in failures)  # each message names its address
-        causes = filter(None, (self._channel_failure, *failures))
-        return (kinds.pop() if len(kinds) == 1 else Unreachable)(
-            f"{len(failures)} nodes were tried: {reasons}", hint=_joined_hints(causes)
-        )
+            failures = [*failures, dial_errors.timed_out(link)]
+        if len(failures) > 1:
+            return dial_errors.combined(failures, self._channel_failure)
+        only = failures[0] if failures else self._denial or self._channel_failure or self._unanswered()
+        return type(only)(only.message, hint=only.hint)
 
     def disconnect(self) -> None:
         """Send BYE, close all sockets, and become idle. A later `ensure_channel` connects again."""
@@ -561,7 +392,7 @@ class ClientConnection:
             if error is not None:
                 self._refused(link, error, now)
             else:
-                self._attempt_failed(link, _silence(link.endpoint, ": the connection was refused"), now)
+                self._attempt_failed(link, dial_errors.silence(link.endpoint, ": the connection was refused"), now)
 
     def on_sockets_drained(self, now: float) -> None:
         """Act on the loss of the connection, now that the driver has read all received messages."""
@@ -586,7 +417,7 @@ class ClientConnection:
     def on_unresolved(self, channel: str, reason: str, now: float) -> None:
         """Handle a host name that does not resolve."""
         link = self.links[channel]
-        self._attempt_failed(link, _unresolved(link.endpoint, reason), now)
+        self._attempt_failed(link, dial_errors.unresolved(link.endpoint, reason), now)
 
     def on_invalid_address(self, channel: str, reason: str, now: float) -> None:
         """Handle an invalid address."""
@@ -605,7 +436,7 @@ class ClientConnection:
             self._emit(DrainSockets())
         for link in self.links.values():
             if link.dialled and not link.ready and now >= link.deadline_at:
-                self._attempt_failed(link, _timed_out(link), now)
+                self._attempt_failed(link, dial_errors.timed_out(link), now)
             elif link.is_dormant and self.phase is Phase.READY and now >= link.deadline_at:
                 self._end_dormant(now)
 
@@ -670,27 +501,18 @@ class ClientConnection:
 
     def _dial(self, link: ClientLink, endpoint: str, now: float, seconds: float) -> None:
         self._epoch += 1
-        runs = _RUNS["events"], _HEADER_RUNS, _CAST_RUNS
-        hello: dict[str, Any] = {
-            "versions": _VERSIONS,
-            "cluster": self._cluster,
-            "identity": self._identity,
-            "channel": link.name,
-            "epoch": self._epoch,
-            "role": "client",
-            "features": [FEATURE, CHUNKS, DTYPES, "handled", "begun", "marks", _FLOWS, _PROGRESS, *runs],
-        }
-        if self._reconnect:
-            hello["features"].append(_HANDOVER)
-        if self.on_node_keys is not None:
-            hello["features"].append("node_keys")
         # Another node with `handover` learns the name only before a newer message, so that the older ones survive.
         link.is_former_named = link.former is not None and (
             link.former[0] == self.node.get("node") or not self.links["coordination"].has_handover
         )
-        if link.is_former_named:
-            hello["former"] = link.former
-        frame = batch([envelope(Kind.HELLO, "", 0, 0, None, encode(hello))])
+        frame = hello_frame(
+            cluster=self._cluster,
+            identity=self._identity,
+            channel=link.name,
+            epoch=self._epoch,
+            features=client_features(reconnects=self._reconnect, has_keys=self.on_node_keys is not None),
+            former=link.former if link.is_former_named else None,
+        )
         link.begin(endpoint, self._epoch, frame, now + seconds)
         link.dialled_at = now
         self._emit(OpenSocket(link.name, endpoint))
@@ -756,17 +578,15 @@ class ClientConnection:
     def _unanswered(self) -> Error:
         """Return the error for a dial that has no outcome yet."""
         link = next((link for link in self.links.values() if link.dialled and not link.ready), None)
-        return _silence(self.endpoint) if link is None else self._explained(link, _timed_out(link))
+        return (
+            dial_errors.silence(self.endpoint) if link is None else self._explained(link, dial_errors.timed_out(link))
+        )
 
     def _explained(self, link: ClientLink, error: Error) -> Error:
         """If an unreachable address came from a node and not from the user, add that fact to the error."""
-        if (
-            not isinstance(error, Unreachable)
-            or error.hint in (_STALL_HINT, _FAR_HINT)
-            or self.addresses.is_seed(link.endpoint)
-        ):
+        if not dial_errors.blames_address(error) or self.addresses.is_seed(link.endpoint):
             return error
-        return _advertised(
+        return dial_errors.advertised(
             error, self._last_endpoint, "a member" if link.name == "coordination" else f"its {link.name} channel"
         )
 
@@ -781,9 +601,10 @@ class ClientConnection:
                 self._end_early(link, now)
             return
         where, body = link.endpoint, received.body if isinstance(received.body, dict) else {}
-        link.has_handover = isinstance(features := body.get("features"), list) and _HANDOVER in features
+        features = features_of(body)
+        link.has_handover = HANDOVER in features
         if received.kind == Kind.REFUSED:
-            self._refused(link, _refusal(where, body), now)
+            self._refused(link, refusal_of(where, body), now)
         elif received.kind != Kind.WELCOME:
             self._attempt_failed(
                 link,
@@ -793,25 +614,16 @@ class ClientConnection:
                 now,
             )
         # `data` and `events` must reach the same node as `coordination`. A WELCOME without an identity passes.
-        elif link.name != "coordination" and (_identity(body) or self.node).get("node") != self.node.get("node"):
+        elif link.name != "coordination" and (identity_of(body) or self.node).get("node") != self.node.get("node"):
             self._attempt_failed(link, Unreachable(f"another node answers at {where}"), now)
         elif link.name != "coordination":
             self._channel_failure = None
-            # `_RUNS` and the other names are features that the node lists in its WELCOME. Missing credit becomes (0,
-            # 0), which is no limit.
-            link.supports_match = isinstance(features, list) and "match" in features
-            link.has_streams = isinstance(features, list) and "streams" in features
-            link.send_queue.takes_runs = isinstance(features, list) and _RUNS[link.name] in features
-            header_runs = _CAST_RUNS if link.name == "data" else _HEADER_RUNS
-            link.send_queue.takes_header_runs = isinstance(features, list) and header_runs in features
-            link.has_flows = isinstance(features, list) and _FLOWS in features
-            link.has_progress = isinstance(features, list) and _PROGRESS in features
-            link.ends_subscriptions = isinstance(features, list) and "subscription_end" in features
-            link.has_latest = isinstance(features, list) and "latest" in features
+            link.set_features(features)
+            # Missing credit becomes (0, 0), which is no limit.
             link.on_welcome(pair_of(body.get("credit")) or (0, 0))
             self._fail_unsent(link, link.send_queue.on_welcome(body), now)
             self._announce(link, now)
-        elif (identity := _identity(body)) is None:
+        elif (identity := identity_of(body)) is None:
             error = Unreachable(f"{where} sent a WELCOME without its endpoints", hint="is it an fdn node's base port?")
             self._attempt_failed(link, error, now)
         elif self.links["events"].is_dormant and where != self._last_endpoint and not self._is_same_process(identity):
@@ -847,7 +659,7 @@ class ClientConnection:
     # -- a dormant link
 
     def _is_same_process(self, identity: Mapping[str, Any]) -> bool:
-        return _process_of(identity) == _process_of(self.node)
+        return process_of(identity) == process_of(self.node)
 
     def _return(self, link: ClientLink, now: float) -> None:
         """Try the dormant link's node, because another node's WELCOME shows that this host has its network."""
@@ -886,21 +698,9 @@ class ClientConnection:
                 self._fail_unsent(link, link.send_queue.on_bulk_credit(received.id, grant_or_reason), now)
 
     def _fail_unsent(self, link: ClientLink, refused: Iterable[tuple[QueuedEnvelope, Error]], now: float) -> None:
-        """Fail each large message that the node does not accept, at both ends of its call.
-
-        The local end gets a synthetic ERROR or CANCEL. If the remote end waits for the message, it gets an ERROR or
-        CANCEL too.
-        """
+        """Fail each large message that the node does not accept, at both ends of its call."""
         for message, error in refused:
-            # An ITEM with an empty `to` belongs to a reply stream.
-            is_reply = message.kind == Kind.REPLY or (message.kind == Kind.ITEM and not message.to)
-            body = to_wire(may_have_run(error) if is_reply or message.kind == Kind.ITEM else error)
-            if is_reply:
-                link.send_queue.put(QueuedEnvelope(Kind.ERROR, "", message.number, encode(body)))
-            elif message.kind == Kind.ITEM:
-                link.send_queue.put(QueuedEnvelope(Kind.CANCEL, "", message.number))
-            kind = Kind.CANCEL if is_reply else Kind.ERROR
-            self._listener.on_envelope(link, ReceivedEnvelope(kind, "", message.number, 0, {}, body, 0), now)
+            self._listener.on_envelope(link, link.fail_unsent(message, error), now)
 
     # -- loss of the connection
 
@@ -958,71 +758,3 @@ class ClientConnection:
             if link.dialled:
                 self._emit(CloseSocket(link.name, bye_frame if link.ready else None))
                 link.end()
-
-
-def _joined_hints(failures: Iterable[Error]) -> str:
-    """Return the distinct hints of several failed addresses. A specific hint replaces the hint for silence."""
-    hints = dict.fromkeys(each.hint for each in failures if each.hint not in ("", _SILENCE_HINT))
-    return "; ".join(hints) or "are they running, and the addresses right?"
-
-
-def _advertised(error: Error, by: str, what: str) -> Unreachable:
-    """Extend a dial's error with the origin of the address: the node at `by` advertised it for `what`."""
-    return Unreachable(
-        f"{error.message}; the node at {by} gave that address for {what}",
-        hint="if that node runs behind forwarded ports or a firewall, open its four ports and "
-        "set its `advertise` to a host that this machine reaches",
-    )
-
-
-def _timed_out(link: ClientLink) -> Unreachable:
-    if link.round_trip_s >= _FAR_S:
-        message = f"the handshake with {link.endpoint} is unfinished: a round trip takes {link.round_trip_s:.2f} s"
-        return Unreachable(message, hint=_FAR_HINT)
-    if link.accepted:
-        message = f"no node answers at {link.endpoint}: it accepts the connection, but is stalled"
-        return Unreachable(message, hint=_STALL_HINT)
-    return _unresolved(link.endpoint, "the name server does not answer") if link.resolving else _silence(link.endpoint)
-
-
-def _unresolved(endpoint: str, reason: str) -> Unreachable:
-    return Unreachable(
-        f"no node answers at {endpoint}: {host_name(endpoint)!r} does not resolve: {reason}",
-        hint="check the host name and the name server, or give an IP address",
-    )
-
-
-def _silence(endpoint: str, why: str = "") -> Unreachable:
-    return Unreachable(f"no node answers at {endpoint}{why}", hint=_SILENCE_HINT)
-
-
-def _identity(welcome: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return the node's identity from a WELCOME, or None if it lacks the endpoints of the channels."""
-    identity: Any = welcome.get("identity")
-    match identity:
-        case {"endpoints": {"coordination": str(), "data": str(), "events": str()}}:
-            return dict(identity)
-    return None
-
-
-def _process_of(identity: Mapping[str, Any]) -> tuple[object, object]:
-    """Return a node's id and boot generation."""
-    match identity.get("incarnation"):
-        case [generation, _]:
-            return identity.get("node"), generation
-    return identity.get("node"), None
-
-
-def _refusal(endpoint: str, body: Mapping[str, Any]) -> Error:
-    reason = f"{endpoint} refused this client: {body.get('reason', '')}"
-    match body.get("code"):
-        case "no_common_version":
-            return VersionMismatch(reason, hint="use the fdn version of the cluster")
-        case "wrong_cluster":
-            return ConfigError(
-                reason,
-                hint="name the cluster: cluster= of a client, `fdn context add --cluster` for commands, or FDN_CLUSTER",
-            )
-        case "denied":
-            return Denied(reason, hint="`fdn keys ls` lists the authorised keys")
-    return Unreachable(reason, hint="try another node")

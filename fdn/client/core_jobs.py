@@ -6,12 +6,10 @@ A job has two ends. It is `over` when its caller needs no reply any more, and `d
 
 from typing import Any, Final
 
+from fdn.client.client_link import ClientLink
 from fdn.client.client_send_queue import QueuedEnvelope
 from fdn.client.codec import Kind, ReceivedEnvelope, encode
-from fdn.client.connection import (
-    ClientLink,
-    ConnectionEffect,
-)
+from fdn.client.connection import ConnectionEffect
 from fdn.client.serving import CancelJob, ClientJob, ServedName, StartJob
 from fdn.errors import (
     BadRequest,

@@ -55,7 +55,7 @@ class _DirectConnection:
     async def call(self, *arguments: Any) -> Any:
         """Make one attempt, without dialling. Return `_NOT_RUN` if the client's node should take the call."""
         client = self.client
-        if client._core.node_drains:
+        if client._core.moves.node_drains:
             return _NOT_RUN
         if client._BLOCKS:
             pending = client._run_now(client._operations.begin_call, *arguments)
@@ -122,7 +122,7 @@ class DirectCalls:
         client = self._client
         client._check_process()
         now, casts = client._clock(), client._core.casts
-        timeout_s = client._operations._timeout(timeout)
+        timeout_s = client._operations.timeout_of(timeout)
         connection = self._connection_for(target, now) if isinstance(target, str) else None
         # a reply confirms only the earlier casts with the same target and priority
         ordering_key = target, send_options.get(Meta.PRIORITY, 0)

@@ -27,6 +27,7 @@ from fdn.client.environment import (
     warnings_off_of,
 )
 from fdn.client.pending import Pending, ReplyStream
+from fdn.client.publish_operations import PublishOperations
 from fdn.client.scopes import has_own_expiry
 from fdn.client.serving import ClientJob, ServedName
 from fdn.errors import BadRequest, ConfigError, Error, raised_by_handler
@@ -124,6 +125,7 @@ class Driver:
             self._core, self._clock, rand, timeout, self._is_strict, self._warnings_off, self._sender_id
         )
         self._operations.progress_timeout_s = timeout if is_default_timeout else 0.0
+        self._publishing = PublishOperations(self._operations, self._clock)
         self._is_direct = direct
         self._reference: ClientReference[Any] = ClientReference(self)
         self._set_up()

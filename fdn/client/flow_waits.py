@@ -8,9 +8,9 @@ import math
 from collections.abc import Callable, Generator, Sequence
 from typing import Final
 
+from fdn.client.client_link import ClientLink
 from fdn.client.client_send_queue import QueuedEnvelope
 from fdn.client.codec import Kind, encode
-from fdn.client.connection import ClientLink
 from fdn.client.core import Core
 from fdn.client.inbox import Inbox
 from fdn.client.pending import Pending
@@ -94,7 +94,7 @@ class FlowWaits:
         if service := own_service_var.get():
             return (service,)
         sender = self._sender()
-        inboxes = (it for it in self._core.receivers() if isinstance(it, Inbox) and sender is not None)
+        inboxes = (it for it in self._core.receivers.all() if isinstance(it, Inbox) and sender is not None)
         return [it.title for it in inboxes if any(each.backlog.reader == sender for each in it.readers)]
 
     def _name(self, link: ClientLink, handlers: Sequence[str], receiver: str) -> None:

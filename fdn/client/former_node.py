@@ -14,9 +14,10 @@ once, and report a gap. Wire format: `docs/spec/0001-wire.md`, section 6.4.
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
+from fdn.client.client_link import ClientLink
 from fdn.client.client_send_queue import QueuedEnvelope
 from fdn.client.codec import Kind, ReceivedEnvelope, encode
-from fdn.client.connection import ClientLink, ConnectionListener, Phase
+from fdn.client.connection import ConnectionListener, Phase
 from fdn.client.fence import Fence
 from fdn.client.held_messages import HeldMessages
 from fdn.client.inbox import Inbox
@@ -67,7 +68,7 @@ class FormerNode(ConnectionListener):
         # The plain subscriptions that this node had not confirmed. The next node's events may begin earlier.
         self._ignored: set[int] = set()
         self._is_finished = False  # whether `_pings` are the final confirmations
-        for receiver in core.receivers():
+        for receiver in core.receivers.all():
             self._begin_move(receiver, drains, now)
         for link in self.links:
             if link.name != "coordination":
@@ -136,7 +137,7 @@ class FormerNode(ConnectionListener):
 
     def on_envelope(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
         """Handle the envelopes that concern the move itself, and pass the others to the core."""
-        receiver = self._core.receiver(received.id)
+        receiver = self._core.receivers.get(received.id)
         if received.kind == Kind.CORE and link.name == "coordination":
             return  # the node's notices concern only its own clients
         if receiver is None or receiver.channel != link.name or received.kind in (Kind.CALL, Kind.CAST):
@@ -144,13 +145,13 @@ class FormerNode(ConnectionListener):
         elif received.kind in (Kind.END, Kind.ERROR):
             if self._receivers.pop(received.id, None) is not None:
                 is_seamless = received.kind == Kind.END and (received.id in self._draining or receiver.is_draining)
-                self._core.held[received.id].end(link, has_gap=self._has_gap or not is_seamless)
+                self._core.receivers.held[received.id].end(link, has_gap=self._has_gap or not is_seamless)
         elif received.id in self._receivers:
             is_ignored = received.id in self._ignored and received.kind in (Kind.EVENT, Kind.RUN)
             if received.kind != Kind.REPLY and not is_ignored:  # only the next node's confirmation counts
                 self._core.on_envelope(link, received, now)
         elif received.kind in (Kind.EVENT, Kind.RUN) and isinstance(receiver, Inbox):
-            self._core.discard_events(receiver, received, "the client has moved to another node")
+            self._core.receivers.discard_events(receiver, received, "the client has moved to another node")
         elif received.kind == Kind.CORE and received.to == MARK:
             link.send_queue.put(QueuedEnvelope(Kind.CORE, MARK, received.id, encode(received.body)))
 
@@ -178,14 +179,14 @@ class FormerNode(ConnectionListener):
             return
         if receiver.is_draining or (drains and link.has_handover):
             self._receivers[receiver.number] = receiver
-            core.held.setdefault(receiver.number, HeldMessages(receiver)).await_end(link)
+            core.receivers.held.setdefault(receiver.number, HeldMessages(receiver)).await_end(link)
             if isinstance(receiver, Inbox) and not (receiver.confirmed or receiver.queue or receiver.is_draining):
                 self._ignored.add(receiver.number)
             receiver.confirmed = False
             if receiver.is_draining:  # the next node never gets its SUBSCRIBE
-                core.end_drain(receiver, now)
+                core.receivers.end_drain(receiver, now)
             return
-        if (held := core.held.get(receiver.number)) is not None:
+        if (held := core.receivers.held.get(receiver.number)) is not None:
             held.end(link, has_gap=True)
         receiver.on_left()
         # A withdrawal would fail the running calls of a service, so an older node keeps it until the BYE.
@@ -236,8 +237,8 @@ class FormerNode(ConnectionListener):
         core = self._core
         return any(
             link.jobs
-            or any(held.holds(link) for held in core.held.values())
-            or any(isinstance(it, Inbox) and it.owes_report(link) for it in core.receivers())
+            or any(held.holds(link) for held in core.receivers.held.values())
+            or any(isinstance(it, Inbox) and it.owes_report(link) for it in core.receivers.all())
             for link in self.links
         )
 

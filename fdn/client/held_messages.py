@@ -9,8 +9,8 @@ import collections
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
+from fdn.client.client_link import ClientLink
 from fdn.client.codec import Kind, Meta, ReceivedEnvelope
-from fdn.client.connection import ClientLink
 
 if TYPE_CHECKING:
     from fdn.client.inbox import Inbox

@@ -21,7 +21,7 @@ from fdn.errors import Error, from_wire
 from fdn.messages.conflation import LATEST, Series, series_of
 
 if TYPE_CHECKING:
-    from fdn.client.connection import ClientLink
+    from fdn.client.client_link import ClientLink
     from fdn.client.shared_inbox import SharedInbox
 
 __all__ = ("ClientEvent", "Inbox", "event_of", "events_of")

@@ -18,9 +18,10 @@ Wire format: `docs/spec/0001-wire.md`, section 5, "Partitions".
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from fdn.client.client_link import ClientLink
 from fdn.client.client_send_queue import QueuedEnvelope
 from fdn.client.codec import Kind, Meta, ReceivedEnvelope, encode
-from fdn.client.connection import ClientLink, ConnectionListener, Phase
+from fdn.client.connection import ConnectionListener, Phase
 from fdn.client.pending import Pending, ReplyStream
 from fdn.client.signals import Signal
 from fdn.errors import UNANSWERED, Error, NotFound

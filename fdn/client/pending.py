@@ -12,7 +12,7 @@ from fdn.client.stream_windows import StreamReceiveWindow, StreamSendWindow
 from fdn.errors import BadRequest, Error, from_wire
 
 if TYPE_CHECKING:
-    from fdn.client.connection import ClientLink
+    from fdn.client.client_link import ClientLink
 
 __all__ = ("WINDOW_BYTES", "WINDOW_ITEMS", "Confirmation", "Pending", "ReplyStream")
 

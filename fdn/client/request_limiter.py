@@ -45,7 +45,7 @@ class ConsensusRequestLimiter:
                 if (left_s := ends_at - self._clock()) <= 0:
                     raise admission_refusal(request)
                 yield from self._operations.sleep(left_s, waiter)
-                self._operations._check_open()
+                self._operations.check_open()
         except BaseException:
             if waiter in self._waiting:
                 del self._waiting[waiter]

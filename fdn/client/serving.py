@@ -20,7 +20,7 @@ from fdn.events.handler_options import own_subscription_var
 from fdn.messages.conflation import LATEST, Series, series_of
 
 if TYPE_CHECKING:
-    from fdn.client.connection import ClientLink
+    from fdn.client.client_link import ClientLink
 
 __all__ = ("WAITING_MAX", "CancelJob", "ClientJob", "ServedName", "StartJob", "own_service_var")
 

@@ -109,7 +109,7 @@ class ClientService(BaseService):
 
         Running handlers go on, but their callers get `Unreachable`. The running tasks of a worker finish as usual.
         """
-        self._client._run_now(self._client._core.withdraw, self._service)
+        self._client._run_now(self._client._core.receivers.withdraw, self._service)
 
     async def drain(self) -> None:
         """End the service without losing a cast or failing a call. Return when its handlers have finished.
@@ -286,11 +286,11 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
         """Return a function that reports the last event as handled. With concurrent runs, it is bound to that event."""
         client, inbox = self._client, self._inbox
         if self._runs is None:
-            return lambda: client._run_soon(client._core.report_handled, inbox)
+            return lambda: client._run_soon(client._core.receivers.report_handled, inbox)
         if not inbox.unreported:
             return lambda: None
         return functools.partial(
-            client._run_now, client._core.report_handled, inbox, client._run_now(inbox.defer_report)
+            client._run_now, client._core.receivers.report_handled, inbox, client._run_now(inbox.defer_report)
         )
 
     def _is_closed(self) -> bool:
@@ -325,13 +325,13 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
         """
         client, inbox = self._client, self._inbox
         until = client._clock() + timeout_s
-        client._core.report_handled(inbox)
+        client._core.receivers.report_handled(inbox)
         while isinstance(event := (yield from client._operations.next_event(inbox, until)), ClientEvent):
             if (typed := self._convert_payload(event)) is not None:
                 return typed
         # after a drain, the node keeps the subscription until now, to receive the last reports
         if event is END and not inbox.has_handler and not inbox.is_discarding:
-            client._core.unsubscribe(inbox)
+            client._core.receivers.unsubscribe(inbox)
         return None
 
     def _convert_payload(self, event: ClientEvent | None) -> ClientEvent | None:
@@ -341,14 +341,14 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
         try:
             payload = self._convert(event.payload)
         except BadRequest as error:
-            self._client._core.warn(f"dropped an event of {event.subject}: {error.message}")
+            self._client._core.notices.warn(f"dropped an event of {event.subject}: {error.message}")
             self._inbox.on_gap()
-            self._client._core.report_handled(self._inbox)
+            self._client._core.receivers.report_handled(self._inbox)
             return None
         return event if payload is event.payload else event._copy_with(payload=payload)
 
     def _unsubscribe(self) -> None:
-        self._client._run_soon(self._client._core.unsubscribe, self._inbox)
+        self._client._run_soon(self._client._core.receivers.unsubscribe, self._inbox)
 
     def _meta_of(self, event: ClientEvent) -> Mapping[int, Any]:
         return event._trace_meta

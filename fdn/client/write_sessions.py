@@ -86,7 +86,7 @@ class WriteSessions:
                 break
             # the writes of a burst share one new session
             yield from self._operations.sleep(left_s - timeout_s / 2, self._changed)
-            self._operations._check_open()
+            self._operations.check_open()
         sequence = session.begin()
         # `acknowledged` tells consensus which earlier replies it may forget.
         numbers = {"session": session.handle, "sequence": sequence, "acknowledged": session.acknowledged}
@@ -167,6 +167,8 @@ class EphemeralSessions(WriteSessions):
         return False
 
     def _report_loss(self) -> Steps[None]:
-        self._operations.core.warn("this client has lost its ephemeral keys, because its session was not renewed")
+        self._operations.core.notices.warn(
+            "this client has lost its ephemeral keys, because its session was not renewed"
+        )
         # This makes the method a generator, which never waits.
         yield from ()

@@ -198,12 +198,12 @@ class Client(BlockingDriver, BlockingClientVerbs):
         if delivery is not None or id is not None or durable:
             self._check_delivery(delivery, latest)
             publish = functools.partial(
-                self._operations.publish_acknowledged, delivery=delivery, id=id, durable=durable
+                self._publishing.publish_acknowledged, delivery=delivery, id=id, durable=durable
             )
             needs_result = id is not None or durable
             return self._send("event", publish, subject, payload, headers, send_options, needs_result=needs_result)
-        if not self._post(self._operations.try_publish, subject, payload, headers, send_options):
-            self._send("event", self._operations.publish, subject, payload, headers, send_options)
+        if not self._post(self._publishing.try_publish, subject, payload, headers, send_options):
+            self._send("event", self._publishing.publish, subject, payload, headers, send_options)
         return None
 
     def serve(

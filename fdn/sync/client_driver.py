@@ -27,9 +27,10 @@ from fdn.client.client_operations import FOREVER, Steps
 from fdn.client.client_sockets import ClientSockets
 from fdn.client.codec import Encoded, encode
 from fdn.client.connection import Phase
-from fdn.client.core import StartJob, closed_meanwhile
+from fdn.client.core import StartJob
 from fdn.client.driver import DROPPED_POLL_S
 from fdn.client.pending import Pending
+from fdn.client.receivers import closed_meanwhile
 from fdn.client.signals import Wait
 from fdn.errors import Error
 from fdn.runner.slot_lending import holding_var, wait_in_slices

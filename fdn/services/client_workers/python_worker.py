@@ -108,7 +108,7 @@ class TaskWorker(ServedName):
 
     def _withdraw(self) -> Steps[None]:
         """Withdraw from the task name before BYE, so that the node counts no crash for the open runs."""
-        self._client._core.withdraw(self)
+        self._client._core.receivers.withdraw(self)
         # makes this a generator, as a close hook must be
         yield from ()
 

@@ -57,12 +57,12 @@ class FederationClient(Client):
 
     async def forward_event(self, subject: str, payload: Any, meta: Mapping[int, Any]) -> None:
         """Forward an event."""
-        await self._run_steps(self._operations.publish(subject, payload, None, meta))
+        await self._run_steps(self._publishing.publish(subject, payload, None, meta))
 
     @property
     def is_draining(self) -> bool:
         """Whether the remote gateway is draining, so that new work should go to another gateway."""
-        return self._core.node_drains
+        return self._core.moves.node_drains
 
     async def close_when_idle(self, timeout_s: float) -> None:
         """Close once nothing is in flight, or after `timeout_s` at the latest."""

@@ -48,7 +48,7 @@ def test_calls_go_on_when_nodes_die_one_after_the_other(nodes: list[NodeProcess]
                 "the others know",
                 lambda survivor=survivor, victim=victim: survivor.statuses()[victim.name] == "dead",  # type: ignore[misc]
             )
-            client._core._members_at = time.monotonic()  # ask again now, not in half a minute
+            client._core.moves.polls_at = time.monotonic()  # ask again now, not in half a minute
             client.ping()
 
 
@@ -303,7 +303,8 @@ ready.wait()
     ids=["idle", "busy", "blocked"],
 )
 def test_only_the_thread_of_a_running_loop_closes_its_client_at_the_exit(home, work, closers):
-    patience = "import fdn.client.client as module; module._EXIT_S = 30" if closers else ""  # for a busy machine
+    # for a busy machine
+    patience = "import fdn.client.unclosed_clients as module; module._EXIT_S = 30" if closers else ""
     program = patience + ON_A_DAEMON_THREAD.format(work=work)
     command = [sys.executable, "-c", program, home.nodes[0].endpoint]
     done = subprocess.run(command, env=home.environment, capture_output=True, text=True, timeout=60, check=False)

@@ -36,7 +36,7 @@ TABLES: Final = {
     "LocalSubscriptions.by_subject": TableLimit(4096, 2 * _MIB),
     "Interests.routes": TableLimit(4096, 4 * _MIB),
     "Interests.stored_routes": TableLimit(4096, 4 * _MIB),
-    "ClientOperations._is_stored": TableLimit(1, 512 * _KIB),
+    "PublishOperations._is_stored": TableLimit(1, 512 * _KIB),
     # Windows of time, whose content follows the rate and the leadership
     "Sequencer._ids": TableLimit(30_000, 8 * _MIB),
     "Sequencer._id_keys": TableLimit(30_000, 8 * _MIB),

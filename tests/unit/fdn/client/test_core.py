@@ -40,7 +40,7 @@ def stream(world: World) -> ReplyStream:
 
 def serve(world: World, name: str = "x", **settings: Any) -> ServedName:
     service = ServedName(name, world.core.new_number(), **settings)
-    world.core.serve(service)
+    world.core.receivers.serve(service)
     world.sent("data")
     world.hear("data", (Kind.REPLY, "", service.number, 0, None, None))
     return service
@@ -162,7 +162,7 @@ def test_without_reconnecting_everything_fails():
     world.connect("data", "events")
     service, box = serve(world), Inbox("a", "", 5, None)
     call = pending(world)
-    world.core.subscribe(box)
+    world.core.receivers.subscribe(box)
     world.lose("events")
     assert isinstance(call.error, fdn.Unreachable)
     assert call.error.facts["maybe_carried_out"] is False
@@ -172,7 +172,7 @@ def test_without_reconnecting_everything_fails():
 
 def test_subscriptions_and_services_are_made_again(world: World):
     box = Inbox("a.>", "q", world.core.new_number(), 100)
-    world.core.subscribe(box)
+    world.core.receivers.subscribe(box)
     [subscribe] = world.sent("events")
     assert (subscribe.kind, subscribe.to, subscribe.body) == (Kind.SUBSCRIBE, "a.>", {"queue": "q", "timeout_ms": 100})
     world.hear("events", (Kind.REPLY, "", box.number, 0, None, ["n3"]))
@@ -256,17 +256,17 @@ def test_without_reconnecting_the_member_list_is_not_requested():
 def test_events_go_where_they_belong(world: World):
     boxes = [Inbox("a", "", world.core.new_number(), None) for _ in range(2)]
     for box in boxes:
-        world.core.subscribe(box)
+        world.core.receivers.subscribe(box)
     world.hear("events", (Kind.EVENT, "a", boxes[1].number, 0, {14: 2, 17: 3}, 1), (Kind.EVENT, "a", 7, 0, None, 2))
     assert [len(box) for box in boxes] == [0, 1]
     assert boxes[1].take() == ("a", 1, "", 3, {}, True)
     world.hear("events", (Kind.ERROR, "", boxes[0].number, 0, None, {"code": "overloaded", "message": "too slow"}))
     assert isinstance(boxes[0].error, fdn.Overloaded)
     world.sent("events")
-    world.core.unsubscribe(boxes[0])
+    world.core.receivers.unsubscribe(boxes[0])
     assert world.sent("events") == [], "the node has ended it itself"
-    world.core.unsubscribe(boxes[1])
-    world.core.unsubscribe(boxes[1])
+    world.core.receivers.unsubscribe(boxes[1])
+    world.core.receivers.unsubscribe(boxes[1])
     assert [(each.kind, each.id) for each in world.sent("events")] == [(Kind.UNSUBSCRIBE, boxes[1].number)]
 
 
@@ -409,15 +409,15 @@ def test_more_than_can_wait(world: World, monkeypatch):
 def test_a_name_is_served_once_and_withdrawn(world: World):
     service = serve(world)
     with pytest.raises(fdn.Conflict):
-        world.core.serve(ServedName("x", 5))
-    world.core.withdraw(service)
-    world.core.withdraw(service)
+        world.core.receivers.serve(ServedName("x", 5))
+    world.core.receivers.withdraw(service)
+    world.core.receivers.withdraw(service)
     assert service.withdrawn
     assert [(each.kind, each.id) for each in world.sent("data")] == [(Kind.UNSUBSCRIBE, service.number)]
     other = serve(world)
     world.hear("data", (Kind.ERROR, "", other.number, 0, None, {"code": "conflict", "message": "taken"}))
     assert isinstance(other.error, fdn.Conflict)
-    world.core.withdraw(other)
+    world.core.receivers.withdraw(other)
     assert not other.withdrawn
 
 
@@ -426,7 +426,7 @@ def test_a_name_is_served_once_and_withdrawn(world: World):
 
 def test_closing_fails_what_waits_and_can_be_used_again(world: World):
     call, box, service = pending(world), Inbox("a", "", 5, None), serve(world)
-    world.core.subscribe(box)
+    world.core.receivers.subscribe(box)
     world.core.close()
     assert "closed" in str(call.error)
     assert box.closed

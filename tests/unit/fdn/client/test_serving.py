@@ -2,8 +2,8 @@ from typing import Any
 
 import pytest
 
+from fdn.client.client_link import ClientLink
 from fdn.client.codec import Kind, ReceivedEnvelope
-from fdn.client.connection import ClientLink
 from fdn.client.serving import WAITING_MAX, ClientJob, ServedName
 from fdn.errors import ConfigError, Error
 

@@ -39,7 +39,7 @@ def test_tuple_keys_arrive_as_tuples():
 @pytest.mark.parametrize("bad", BAD.values(), ids=BAD)
 def test_an_undecodable_value_spoils_only_itself(world, bad):
     spoilt, good, items, inbox = pending(world), pending(world), stream(world), Inbox("x", "", 7, None)
-    world.core.subscribe(inbox)
+    world.core.receivers.subscribe(inbox)
     world.sent("data")
     data = frame(
         (Kind.REPLY, spoilt.number, bad),

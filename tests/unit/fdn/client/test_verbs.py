@@ -318,7 +318,7 @@ def test_subscribing_waits_for_the_node(world: World):
     world.pass_time(1.0)
     assert read.value() is None
     read = world.run(world.verbs.next_event(inbox, world.now + 1.0))
-    world.core.unsubscribe(inbox)
+    world.core.receivers.unsubscribe(inbox)
     assert read.value() is END
 
 
@@ -351,7 +351,7 @@ def test_events_that_came_are_read_before_the_error(world: World):
 
 
 def test_publishing_surely_waits_until_the_node_has_it(world: World):
-    publishing = world.run(world.verbs.publish_acknowledged("a", 1, {"h": "1"}, {2: "k"}, "at_least_once"))
+    publishing = world.run(world.publishing.publish_acknowledged("a", 1, {"h": "1"}, {2: "k"}, "at_least_once"))
     event = only(world.sent("events"))
     assert (event.kind, event.to, event.body) == (Kind.EVENT, "a", 1)
     assert event.meta == {2: "k", 11: {"h": "1"}, 20: [0]}
@@ -366,7 +366,7 @@ def test_publishing_surely_waits_until_the_node_has_it(world: World):
 
 
 def test_publishing_surely_goes_on_at_the_next_node(world: World):
-    publishing = world.run(world.verbs.publish_acknowledged("a", 1, None, None, "effectively_once"))
+    publishing = world.run(world.publishing.publish_acknowledged("a", 1, None, None, "effectively_once"))
     first = only(world.sent("events"))
     assert first.meta[7] == "client-1"
     world.lose("events")
@@ -385,21 +385,21 @@ def test_publishing_surely_goes_on_at_the_next_node(world: World):
 
 
 def test_a_reliable_publish_returns_the_nodes_result(world: World):
-    publishing = world.run(world.verbs.publish_acknowledged("a", 1, None, None, "at_least_once"))
+    publishing = world.run(world.publishing.publish_acknowledged("a", 1, None, None, "at_least_once"))
     event = only(world.sent("events"))
     world.hear("events", (Kind.ERROR, "", event.id, 0, None, {"code": "overloaded", "message": "full"}))
     with pytest.raises(fdn.Overloaded, match="full"):
         publishing.value()
-    late = world.run(world.verbs.publish_acknowledged("a", 1, None, None, "at_least_once"))
+    late = world.run(world.publishing.publish_acknowledged("a", 1, None, None, "at_least_once"))
     world.pass_time(5.1)
     with pytest.raises(fdn.DeadlineExceeded):
         late.value()
     with pytest.raises(fdn.BadRequest, match="delivery='exactly_once'"):
-        world.run(world.verbs.publish_acknowledged("a", 1, None, None, "exactly_once")).value()
-    assert world.run(world.verbs.publish_acknowledged("a", 1, None, None, "at_most_once")).value() is None
+        world.run(world.publishing.publish_acknowledged("a", 1, None, None, "exactly_once")).value()
+    assert world.run(world.publishing.publish_acknowledged("a", 1, None, None, "at_most_once")).value() is None
     without = World("tcp://n1:1", reconnect=False)
     without.connect("events")
-    lost = without.run(without.verbs.publish_acknowledged("a", 1, None, None, "at_least_once"))
+    lost = without.run(without.publishing.publish_acknowledged("a", 1, None, None, "at_least_once"))
     without.sent("events")
     without.lose("events")
     with pytest.raises(fdn.Unreachable):
@@ -407,7 +407,7 @@ def test_a_reliable_publish_returns_the_nodes_result(world: World):
 
 
 def test_flushing(world: World):
-    world.run(world.verbs.publish("a", 1, {"h": "1"})).value()
+    world.run(world.publishing.publish("a", 1, {"h": "1"})).value()
     flush = world.run(world.verbs.flush(None))
     event, ping = world.sent("events")
     assert (event.kind, event.meta, ping.to) == (Kind.EVENT, {11: {"h": "1"}}, "fdn.node.ping")
@@ -417,11 +417,11 @@ def test_flushing(world: World):
     flush.value()
     assert world.links["events"].send_queue.unconfirmed == 1, "one went out behind the ping"
     with pytest.raises(fdn.BadRequest):
-        world.run(world.verbs.publish("fdn.x", 1, None)).value()
+        world.run(world.publishing.publish("fdn.x", 1, None)).value()
 
 
 def test_flushing_reports_possible_losses(world: World):
-    world.run(world.verbs.publish("a", 1, None)).value()
+    world.run(world.publishing.publish("a", 1, None)).value()
     world.sent("events")
     world.lose("events")
     world.hear("coordination", welcome())
@@ -455,7 +455,7 @@ def test_serving_until_withdrawn(world: World):
     assert service.handler == "h"
     ended = world.run(world.verbs.wait_withdrawn(service))
     assert ended.waits
-    world.core.withdraw(service)
+    world.core.receivers.withdraw(service)
     ended.value()
 
 

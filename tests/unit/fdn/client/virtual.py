@@ -11,6 +11,7 @@ from fdn.client.client_stops import ClientStops
 from fdn.client.codec import ReceivedEnvelope, decode
 from fdn.client.connection import CloseSocket, DrainSockets, OpenSocket
 from fdn.client.core import Core, Effect
+from fdn.client.publish_operations import PublishOperations
 from fdn.client.signals import Wait
 
 __all__ = ("Running", "World", "welcome")
@@ -47,6 +48,7 @@ class World:
         }
         self.core = Core(seeds or ("tcp://n1:1",), **defaults | settings)
         self.verbs = ClientOperations(self.core, lambda: self.now, random.Random(8).random, 5.0)
+        self.publishing = PublishOperations(self.verbs, lambda: self.now)
         self.stops = ClientStops(self.verbs, lambda: self.now, list, int)
         self.links = self.core.connection.links
 

@@ -135,7 +135,7 @@ async def test_a_client_without_the_feature_gets_an_error():
 
 @virtual
 async def test_an_older_subscriber_misses_only_the_events_that_it_cannot_read(monkeypatch):
-    monkeypatch.setattr("fdn.client.connection.DTYPES", "another")
+    monkeypatch.setattr("fdn.client.handshake.DTYPES", "another")
     async with Cluster(1) as cluster:
         events = await cluster.client().subscribe("mixed")
         lookalike = encode_inline(rows(1))

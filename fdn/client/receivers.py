@@ -1,0 +1,372 @@
+"""A client's *receivers*: its subscriptions and services, from their registration to their end. No I/O.
+
+A receiver outlives connections, so each new connection repeats its SUBSCRIBE. While the client moves to another node,
+`fdn.client.held_messages` keeps each receiver's messages in order.
+"""
+
+from collections.abc import Callable, Collection, Sequence
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from fdn.client.client_link import ClientLink
+from fdn.client.client_send_queue import QueuedEnvelope
+from fdn.client.codec import Kind, Meta, ReceivedEnvelope, encode
+from fdn.client.connection import ClientConnection
+from fdn.client.core_jobs import TO_CALLEE
+from fdn.client.core_notices import CLOSED, TOO_SLOW, UNSUBSCRIBED, CoreNotices
+from fdn.client.inbox import Inbox
+from fdn.client.serving import ServedName
+from fdn.errors import Conflict, Error, Unreachable, from_wire
+from fdn.messages.holdups import MARK
+from fdn.values.backoff import Backoff
+
+if TYPE_CHECKING:
+    from fdn.client.held_messages import HeldMessages
+
+__all__ = ("ReceiverTable", "closed_meanwhile")
+
+_OFFER_BACKOFF_S: Final = 0.1  # the first backoff before a refused service is offered again; it doubles
+_OFFER_BACKOFF_S_MAX: Final = 5.0
+_CLOSED_INBOXES_MAX: Final = 256  # closed subscriptions whose late events are still counted
+
+_Deliver = Callable[[ClientLink, ReceivedEnvelope, float], None]
+
+
+class _Former(Protocol):
+    """A node that the client leaves, and that may still send for a receiver; see `fdn.client.former_node`."""
+
+    def sends_for(self, number: int) -> bool: ...
+    def replace(self, inbox: Inbox) -> None: ...
+    def on_closed(self, receiver: Inbox | ServedName) -> None: ...
+
+
+class ReceiverTable:
+    """The subscriptions and services of one client.
+
+    Args:
+        formers: The core's own list of the nodes that the client leaves.
+        on_envelope: Handles an envelope as if it had just arrived.
+        route: Handles an envelope whose turn has come.
+
+    Attributes:
+        inboxes: The subscriptions, by id.
+        services: The services, by name.
+        closed_inboxes: By id, the closed subscriptions whose late events are still counted.
+        held: By id, the messages that wait for those of a former node, for a subscription or service.
+        offer_retry_at: The end of the backoff after a node has refused a service or a worker; 0 without one.
+    """
+
+    def __init__(
+        self,
+        connection: ClientConnection,
+        notices: CoreNotices,
+        formers: Sequence[_Former],
+        on_envelope: _Deliver,
+        route: _Deliver,
+    ) -> None:
+        self._connection = connection
+        self._notices = notices
+        self._formers = formers
+        self._on_envelope = on_envelope
+        self._route = route
+        self.inboxes: dict[int, Inbox] = {}
+        self.services: dict[str, ServedName] = {}
+        self._withdrawn: list[ServedName] = []  # withdrawn services that may still have queued casts
+        self.closed_inboxes: dict[int, Inbox] = {}
+        self.held: dict[int, HeldMessages] = {}
+        self.offer_retry_at = 0.0
+
+    def all(self) -> list[Inbox | ServedName]:
+        """Return the subscriptions and services."""
+        return [*self.inboxes.values(), *self.services.values()]
+
+    def get(self, number: int) -> Inbox | ServedName | None:
+        """Return the subscription or service with this id, or None."""
+        if (inbox := self.inboxes.get(number)) is not None:
+            return inbox
+        return next((it for it in self.services.values() if it.number == number), None)
+
+    # -- subscriptions
+
+    def subscribe(self, inbox: Inbox) -> None:
+        """Register a subscription, and send its SUBSCRIBE on this connection and on every later one."""
+        self.inboxes[inbox.number] = inbox
+        if self._connection.links["events"].ready:
+            self._send_subscribe(inbox)
+
+    def share(self, twin: Inbox, inbox: Inbox) -> None:
+        """Make a new subscription a reader of the one that `twin_of` has returned."""
+        from fdn.client.shared_inbox import SharedInbox
+
+        if not isinstance(twin, SharedInbox):
+            twin = self.inboxes[twin.number] = SharedInbox(twin)
+            for former in self._formers:
+                former.replace(twin)
+            if twin.number in self.held:
+                self.held[twin.number].receiver = twin
+        twin.add(inbox)
+
+    def twin_of(self, inbox: Inbox) -> Inbox | None:
+        """Return the subscription at the node that a new one can share, or None."""
+        return next((it for it in self.inboxes.values() if it.can_share_with(inbox)), None)
+
+    def unsubscribe(self, inbox: Inbox) -> None:
+        """End a subscription, and count its unread events. Idempotent."""
+        if inbox.shared is not None:
+            inbox.shared.remove(inbox)
+            if not inbox.shared.readers:
+                self.unsubscribe(inbox.shared)
+        elif self.inboxes.pop(inbox.number, None) is not None:
+            self.closed_inboxes[inbox.number] = inbox
+            if len(self.closed_inboxes) > _CLOSED_INBOXES_MAX:
+                del self.closed_inboxes[next(iter(self.closed_inboxes))]
+            self._end_at_nodes(inbox)
+        self._notices.count_discarded(inbox, inbox.discard(), UNSUBSCRIBED)
+        inbox.close()
+
+    def discard_events(self, inbox: Inbox, received: ReceivedEnvelope, reason: str) -> None:
+        """Count the events of an envelope that no reader will get. The node gives at-least-once events back."""
+        if received.kind == Kind.RUN:
+            self._notices.count_discarded(inbox, len(received.body) if isinstance(received.body, list) else 0, reason)
+        elif Meta.SEQUENCE not in received.meta:
+            is_repeated = inbox.is_repeated(received)
+            self._notices.count_discarded(inbox, not is_repeated, reason)
+
+    def report_handled(self, inbox: Inbox, token: object = None) -> None:
+        """Report to the node that the event of `token`, or else the event last taken from `inbox`, is handled."""
+        number = inbox.finish(token)
+        if number and not inbox.closed:
+            for link, handled in inbox.reports(number):
+                link.send_queue.put(QueuedEnvelope(Kind.HANDLED, "", inbox.number, encode(handled)))
+
+    # -- services
+
+    def serve(self, service: ServedName) -> None:
+        """Register a service, and offer it on this connection and on every later one.
+
+        Raises:
+            Conflict: The client already serves this name.
+        """
+        if service.name in self.services:
+            raise Conflict(f"this client serves {service.name!r} already", hint="withdraw it first")
+        self.services[service.name] = service
+        if self._connection.links["data"].ready:
+            self._send_offer(service)
+
+    def withdraw(self, service: ServedName, error: Error | None = None) -> None:
+        """Stop offering a service. Its running and queued jobs go on. Idempotent.
+
+        Args:
+            error: Why the service ends, unless the program has asked for that.
+        """
+        if self.services.get(service.name) is service:
+            self._remove_service(service)
+            self._end_at_nodes(service)
+        service.withdrawn = service.withdrawn or (service.error is None and error is None)
+        service.end(error or Error(f"{service.name} was withdrawn"))
+
+    def retry_offers(self) -> None:
+        """Offer the refused services to the current node again."""
+        for service in self.services.values():
+            if service.refusals and not service.confirmed and self._connection.links["data"].ready:
+                self._send_offer(service)
+
+    # -- drains and the close
+
+    def drain(self, receiver: Inbox | ServedName, now: float) -> None:
+        """Ask the node for the remaining messages of a subscription or service, and then END. Idempotent.
+
+        An older node ends a subscription at once, and cannot drain a service.
+        """
+        if receiver.is_draining or not receiver.expects_messages:
+            return
+        receiver.is_draining = True
+        link = self._connection.links[receiver.channel]
+        if not link.ready:
+            self.end_drain(receiver, now)
+        elif link.has_handover or isinstance(receiver, Inbox):
+            link.send_queue.put(QueuedEnvelope(Kind.UNSUBSCRIBE, "drain", receiver.number))
+
+    def end_drain(self, receiver: Inbox | ServedName, now: float) -> None:
+        """Act as if the current node had sent the END of a drain, behind the messages of the former nodes."""
+        end = ReceivedEnvelope(Kind.END, "", receiver.number, 0, {}, None, 0)
+        self._on_envelope(self._connection.links[receiver.channel], end, now)
+
+    def discard_backlogs(self) -> list[Inbox]:
+        """Begin to close: withdraw the services, and count all unhandled casts and events. Return the subscriptions.
+
+        Running handlers go on, and a subscription still reports their events until `unsubscribe`.
+        """
+        for service in list(self.services.values()):
+            self.withdraw(service, closed_meanwhile())
+        for service in self._withdrawn:
+            self._notices.drops.report("cast", service.name, CLOSED, service.clear())
+        self._withdrawn.clear()
+        readers = [reader for inbox in self.inboxes.values() for reader in inbox.readers]
+        for inbox in dict.fromkeys((*readers, *self.inboxes.values())):
+            inbox.was_idle |= bool(inbox.signal) and not inbox.is_draining
+            inbox.is_discarding = True
+            self._notices.count_discarded(inbox, inbox.discard(), CLOSED)
+            inbox.on_drained()
+        return readers
+
+    # -- connection events
+
+    def on_ready(self, channel: str) -> None:
+        """Offer the services again on `data`, or subscribe again on `events`."""
+        if channel == "data":
+            self.offer_retry_at = 0.0
+            for service in self.services.values():
+                if not service.is_draining:
+                    self._send_offer(service)
+        else:
+            for inbox in self.inboxes.values():
+                if not inbox.is_draining:
+                    self._send_subscribe(inbox)
+
+    def on_lost(self, lost: Collection[str], now: float) -> None:
+        """Handle the loss of the channels `lost`. A connection that keeps `events` has left that link dormant."""
+        for inbox in () if "events" in lost else self.inboxes.values():
+            for reader in inbox.readers:
+                reader.on_dormant()
+        for receiver in (it for it in self.all() if it.channel in lost):
+            receiver.on_left()
+            if receiver.is_draining and receiver.expects_messages:
+                name, kind = (receiver.pattern, "events") if isinstance(receiver, Inbox) else (receiver.name, "casts")
+                self._notices.warn(f"the drain of {name} has lost its connection, so {kind} may be missing")
+                self.end_drain(receiver, now)
+
+    def on_resumed(self) -> None:
+        """Let the subscriptions go on, because their dormant link works again."""
+        for inbox in self.inboxes.values():
+            for reader in inbox.readers if inbox.confirmed else ():
+                reader.end_gap()
+
+    def end_all(self, error: Error) -> None:
+        """End all subscriptions and services with `error`, because the client will not reconnect."""
+        for inbox in self.inboxes.values():
+            inbox.end(Unreachable(f"{error.message} while events were waited for", hint="subscribe again, elsewhere"))
+        self.inboxes.clear()
+        for service in list(self.services.values()):
+            self._remove_service(service)
+            service.end(Unreachable(f"{error.message}: {service.name} is not served any more", hint="serve it again"))
+
+    # -- received envelopes
+
+    def on_reply(self, receiver: Inbox | ServedName, received: ReceivedEnvelope, now: float) -> None:
+        """Handle the node's confirmation, refusal or END of a subscription or service."""
+        if received.kind == Kind.END and receiver.is_draining:
+            receiver.on_drained()
+        elif received.kind == Kind.END:  # the node stops, and its notice has not been read yet
+            receiver.on_left()
+        elif received.kind == Kind.REPLY and isinstance(receiver, Inbox):
+            receiver.on_confirmed(received.body)
+        elif received.kind == Kind.REPLY and isinstance(receiver, ServedName):
+            receiver.on_confirmed()
+        elif received.kind == Kind.ERROR and isinstance(receiver, Inbox):
+            del self.inboxes[receiver.number]
+            self._end_at_formers(receiver)
+            receiver.on_ended(received.body)
+        elif received.kind == Kind.ERROR and isinstance(receiver, ServedName):
+            self._on_refused(receiver, from_wire(received.body), now)
+
+    def _on_refused(self, service: ServedName, error: Error, now: float) -> None:
+        """Handle a node's refusal of a service: end the service, or schedule a retry with backoff."""
+        if not service.should_retry(error, self._connection.addresses.seed_count):
+            self._remove_service(service)
+            self._end_at_formers(service)
+            service.end(error)
+            return
+        if service.refusals == 1:
+            self._notices.warn(f"{service.name} is refused, and tries other nodes: {error}")
+        self.offer_retry_at = now + Backoff(_OFFER_BACKOFF_S, _OFFER_BACKOFF_S_MAX).delay_s(service.refusals + 1)
+
+    def on_backlog_request(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
+        """Reply to a mark or to a holdup request. `fdn.client.backlog_reports` describes both."""
+        number = received.id
+        if (receiver := self.get(number)) is None:
+            return
+
+        def answer(body: object) -> None:
+            link.send_queue.put(QueuedEnvelope(Kind.CORE, received.to, number, encode(body)))
+
+        if received.to != MARK:
+            reporter = receiver.reporter if isinstance(receiver, Inbox) else receiver.backlog
+            answer(reporter.report_holdup(receiver.title, received.body, now, self._notices.warn))
+        elif isinstance(receiver, Inbox):
+            dropped = receiver.on_mark(received.body, answer, is_reliable=Meta.DELIVERY in received.meta)
+            self._notices.drops.report("event", receiver.pattern, TOO_SLOW, dropped)
+        else:
+            receiver.backlog.return_mark = answer
+            receiver.backlog.add_mark(received.body, receiver.queued)
+
+    # -- held messages
+
+    def holder_of(self, link: ClientLink, received: ReceivedEnvelope) -> "HeldMessages | None":
+        """Return the held messages behind which an envelope belongs, or None."""
+        kind = received.body[0] if received.kind == Kind.UNDECODABLE else received.kind
+        if link.name == "data" and kind in (Kind.CALL, Kind.CAST, Kind.RUN):
+            service = self.services.get(received.to)
+            return None if service is None else self.held.get(service.number)
+        is_of_receiver = kind in (Kind.EVENT, Kind.RUN, Kind.END) or (kind == Kind.CORE and received.to == MARK)
+        if is_of_receiver and received.id in self.held:
+            return self.held[received.id]
+        is_of_call = kind == Kind.CANCEL or (kind in (Kind.ITEM, Kind.END) and received.to == TO_CALLEE)
+        if is_of_call and received.id not in link.jobs:
+            return next((it for it in self.held.values() if it.has_call(link, received.id)), None)
+        return None
+
+    def release_held(self) -> None:
+        """Deliver the held messages whose turn has come, and forget each receiver that has caught up."""
+        for number, held in list(self.held.items()):
+            self.release(held)
+            if held.is_done:
+                self.held.pop(number, None)
+
+    def release(self, held: "HeldMessages") -> None:
+        """Deliver one receiver's held messages whose turn has come."""
+        for link, received, arrived_at in held.release():
+            self._route(link, received, arrived_at)
+
+    # -- requests to the nodes
+
+    def _send_subscribe(self, inbox: Inbox) -> None:
+        body: dict[str, Any] = {"queue": inbox.queue, "timeout_ms": inbox.timeout_ms}
+        if any(former.sends_for(inbox.number) for former in self._formers):
+            body["moved"] = True
+        if inbox.is_latest:
+            body["latest"] = True
+            if not self._connection.links["events"].has_latest:
+                self._notices.warn(
+                    f"{inbox.title} gets every event despite latest=True, because its node is older than 0.6.0"
+                )
+        self._connection.links["events"].has_receivers = True
+        self._connection.links["events"].send_queue.put(
+            QueuedEnvelope(Kind.SUBSCRIBE, inbox.pattern, inbox.number, encode(body))
+        )
+
+    def _send_offer(self, service: ServedName) -> None:
+        self._connection.links["data"].has_receivers = True
+        self._connection.links["data"].send_queue.put(
+            QueuedEnvelope(Kind.SUBSCRIBE, service.name, service.number, encode(service.offer_body))
+        )
+
+    def _end_at_nodes(self, receiver: Inbox | ServedName) -> None:
+        self._end_at_formers(receiver)
+        if (link := self._connection.links[receiver.channel]).ready:
+            link.send_queue.put(QueuedEnvelope(Kind.UNSUBSCRIBE, "", receiver.number))
+
+    def _end_at_formers(self, receiver: Inbox | ServedName) -> None:
+        for former in self._formers:
+            former.on_closed(receiver)
+        if (held := self.held.pop(receiver.number, None)) is not None:
+            for link, received, arrived_at in held.release(everything=True):
+                self._route(link, received, arrived_at)  # the receiver has ended, so this counts or refuses them
+
+    def _remove_service(self, service: ServedName) -> None:
+        del self.services[service.name]
+        self._withdrawn = [it for it in (*self._withdrawn, service) if it.queued]
+
+
+def closed_meanwhile() -> Error:
+    """Return the error of a request that began before its client was closed."""
+    return Error("this client was closed meanwhile", hint="close the client after its requests have finished")
