@@ -27,7 +27,7 @@ from typing import Any, Concatenate, Generic, Literal, Self, TypedDict, Unpack, 
 import numpy
 from typing_extensions import TypeForm
 
-from fdn.assembly.builder import TransportFactory
+from fdn.assembly.planes import TransportFactory
 from fdn.blobs.blob_store import BlobSource
 from fdn.calls.retry import Retry
 from fdn.calls.stream_calls import Items

@@ -2,7 +2,7 @@
 
 A start picks an identity, binds the four channels, starts the two planes, joins the cluster, and offers the apps'
 services. `fdn.assembly.builder` builds the kernel, `fdn.parts` lists the features, and `fdn.verbs` holds the methods
-that users call.
+that users call. `fdn.assembly.remaining_work` holds the waits of a drain and a stop.
 
 The states are "new", "starting", "running", "stopping" and "stopped"; a start that is being aborted is "giving up". A
 node starts only once. It is "running" before `start` returns, so that lifespans can already use it. So `_starting`, not
@@ -28,29 +28,26 @@ import logging
 import random
 import time
 import weakref
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
-from fdn.assembly.builder import TransportFactory
+from fdn.assembly.instrumentation import install_hooks
 from fdn.assembly.lifespans import Lifespans
+from fdn.assembly.planes import TransportFactory
+from fdn.assembly.remaining_work import RemainingWork
 from fdn.coordination.founding.joiners import joiners_of, shows_joiners
 from fdn.declarations import AppContents, DeclaredSubscription, import_declarations, streams_of, with_streams
-from fdn.errors import ConfigError, Error, Overloaded
-from fdn.handlers.draining import DrainReport, DrainStage, Stage, drain
-from fdn.handlers.injection import NodeInjectables, inject
-from fdn.handlers.pool_options import mark_service, service_pool_limits, service_timeout_s
-from fdn.handlers.services import Service
+from fdn.errors import ConfigError, Error
+from fdn.handlers.draining import DrainReport
+from fdn.handlers.injection import NodeInjectables
 from fdn.messages.failure_log import flush_failure_logs
 from fdn.messages.interceptors import Interceptor
 from fdn.messages.observers import Observer, combined
 from fdn.messages.payloads import PLAIN
-from fdn.registry.check import Check, CheckSpec, checks_of
-from fdn.registry.description import ServiceDescription
 from fdn.runner.django_imports import web_imports
 from fdn.runtime.diagnostics.call_site import raise_site
-from fdn.runtime.diagnostics.facts import DrainStageEnded
 from fdn.runtime.links.address_watch import AddressWatch
 from fdn.runtime.links.binding import advertised, bind_all
 from fdn.runtime.loops.fork import detach_loop, drop_inherited
@@ -62,15 +59,14 @@ from fdn.scopes.scope_blocks import warning_logs
 from fdn.settings import Settings
 from fdn.system_requests.api_variants import add_handles
 from fdn.transports.wire.handshake import Identity
-from fdn.values.durations import Duration
 from fdn.verbs.calls import NodeCallMethods
-from fdn.verbs.config import NodeConfigMethods, has_sections
+from fdn.verbs.config import has_sections
 from fdn.verbs.coordination import NodeCoordinationMethods
 from fdn.verbs.events import NodeEventMethods
 from fdn.verbs.large_objects import NodeLargeObjectMethods
 from fdn.verbs.members import NodeMembershipMethods, NodeStats
 from fdn.verbs.options import WhenFull
-from fdn.verbs.worker_pools import NodeWorkerPoolMethods
+from fdn.verbs.services import NodeServiceMethods
 from fdn.warnings.work import DJANGO_IMPORT_FAILED
 
 if TYPE_CHECKING:
@@ -78,7 +74,6 @@ if TYPE_CHECKING:
     from fdn.coordination.job_queue.queue_consumers import QueueConsumers
     from fdn.face_types import NodeHandles, SettingOverrides
     from fdn.sync.node_streams import NodeSubscription
-    from fdn.workers.pool_limits import PoolLimits
 else:
     # `NodeHandles` only declares the handles for type checkers. `add_handles` below adds the real ones.
     NodeHandles = object
@@ -88,11 +83,9 @@ __all__ = ("HANDLES", "Node", "NodeStats", "TransportFactory", "WhenFull")
 _log = logging.getLogger(__name__)
 # the longest wait of a start for the members' offers, for their acknowledgements, or for the first health checks
 _SETTLE_TIMEOUT_S = 1.0
-_DRAIN_ANNOUNCE_TIMEOUT_S = 2.0  # the longest wait of a draining node for the members to acknowledge the drain
 _GOODBYE_SHARE = 0.1
 _SOCKETS_SHARE = 0.5  # of `stop_timeout_s`, for the messages that are in the sockets when the drain's time is over
 _CONFIRM_AT_ONCE_S = 0.1  # the same wait after Ctrl-C
-_FLUSH_POLL_S = 0.005  # between two polls of the send queues during a drain
 _CLOSE_TIMEOUT_S_MIN = 0.5  # each component's time to close after another has used up `stop_timeout_s`
 _running: "weakref.WeakSet[Node]" = weakref.WeakSet()
 
@@ -100,9 +93,8 @@ _running: "weakref.WeakSet[Node]" = weakref.WeakSet()
 class Node(
     NodeCallMethods,
     NodeEventMethods,
-    NodeWorkerPoolMethods,
+    NodeServiceMethods,
     NodeLargeObjectMethods,
-    NodeConfigMethods,
     NodeCoordinationMethods,
     NodeMembershipMethods,
     NodeHandles,
@@ -179,7 +171,7 @@ class Node(
         # declarations already added, by their app's index and their `id()`
         self._added: dict[tuple[int, int], object] = {}
         self._lifespans = Lifespans(apps, self, self._begin_stop)
-        self._removals = TaskSet()  # tasks that remove the services that `serve` has refused
+        self._removals = TaskSet()
         # `start` creates it, and `_tear_down` sets it.
         self._stopped: asyncio.Event | None = None
         # The caller's task, while it is inside `start`.
@@ -223,7 +215,7 @@ class Node(
             stop_with_loop(self, self._loop)
         token = scope_var.set(None)  # the node must not inherit a trace or deadline from the code that starts it
         try:
-            self._install_hooks(pins_release=self._stops_with_loop)
+            install_hooks(self._process_hooks, self.settings, self._loop, pins_release=self._stops_with_loop)
             self._identity = establish_identity(self._load_credentials(), self.settings.data_dir)
             await self._assemble(self._identity, self._stop_soon)
             # Only the command line sets `_loaded`.
@@ -252,7 +244,7 @@ class Node(
                 await self._start_apps()
             except Exception:
                 if self._state != "giving up" and self._conflict is None:
-                    await done_within(self.settings.drain_timeout_s, self._finish_early_work())
+                    await done_within(self.settings.drain_timeout_s, self._remaining.finish_early_work())
                 raise
         except BaseException as error:
             if isinstance(error, Error) and (site := raise_site(error)) not in error.message:
@@ -296,9 +288,7 @@ class Node(
         self._draining = True
         self._hands_over |= self._has_successor()
         consumers = self._begin_draining_queues()
-        report = await drain(
-            self._drain_stages(consumers), self.settings.drain_timeout_s, self._loop, self._on_stage_ended
-        )
+        report = await self._remaining.drain([member.name for member in self.reachable() if not member.me], consumers)
         self._has_drained_for_stop |= self._stopping is not None
         if self._acked.built is not None:
             await self._acked.built.hand_over(stopping=self._has_drained_for_stop)
@@ -363,79 +353,6 @@ class Node(
         await self._host.run(self._control.join(joined))
         await self._refresh_view()
         self._events.gate.joined(self._view, known=known)
-
-    # -- services
-
-    def serve(
-        self,
-        name: str,
-        target: Any,
-        *,
-        version: str = "",
-        capabilities: Collection[str] = (),
-        concurrency: int | None = None,
-        mailbox_max: int | None = None,
-        threads: int = 0,
-        labels: Mapping[str, str] | None = None,
-        weight: int = 1,
-        endpoint: str = "",
-        checks: Sequence[CheckSpec] = (),
-        retries: int = 0,
-        processes: int | str = 0,
-        memory: int | str | None = None,
-        recycle_after: int | None = None,
-        timeout: Duration | None = None,
-        handler_timeout: Duration | None = None,
-    ) -> None:
-        """Serve a class, an instance or a function under `name`. `fdn.App.service` describes the options.
-
-        Raises:
-            ConfigError: `target` cannot be served, or this node already serves `name`.
-            Overloaded: The node's offers exceed the size that members accept.
-        """
-        self._check_running()
-        description, parsed_checks = ServiceDescription(name, labels or {}, weight, endpoint), checks_of(name, checks)
-        capability_names = tuple(capabilities)
-        pool = service_pool_limits(name, processes, threads, timeout, memory, recycle_after, handler_timeout)
-        limit_s = service_timeout_s(name, handler_timeout)
-        self._add_service(
-            name,
-            target,
-            version,
-            capability_names,
-            concurrency,
-            mailbox_max,
-            threads,
-            description,
-            parsed_checks,
-            retries,
-            pool,
-            limit_s,
-        )
-        mark_service(target, name)
-        try:
-            self._announcer.service_changed(name)
-        except Overloaded:
-            self._own_services.end(name)
-            # the service stops at once; the task only waits for its handlers
-            self._removals.keep(start_task(self._dispatcher.remove(name), self._loop))
-            raise
-        self._compare_version(name, version)
-
-    async def withdraw(self, name: str) -> None:
-        """Stop serving `name`, and cancel its running handlers.
-
-        Raises:
-            NotFound: This node does not serve `name`.
-        """
-        self._check_running()
-        removal = self._dispatcher.remove(name)
-        self._own_services.end(name)
-        await removal
-        self._announcer.service_changed(name)
-        if "_pools" in vars(self):
-            # `_pools` is created on first use; the test of `vars` avoids creating it.
-            await self._pools.withdraw(name)
 
     # -- starting
 
@@ -562,61 +479,21 @@ class Node(
             del options["latest"]
         return options | (durability or {})
 
-    def _add_service(
-        self,
-        name: str,
-        target: Any,
-        version: str,
-        capabilities: Collection[str],
-        concurrency: int | None,
-        mailbox_max: int | None,
-        threads: int,
-        description: ServiceDescription,
-        checks: Sequence[Check],
-        retries: int,
-        pool: "PoolLimits | None" = None,
-        timeout_s: float | None = None,
-        is_users: bool = True,
-    ) -> None:
-        """Add a service to the dispatcher and to the local registry.
-
-        `is_users` is false for a part's service, which wraps the user's code itself and does not need the node's
-        runner.
-        """
-        calls = self.settings.calls
-        if pool is not None:
-            pooled = self._pools.pooled(name, target, pool)
-            target, concurrency = pooled.make_stub(), pool.size if concurrency is None else concurrency
-        bound = inject(target, self._injected, builds=False)
-        self._dispatcher.add(
-            Service(
-                name,
-                bound,
-                version=version,
-                capabilities=capabilities,
-                concurrency=calls.concurrency if concurrency is None else concurrency,
-                mailbox_max=calls.mailbox_max if mailbox_max is None else mailbox_max,
-                threads=threads,
-                retries=retries,
-                is_tunable=concurrency is None,
-                runner=self._runner if is_users and pool is None else None,
-                has_node=bound is not target,
-                sheds=True,
-                learns_run_times=is_users,
-                warnings=self._warnings if is_users else None,
-                timeout_s=timeout_s if pool is None else None,
-            )
-        )
-        self._own_services.begin(description, checks)
-        self._events.predecessor.on_handler()
-        if pool is not None:
-            self._pools.offer(pooled)
-            # Other nodes' `node.map` may then run work in this node's pools.
-            self._serve_map()
-        elif is_users:
-            self._offer_unpooled(name, target)
-
     # -- draining and stopping
+
+    @functools.cached_property
+    def _remaining(self) -> RemainingWork:
+        """The waits of a drain and a stop. They need the kernel that `start` builds."""
+        return RemainingWork(
+            self._kernel,
+            clients=self._clients,
+            acked=self._acked,
+            arrivals=self._arrivals,
+            barrier=self._barrier,
+            announce=self._announce,
+            hands_over=lambda: self._hands_over,
+            busy_readers=lambda: sum(reader._is_busy() for reader in self._blocking_readers),
+        )
 
     def _begin_draining_queues(self) -> "QueueConsumers | None":
         """Begin to drain this node's consumers of job queues. Return them, or None if the node uses no job queue."""
@@ -625,113 +502,6 @@ class Node(
             return None
         consumers.begin_drain(asyncio.current_task(), self._lifespans._task)
         return consumers
-
-    def _drain_stages(self, consumers: "QueueConsumers | None" = None) -> tuple[Stage, ...]:
-        """Return the drain stages in order: those of the kernel, each preceded by the parts that drain before it."""
-        # The members that have not confirmed the drain; `notify_members` updates the list.
-        unaware = [member.name for member in self.reachable() if not member.me]
-        clients, acked = self._clients, self._acked
-
-        async def notify_members() -> None:
-            unaware[:] = await self._announce(min(_DRAIN_ANNOUNCE_TIMEOUT_S, self.settings.drain_timeout_s / 2))
-            self._host.post(self._control.notify_clients_of_drain)
-
-        async def drain_calls() -> None:
-            await self._arrivals.of_all()
-            self._events.keep_for_clients()
-            await self._dispatcher.drain()
-
-        async def drain_clients() -> None:
-            if clients.built is None:
-                return
-            if self._hands_over:
-                await clients.built.goodbyes.wait_gone(self.settings.drain_timeout_s / 2)
-                # The members have sent further messages for those clients, which a handler here may share.
-                await self._announce(None)
-                await self._arrivals.of_all()
-            await clients.built.drain()
-
-        kernel_stages = (
-            # Each stage has a name, a function that waits for its work, and one that counts the work that is left.
-            Stage("members", notify_members, lambda: len(unaware)),
-            Stage("calls", drain_calls, lambda: self._dispatcher.unfinished),
-            Stage("clients", drain_clients, lambda: 0 if clients.built is None else clients.built.unfinished),
-            Stage("events", self._drain_handlers, lambda: self._events.handling + self._busy_readers()),
-            Stage("deliveries", self._drain_deliveries, lambda: 0 if acked.built is None else acked.built.unacked),
-            Stage("sends", self._flush_sends, self._data.links.queued),
-        )
-        parts, stages = self._parts, []
-        for stage in kernel_stages:
-            stages += [
-                Stage(name, functools.partial(parts.drain, name), functools.partial(parts.unfinished, name))
-                for name, declared in parts.declared.items()
-                # every report lists the timers
-                if declared.drains_before == stage.name and (parts.get(name) or name == "timers")
-            ]
-            if stage.name == "calls" and consumers is not None:
-                stages.append(Stage("jobs", consumers.drain, consumers.unfinished))
-            stages.append(stage)
-        return tuple(stages)
-
-    async def _drain_handlers(self) -> None:
-        # Event handlers and cast handlers may each create work for the other kind.
-        await self._events.drain()
-        while self._dispatcher.unfinished or self._events.handling or self._busy_readers():
-            await self._dispatcher.drain()
-            await self._events.drain()
-            if self._busy_readers():
-                await self._caller.sleep(_FLUSH_POLL_S)
-
-    def _busy_readers(self) -> int:
-        """Return the number of blocking subscriptions whose handlers have queued or running events."""
-        return sum(reader._is_busy() for reader in self._blocking_readers)
-
-    async def _drain_deliveries(self) -> None:
-        if self._acked.built is not None:
-            await self._acked.built.drain()
-
-    async def _flush_sends(self) -> None:
-        backlogs = self._events.publisher.backlogs
-        while self._data.links.queued() or (backlogs is not None and backlogs.is_awaited):
-            await self._caller.sleep(_FLUSH_POLL_S)
-        await self._barrier.confirm_links()
-
-    async def _take_last_messages(self) -> None:
-        """Make the remaining clients stop sending, and finish the messages that they have sent until then."""
-        self._host.post(self._control.notify_clients_of_stop)
-        if (clients := self._clients.built) is not None and clients.fence.sessions:
-            await clients.goodbyes.wait_leaving()
-            await clients.drain()
-            await self._drain_handlers()
-            await self._drain_deliveries()
-
-    async def _finish_early_work(self) -> None:
-        """After a failed start, make the clients stop sending, and finish the handlers of the accepted messages."""
-        if (clients := self._clients.built) is not None and clients.fence.sessions:
-            self._host.post(self._control.notify_clients_of_stop)
-            await clients.goodbyes.wait_leaving()
-        if self._dispatcher.unfinished or self._events.handling:
-            await self._drain_handlers()
-
-    async def _confirm_goodbye(self) -> None:
-        """Wait until the clients and the members have confirmed this node's last messages."""
-        clients = self._clients.built
-        await asyncio.gather(self._flush_sends(), *(() if clients is None else (clients.see_off(),)))
-
-    def _on_stage_ended(self, stage: DrainStage) -> None:
-        self._facts.publish(
-            DrainStageEnded(self._loop.time(), stage.name, stage.before, stage.left, round(stage.seconds, 6))
-        )
-        _log.log(
-            logging.INFO if stage.before or stage.left else logging.DEBUG,
-            "drain of node %s: %s, %d of %d left after %.3f s",
-            self.name,
-            stage.name,
-            stage.left,
-            stage.before,
-            stage.seconds,
-            extra={"node": self.id, "stage": stage.name, "left": stage.left},
-        )
 
     async def _stop(self) -> None:
         """Drain, exit the lifespans, leave the cluster, and close all components."""
@@ -742,39 +512,22 @@ class Node(
             least_s = _GOODBYE_SHARE * self.settings.stop_timeout_s
             peers = self._data.links.connected_peers()
             await self.drain()
-            await done_within(max(drain_ends_at - self._loop.time(), least_s), self._take_last_messages())
+            await done_within(max(drain_ends_at - self._loop.time(), least_s), self._remaining.take_last_messages())
             if not await done_within(self.settings.stop_timeout_s, self._lifespans.leave()):
                 _log.error("a lifespan did not exit within stop_timeout_s=%g", self.settings.stop_timeout_s)
             if self._runner.submissions:
                 await asyncio.wait(self._runner.submissions, timeout=self.settings.stop_timeout_s)
             late: set[str] = set()
-            if not await done_within(max(drain_ends_at - self._loop.time(), least_s), self._confirm_goodbye()):
+            if not await done_within(
+                max(drain_ends_at - self._loop.time(), least_s), self._remaining.confirm_goodbye()
+            ):
                 began = self._loop.time()
-                late = await self._give_up_sends(_SOCKETS_SHARE * close_s)
+                late = await self._remaining.give_up_sends(_SOCKETS_SHARE * close_s)
                 close_s -= self._loop.time() - began
-            self._warn_of_unconfirmed(peers, late)
+            self._remaining.warn_of_unconfirmed(peers, late)
             await self._parts.leave()
             await self._host.call(lambda: self._control.leave("stopped"))
         await self._tear_down(close_s)
-
-    async def _give_up_sends(self, timeout_s: float) -> set[str]:
-        """Drop and count the queued messages, and wait for those in the sockets. Return the members that are late."""
-        self._data.links.drop_queued("the node has stopped")
-        return {link.peer for link in await self._barrier.confirm_links(timeout_s)}
-
-    def _warn_of_unconfirmed(self, peers: set[str], late: set[str]) -> None:
-        """Warn of the `late` members, and of `peers` that have fallen silent, and of unacknowledged messages."""
-        if (acked := self._acked.built) is not None and (left := acked.unacked):
-            _log.warning("node %s stops with %d unacknowledged message(s)", self.name, left, extra={"left": left})
-        for node in sorted(peers | late):
-            member = self._view.members.get(node)
-            if member is not None and member.status != "left" and (node in late or not member.reachable):
-                _log.warning(
-                    "node %s stops, but %s has not confirmed its last messages, so they may be lost",
-                    self.name,
-                    member.name,
-                    extra={"node": self.id, "peer": node},
-                )
 
     @property
     def _stop_s_max(self) -> float:
@@ -803,7 +556,7 @@ class Node(
             await stop_task(former)
             if self._state == "running" and self._conflict is None:
                 peers = self._data.links.connected_peers()
-                self._warn_of_unconfirmed(peers, await self._give_up_sends(_CONFIRM_AT_ONCE_S))
+                self._remaining.warn_of_unconfirmed(peers, await self._remaining.give_up_sends(_CONFIRM_AT_ONCE_S))
                 await self._host.call(lambda: self._control.leave("stopped"))
             await self._tear_down(0.0)
 

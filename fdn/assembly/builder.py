@@ -18,40 +18,38 @@ Invariants:
 
 import asyncio
 import contextvars
-import dataclasses
 import functools
 import logging
 import random
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from threading import get_ident
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
 from fdn import __version__
+from fdn.assembly.instrumentation import HAS_TRACES, span_ring, with_opentelemetry
 from fdn.assembly.lazy import Closer, Lazy
+from fdn.assembly.lazy_routes import LazyRoutes
+from fdn.assembly.planes import PlaneFactory, TransportFactory, connect_planes
 from fdn.blobs.blob_store import NodeBlobStore
 from fdn.blobs.held_blobs import blob_requests
 from fdn.calls.arrivals import Arrivals
 from fdn.calls.caller import Caller
-from fdn.calls.client_handover import CLIENT_MOVED
-from fdn.calls.client_liveness import BEGUN
 from fdn.calls.frame_router import FrameRouter, by_channel
-from fdn.calls.overtaken_messages import OVERTAKES
 from fdn.calls.retry import Retry
 from fdn.calls.send_barrier import SendBarrier
 from fdn.calls.stream_calls import StreamCaller
 from fdn.errors import Error, Unreachable
-from fdn.events.delivery.wire_format import HANDLED, SEQUENCE_BITS
+from fdn.events.delivery.wire_format import SEQUENCE_BITS
 from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.interceptors import Interceptor, sees_messages
 from fdn.messages.message_metrics import Recorder
-from fdn.messages.observers import Observer, combined
+from fdn.messages.observers import Observer
 from fdn.messages.offers import Offer
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.spans import SpanRing
-from fdn.metrics.interpreter_pauses import GC
 from fdn.parts import PARTS
 from fdn.registry.index import Change
 from fdn.registry.routing_table import RegistryDirectory
@@ -61,40 +59,27 @@ from fdn.registry.system.topology import topology_handlers
 from fdn.runner.function_runner import Runner
 from fdn.runtime.clocks.cluster_clock import ClusterClock
 from fdn.runtime.control.data_side import LoopSide
-from fdn.runtime.data.data_plane import DATA_FEATURES, DataPlane, Origin, Ticket
 from fdn.runtime.data.flow_credit import ALLOWANCES
-from fdn.runtime.data.send_options import MATCH, NO_OPTIONS
-from fdn.runtime.data.shared_memory import SHM, NodeSharedMemory
+from fdn.runtime.data.send_options import NO_OPTIONS
+from fdn.runtime.data.shared_memory import NodeSharedMemory
 from fdn.runtime.diagnostics.call_site import call_site
 from fdn.runtime.diagnostics.facts import FactStream
 from fdn.runtime.diagnostics.journal import Journal
-from fdn.runtime.diagnostics.loaded_code import LOADED
-from fdn.runtime.diagnostics.log_ring import LOG_RING
-from fdn.runtime.links.greeter import Greeter, fingerprint
-from fdn.runtime.links.plane_limits import control_limits, data_limits
-from fdn.runtime.links.sessions import HANDOVER, Session
 from fdn.runtime.loops.fork import ForkGuard
 from fdn.runtime.loops.loop_call import run_there
 from fdn.runtime.loops.plane_thread import InlinePlane, PlaneHost, PlaneThread
 from fdn.runtime.membership.identity import NodeIdentity
-from fdn.runtime.membership.machine_load import is_busy, is_overloaded
 from fdn.runtime.membership.view import EMPTY_VIEW, NodeState, View, predates_handover
 from fdn.runtime.parts.part_host import PartHost
 from fdn.scopes.background import settle
 from fdn.scopes.context import get_scope
 from fdn.scopes.scope_blocks import warning_logs
-from fdn.scopes.tracing import carry_into_executor
 from fdn.settings import Settings
 from fdn.settings.journal import JournalSettings
 from fdn.transports.channel import Channel
-from fdn.transports.keys import Keys
-from fdn.transports.limits import Limits
-from fdn.transports.transport import Transport
-from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.envelope import Kind
 from fdn.transports.wire.handshake import Identity
-from fdn.transports.wire.runs import CAST_RUNS, EVENT_RUNS, HEADER_RUNS
 from fdn.values.imported_modules import imported
-from fdn.values.pinned_release import RELEASE
 from fdn.values.process_hooks import ProcessHooks
 from fdn.warnings.log import WarningLog
 
@@ -111,11 +96,9 @@ if TYPE_CHECKING:
     from fdn.registry.resilience.resilient_caller import ResilientCaller
     from fdn.warnings.problems import Problem
 
-__all__ = ("Assembly", "TransportFactory")
+__all__ = ("Assembly",)
 
 _log = logging.getLogger("fdn.assembly")
-_HAS_TRACES: Final = any(part.name == "traces" for part in PARTS)
-TransportFactory = Callable[[asyncio.AbstractEventLoop, Limits, Keys | None], Transport]
 
 
 class Assembly:
@@ -157,7 +140,7 @@ class Assembly:
         self._has_seen_otel = False
         self._attach_opentelemetry()
         self._inline = inline
-        self._make_transport = make_transport or self._zmq_transport
+        self._make_transport = make_transport
         self._access: AccessControl | None = None
         self._rng = rng
         self._clock = ClusterClock(wall)
@@ -219,16 +202,13 @@ class Assembly:
         from fdn.messages.record_acks import FLUSHED, KNOWS, RecordAcks
         from fdn.registry.system.diagnostics import diagnostics
         from fdn.registry.system.introspection import introspection_handlers
-        from fdn.runtime.control.control_plane import ControlPlane, features
+        from fdn.runtime.control.control_plane import ControlPlane
 
         settings = self.settings
         contextvars.Context().run(self._attach_opentelemetry)  # the node's tasks must not adopt the current span
         # The pair is the incarnation: the generation of this boot, and a counter within it.
         identity = Identity(node_identity.node, node_identity.name, (node_identity.generation, 0))
-        settings_digest = fingerprint(
-            {"cluster": settings.cluster, "pace": settings.pace, "body_bytes_max": settings.data.body_bytes_max}
-        )
-        limits = data_limits(settings)
+        planes = PlaneFactory(settings, identity, self._access, self._make_transport, self._rng)
         # `_host` reaches the control plane's loop: `run` takes a coroutine, `call` a plain function, and `post` does
         # not wait.
         self._host: PlaneHost = (
@@ -254,30 +234,10 @@ class Assembly:
             self._warnings,
         )
         warning_logs.add(self._warnings)  # the set is shared by all nodes of the process
-        check_key, keys = (None, None) if self._access is None else (self._access.check_key, self._access.keyring)
         created: list[ControlPlane] = []  # lets a start that is cancelled during the construction still close the plane
 
         def make_control() -> ControlPlane:
-            control = ControlPlane(
-                transport=self._make_transport(self._host.loop, control_limits(limits, settings), keys),
-                settings=settings,
-                identity=identity,
-                greeter=Greeter(
-                    settings.cluster,
-                    identity,
-                    settings_digest,
-                    check_hello=lambda hello: self._control.check_hello(hello),
-                    features=features(settings),
-                    check_key=check_key,
-                    frame_bytes_max=limits.body_bytes_max,
-                ),
-                loop=self._host.loop,
-                rng=random.Random(self._rng.getrandbits(64)),
-                data_side=data_side,
-                # With another transport, as in a simulation, the machine's load is ignored: `bool()` is False.
-                is_overloaded=is_overloaded if self._make_transport == self._zmq_transport else bool,
-                is_busy=is_busy if self._make_transport == self._zmq_transport else bool,
-            )
+            control = planes.control_plane(self._host.loop, data_side)
             created.append(control)
             return control
 
@@ -299,105 +259,46 @@ class Assembly:
         self._control.requests.handlers |= diagnostics(
             self._control, self._loop, lambda: self._endpoints, lambda: self._data.stats(), self._work_stats, self._ping
         )
-        credit = (settings.data.credit_messages, settings.data.credit_bytes)
-        spin_s = settings.data.spin_s if settings.data.latency == "spin" else 0.0
         self._shared_memory = NodeSharedMemory(node_identity.node, settings.shared, self._loop)
         self._closers.append(self._shared_memory.close)
-        self._data_greeter = Greeter(
-            settings.cluster,
-            identity,
-            settings_digest,
-            credit,
-            features=(
-                *DATA_FEATURES,
-                HANDLED,
-                MATCH,
-                CAST_RUNS,
-                EVENT_RUNS,
-                HEADER_RUNS,
-                "subscription_end",
-                "latest",
-                HANDOVER,
-            ),
-            probe=self._shared_memory.checked_probe,
-            sees=self._shared_memory.sees,
-            bulk=settings.data.bulk_window_bytes,
-            check_key=check_key,
-            frame_bytes_max=limits.body_bytes_max,
-            body_bytes_max=limits.transfer_bytes_max,
-        )
-        self._data = DataPlane(
-            transport=self._make_transport(
-                self._loop, dataclasses.replace(limits, spin_s=spin_s, io_nice=settings.data.io_nice), keys
-            ),
-            greeter=self._data_greeter,
-            settings=settings,
-            loop=self._loop,
-            rng=self._rng,
-            publish=self._facts.publish,
-            limits=limits,
-        )
-        links = self._data.links
-        links.is_starved = self._control.is_starved
-        links.on_dial = functools.partial(self._host.post, self._control.dial_back.on_dial)
-        self._control.dial_back.open_link = functools.partial(InlinePlane(self._loop).post, links.open)
-        links.on_reached = lambda node, relays: self._host.post(self._control.routes.on_reached, node, relays)
-        links.on_undeliverable = lambda node, relays: self._host.post(
-            self._control.routes.on_undeliverable, node, relays
-        )
+        self._data_greeter = planes.data_greeter(self._shared_memory)
+        self._data = planes.data_plane(self._loop, self._data_greeter, self._shared_memory, self._facts.publish)
         self._closers.append(self._data.close)
-        self._data.map_shared = self._shared_memory.map_shared
-        links.lender, links.staging = self._shared_memory.lender, self._shared_memory.staging
-        self._data.protocols[SHM] = self._shared_memory.on_mapped
+        connect_planes(self._control, self._host, self._data, self._loop)
         self._clients = Lazy(self._build_client_gateways, self._closers)
         self._acked = Lazy(self._build_acked_delivery, self._closers)
         self._resilient = Lazy(self._build_resilient_caller, self._closers)
         self._build_calls(node_identity)
         self._build_blobs(node_identity)
         self._build_events(node_identity)
-        self._route_clients()
+        routes = LazyRoutes(self._clients, self._acked)
+        routes.route_acked_delivery(self._data, self._dispatcher, self._events)
+        routes.route_clients(self._data, self._dispatcher)
         self._build_registry(node_identity)
         self._attach_parts(node_identity)
         if self._access is not None:
-            on_rules_changed = self._install_access_checks(self._access, node_identity)
+            from fdn.assembly.access_checks import install_access_checks
+
+            on_rules_changed = install_access_checks(self._access, self._kernel, self._clients.get(), self._acked.get())
             attach = functools.partial(
                 self._access.attach, self._control, self._consensus, self._host.loop, on_rules_changed
             )
             detach = await self._host.call(attach)
             self._closers.append(lambda: self._host.call(detach))
 
-    def _install_hooks(self, *, pins_release: bool) -> None:
-        """Install the hooks that a running node needs in its process."""
-        hooks = self._process_hooks
-        if pins_release:
-            RELEASE.pin(hooks)
-        LOADED.watch(hooks)
-        LOG_RING.start(self.settings.section("debug").log_lines_max, hooks)
-        GC.start(hooks)
-        hooks.wrap_method(self._loop, "run_in_executor", carry_into_executor)
-
     def _attach_opentelemetry(self) -> None:
         """Add the OpenTelemetry observer once, if the program has imported the SDK."""
         if self._has_seen_otel or not imported("opentelemetry.sdk.trace"):
             return
         self._has_seen_otel = True
-        if _HAS_TRACES and self.settings.section("traces").opentelemetry:
-            try:
-                from fdn.services.traces.otel_spans import OtelObserver
-            except ImportError as error:
-                _log.warning("this version of OpenTelemetry gets no spans from fdn: %s", error)
-            else:
-                self._observer = combined([it for it in (OtelObserver(), self._observer) if it is not None])
+        self._observer = with_opentelemetry(self._observer, self.settings)
 
     def _span_ring(self) -> SpanRing:
-        """Create the ring buffer of recent spans. Its first symptom, such as a failed call, loads the traces part."""
-        if not _HAS_TRACES:
+        """Create the ring buffer of recent spans, which loads the traces part when it needs it."""
+        if not HAS_TRACES:
             return SpanRing()
-        traces = self.settings.section("traces")
-        ring = SpanRing(traces.spans_max, traces.slow_min_s, traces.kept_per_method, traces.error_groups_max)
-        # A simulation's traffic must not depend on its symptoms, unless the test asks for traces.
-        if traces.kept_per_method and (not self._inline or "traces" in self.settings.parts):
-            ring.on_symptom = functools.partial(self._host.post, self._parts.begin_loading, "traces")
+        load_traces = functools.partial(self._host.post, self._parts.begin_loading, "traces")
+        ring = span_ring(self.settings, load_traces, is_inline=self._inline)
         self._closers.append(ring.close)
         return ring
 
@@ -416,42 +317,6 @@ class Assembly:
         self._access = AccessControl(self.settings, self._loop, self._facts.publish, self._wall, self._changes.on_keys)
         self._closers.append(self._access.close)
         return self._access.keyring.name
-
-    def _install_access_checks(self, access: "AccessControl", node_identity: NodeIdentity) -> Callable[[], None]:
-        """Install the access checks in front of the handlers. Return the function to call when the rules change."""
-        guard, handlers = access.guard(node_identity.node), self._data.handlers
-        clients = self._clients.get()
-        for kind, act in ((Kind.CALL, "call"), (Kind.CAST, "call"), (Kind.EVENT, "publish")):
-            handlers[kind] = guard.wrap(act, handlers[kind])
-        handlers[Kind.RUN] = by_channel(
-            # `by_channel` picks its first handler for the `data` channel, and its second for `events`.
-            guard.wrap("call", self._dispatcher.on_run),
-            guard.wrap("publish", clients.events.on_run),
-        )
-        clients.late_subscribers.subscribe = by_channel(
-            guard.wrap("serve", self._client_services.on_subscribe),
-            guard.wrap("subscribe", clients.events.on_subscribe),
-        )
-        self._acked_delivery.intake.check_permission = guard.check_acked_message
-        self._events.check_permission = access.permissions.denial
-        self._dispatcher.check_access = functools.partial(access.permissions.denial, node_identity.node, "serve")
-        self._events.restrict(access.permissions.checker_for_member)
-
-        def recheck_permissions() -> None:
-            guard.clear_cache()
-            self._data.recheck_keys()
-            self._gateway.recheck_access(access.permissions.denial)
-            self._client_services.recheck_access(access.permissions.denial)
-            clients.events.recheck_permissions(access.permissions.denial)
-            self._events.restrict(access.permissions.checker_for_member)
-
-        return recheck_permissions
-
-    def _zmq_transport(self, loop: asyncio.AbstractEventLoop, limits: Limits, keys: Keys | None) -> Transport:
-        # imported lazily, so that tests on the in-memory transport need no ZeroMQ
-        from fdn.transports.zmq import ZmqTransport
-
-        return ZmqTransport(loop, limits, keys=keys)
 
     # -- messaging
 
@@ -510,7 +375,7 @@ class Assembly:
         self._dispatcher.add(blob_requests(self._blobs.service))
 
     def _build_events(self, node_identity: NodeIdentity) -> None:
-        """Build publish and subscribe, and route the frames of acknowledged delivery."""
+        """Build publish and subscribe."""
         from fdn.events.pubsub import Events
 
         self._events = Events(
@@ -532,14 +397,6 @@ class Assembly:
         self._acked.add_closer(lambda acked: acked.close())
         self._clients.add_closer(lambda clients: clients.events.close())
         self._clients.add_closer(lambda clients: clients.late_subscribers.close())
-
-        def on_acked_message(origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-            self._acked.get().intake.on_message(origin, envelope, ticket)
-
-        # `_build_acked_delivery` replaces this detour.
-        self._events.on_acked_event = self._dispatcher.on_numbered = on_acked_message
-        self._data.handlers[Kind.ACK] = self._on_ack
-        self._data.handlers[Kind.HANDLED] = self._on_handled
         self._data.handlers[Kind.EVENT] = self._events.on_event
         self._data.protocols[ALLOWANCES] = by_channel(
             self._caller.allowances.on_notice, self._events.publisher.allowances.on_notice
@@ -556,26 +413,6 @@ class Assembly:
         self._holdups.sources += (self._dispatcher.holdups, self._events.holdups)
         reports = ReceiverReports(self._data, self._caller, self._dispatcher, self._events, self._holdups, self._loop)
         self._closers += (self._holdups.close, reports.close)
-
-    def _route_clients(self) -> None:
-        """Route the sessions and frames of clients to `ClientGateways`. The first of them builds it."""
-        data, clients = self._data, self._clients.get
-
-        def before_welcome(session: Session, welcome: Callable[[], object]) -> None:
-            if session.is_client:
-                clients().handover.before_welcome(session, welcome)
-            else:
-                welcome()
-
-        data.delay_welcomes(before_welcome)
-        data.on_client_session_opened = lambda session: clients().fence.session_opened(session)
-        data.on_client_session_closed = lambda session: clients().session_closed(session)
-        data.handlers[Kind.RUN] = by_channel(self._dispatcher.on_run, lambda *frame: clients().events.on_run(*frame))
-        data.handlers[Kind.SUBSCRIBE] = lambda *frame: clients().late_subscribers.on_subscribe(*frame)
-        data.handlers[Kind.UNSUBSCRIBE] = lambda *frame: clients().late_subscribers.on_unsubscribe(*frame)
-        data.protocols[CLIENT_MOVED] = lambda *frame: clients().handover.on_notice(*frame)
-        data.protocols[OVERTAKES] = lambda *frame: clients().handover.overtaken.on_notice(*frame)
-        data.flows.receiver_of = self._receiver_of
 
     def _build_registry(self, node_identity: NodeIdentity) -> None:
         """Build the registry of this node's services, and its request handlers."""
@@ -757,26 +594,7 @@ class Assembly:
     def _flow_queues(self) -> "FlowQueues":
         return self._clients.get().queues
 
-    # -- input that several components receive
-
-    def _on_ack(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """Route an ACK: a serving client's notice that a handler has begun, or else one of acknowledged delivery."""
-        if envelope.to == BEGUN:
-            self._client_services.on_begun(origin, envelope)
-        else:
-            self._acked.get().on_ack(origin, envelope, ticket)
-
-    def _on_handled(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        """Route a HANDLED: a client's to its subscription, and a node's to acknowledged delivery."""
-        assert isinstance(origin, Session)
-        if origin.is_client:
-            self._clients.get().events.subscriptions.on_handled(origin, envelope)
-        else:
-            self._acked.get().on_handled(origin, envelope)
-
-    def _receiver_of(self, session: Session, target: str) -> str:
-        """Return the name of the receiver whose flow a message for `target` belongs to."""
-        return target if session.channel is Channel.DATA else self._clients.get().events.receiver_of(session, target)
+    # -- the clients of this node
 
     def _offers_of_clients(self) -> "tuple[Collection[str], Collection[Interest]]":
         """Return the names that this node's clients serve, and the events that they subscribe to."""

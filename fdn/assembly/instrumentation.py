@@ -1,0 +1,56 @@
+"""Sets up what observes a node: the hooks in its process, the bridge to OpenTelemetry, and the ring of recent spans."""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from fdn.messages.observers import Observer, combined
+from fdn.messages.spans import SpanRing
+from fdn.metrics.interpreter_pauses import GC
+from fdn.parts import PARTS
+from fdn.runtime.diagnostics.loaded_code import LOADED
+from fdn.runtime.diagnostics.log_ring import LOG_RING
+from fdn.scopes.tracing import carry_into_executor
+from fdn.settings import Settings
+from fdn.values.pinned_release import RELEASE
+from fdn.values.process_hooks import ProcessHooks
+
+__all__ = ("HAS_TRACES", "install_hooks", "span_ring", "with_opentelemetry")
+
+_log = logging.getLogger("fdn.assembly")
+HAS_TRACES: Final = any(part.name == "traces" for part in PARTS)
+
+
+def install_hooks(
+    hooks: ProcessHooks, settings: Settings, loop: asyncio.AbstractEventLoop, *, pins_release: bool
+) -> None:
+    """Install the hooks that a running node needs in its process."""
+    if pins_release:
+        RELEASE.pin(hooks)
+    LOADED.watch(hooks)
+    LOG_RING.start(settings.section("debug").log_lines_max, hooks)
+    GC.start(hooks)
+    hooks.wrap_method(loop, "run_in_executor", carry_into_executor)
+
+
+def with_opentelemetry(observer: Observer | None, settings: Settings) -> Observer | None:
+    """Return `observer` combined with the OpenTelemetry observer, if the settings ask for that one."""
+    if not HAS_TRACES or not settings.section("traces").opentelemetry:
+        return observer
+    try:
+        from fdn.services.traces.otel_spans import OtelObserver
+    except ImportError as error:
+        _log.warning("this version of OpenTelemetry gets no spans from fdn: %s", error)
+        return observer
+    return combined([it for it in (OtelObserver(), observer) if it is not None])
+
+
+def span_ring(settings: Settings, load_traces: Callable[[], None], *, is_inline: bool) -> SpanRing:
+    """Create the ring buffer of recent spans. Its first symptom, such as a failed call, calls `load_traces`."""
+    traces = settings.section("traces")
+    ring = SpanRing(traces.spans_max, traces.slow_min_s, traces.kept_per_method, traces.error_groups_max)
+    # A simulation's traffic must not depend on its symptoms, unless the test asks for traces.
+    if traces.kept_per_method and (not is_inline or "traces" in settings.parts):
+        ring.on_symptom = load_traces
+    return ring

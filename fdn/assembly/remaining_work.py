@@ -1,0 +1,197 @@
+"""The waits of a node that drains or stops: for its handlers, its clients, and its messages to other members.
+
+`fdn.node` decides when each wait runs, and `fdn.Node.drain` describes the stages.
+"""
+
+import asyncio
+import functools
+import logging
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Final
+
+from fdn.assembly.lazy import Lazy
+from fdn.calls.arrivals import Arrivals
+from fdn.calls.send_barrier import SendBarrier
+from fdn.handlers.draining import DrainReport, DrainStage, Stage, drain
+from fdn.runtime.diagnostics.facts import DrainStageEnded
+
+if TYPE_CHECKING:
+    from fdn.assembly.client_gateways import ClientGateways
+    from fdn.assembly.kernel import Kernel
+    from fdn.coordination.job_queue.queue_consumers import QueueConsumers
+    from fdn.events.delivery.acked_delivery import AckedDelivery
+
+__all__ = ("RemainingWork",)
+
+_log = logging.getLogger("fdn.node")
+_DRAIN_ANNOUNCE_TIMEOUT_S: Final = 2.0  # the longest wait of a draining node for the members to acknowledge the drain
+_FLUSH_POLL_S: Final = 0.005  # between two polls of the send queues during a drain
+
+
+class RemainingWork:
+    """Waits for the work that a node has accepted, and warns of the messages that it leaves behind.
+
+    Args:
+        announce: Publishes the node's offers, and returns the members that have not confirmed them in the given time.
+        hands_over: Returns whether the node's clients can move to another member.
+        busy_readers: Returns the number of blocking subscriptions whose handlers have queued or running events.
+    """
+
+    def __init__(
+        self,
+        kernel: "Kernel",
+        *,
+        clients: "Lazy[ClientGateways]",
+        acked: "Lazy[AckedDelivery]",
+        arrivals: Arrivals,
+        barrier: SendBarrier,
+        announce: Callable[[float | None], Awaitable[tuple[str, ...]]],
+        hands_over: Callable[[], bool],
+        busy_readers: Callable[[], int],
+    ) -> None:
+        self._kernel = kernel
+        self._dispatcher = kernel.dispatcher
+        self._events = kernel.events
+        self._links = kernel.data.links
+        self._clients = clients
+        self._acked = acked
+        self._arrivals = arrivals
+        self._barrier = barrier
+        self._announce = announce
+        self._hands_over = hands_over
+        self._busy_readers = busy_readers
+
+    async def drain(self, unaware: list[str], consumers: "QueueConsumers | None") -> DrainReport:
+        """Run the stages of a drain within `drain_timeout_s`.
+
+        Args:
+            unaware: The names of the members that must learn of the drain. The first stage updates the list.
+            consumers: The node's consumers of job queues, if it has any.
+        """
+        stages = self._drain_stages(unaware, consumers)
+        return await drain(stages, self._kernel.settings.drain_timeout_s, self._kernel.loop, self._on_stage_ended)
+
+    async def take_last_messages(self) -> None:
+        """Make the remaining clients stop sending, and finish the messages that they have sent until then."""
+        self._kernel.host.post(self._kernel.control.notify_clients_of_stop)
+        if (clients := self._clients.built) is not None and clients.fence.sessions:
+            await clients.goodbyes.wait_leaving()
+            await clients.drain()
+            await self._drain_handlers()
+            await self._drain_deliveries()
+
+    async def finish_early_work(self) -> None:
+        """After a failed start, make the clients stop sending, and finish the handlers of the accepted messages."""
+        if (clients := self._clients.built) is not None and clients.fence.sessions:
+            self._kernel.host.post(self._kernel.control.notify_clients_of_stop)
+            await clients.goodbyes.wait_leaving()
+        if self._dispatcher.unfinished or self._events.handling:
+            await self._drain_handlers()
+
+    async def confirm_goodbye(self) -> None:
+        """Wait until the clients and the members have confirmed this node's last messages."""
+        clients = self._clients.built
+        await asyncio.gather(self._flush_sends(), *(() if clients is None else (clients.see_off(),)))
+
+    async def give_up_sends(self, timeout_s: float) -> set[str]:
+        """Drop and count the queued messages, and wait for those in the sockets. Return the members that are late."""
+        self._links.drop_queued("the node has stopped")
+        return {link.peer for link in await self._barrier.confirm_links(timeout_s)}
+
+    def warn_of_unconfirmed(self, peers: set[str], late: set[str]) -> None:
+        """Warn of the `late` members, and of `peers` that have fallen silent, and of unacknowledged messages."""
+        if (acked := self._acked.built) is not None and (left := acked.unacked):
+            _log.warning(
+                "node %s stops with %d unacknowledged message(s)",
+                self._kernel.identity.name,
+                left,
+                extra={"left": left},
+            )
+        for node in sorted(peers | late):
+            member = self._kernel.view().members.get(node)
+            if member is not None and member.status != "left" and (node in late or not member.reachable):
+                _log.warning(
+                    "node %s stops, but %s has not confirmed its last messages, so they may be lost",
+                    self._kernel.identity.name,
+                    member.name,
+                    extra={"node": self._kernel.identity.node, "peer": node},
+                )
+
+    def _drain_stages(self, unaware: list[str], consumers: "QueueConsumers | None") -> tuple[Stage, ...]:
+        """Return the drain stages in order: those of the kernel, each preceded by the parts that drain before it."""
+        clients, acked = self._clients, self._acked
+
+        async def notify_members() -> None:
+            unaware[:] = await self._announce(min(_DRAIN_ANNOUNCE_TIMEOUT_S, self._kernel.settings.drain_timeout_s / 2))
+            self._kernel.host.post(self._kernel.control.notify_clients_of_drain)
+
+        async def drain_calls() -> None:
+            await self._arrivals.of_all()
+            self._events.keep_for_clients()
+            await self._dispatcher.drain()
+
+        async def drain_clients() -> None:
+            if clients.built is None:
+                return
+            if self._hands_over():
+                await clients.built.goodbyes.wait_gone(self._kernel.settings.drain_timeout_s / 2)
+                # The members have sent further messages for those clients, which a handler here may share.
+                await self._announce(None)
+                await self._arrivals.of_all()
+            await clients.built.drain()
+
+        kernel_stages = (
+            # Each stage has a name, a function that waits for its work, and one that counts the work that is left.
+            Stage("members", notify_members, lambda: len(unaware)),
+            Stage("calls", drain_calls, lambda: self._dispatcher.unfinished),
+            Stage("clients", drain_clients, lambda: 0 if clients.built is None else clients.built.unfinished),
+            Stage("events", self._drain_handlers, lambda: self._events.handling + self._busy_readers()),
+            Stage("deliveries", self._drain_deliveries, lambda: 0 if acked.built is None else acked.built.unacked),
+            Stage("sends", self._flush_sends, self._links.queued),
+        )
+        parts, stages = self._kernel.parts, []
+        for stage in kernel_stages:
+            stages += [
+                Stage(name, functools.partial(parts.drain, name), functools.partial(parts.unfinished, name))
+                for name, declared in parts.declared.items()
+                # every report lists the timers
+                if declared.drains_before == stage.name and (parts.get(name) or name == "timers")
+            ]
+            if stage.name == "calls" and consumers is not None:
+                stages.append(Stage("jobs", consumers.drain, consumers.unfinished))
+            stages.append(stage)
+        return tuple(stages)
+
+    async def _drain_handlers(self) -> None:
+        # Event handlers and cast handlers may each create work for the other kind.
+        await self._events.drain()
+        while self._dispatcher.unfinished or self._events.handling or self._busy_readers():
+            await self._dispatcher.drain()
+            await self._events.drain()
+            if self._busy_readers():
+                await self._kernel.caller.sleep(_FLUSH_POLL_S)
+
+    async def _drain_deliveries(self) -> None:
+        if self._acked.built is not None:
+            await self._acked.built.drain()
+
+    async def _flush_sends(self) -> None:
+        backlogs = self._events.publisher.backlogs
+        while self._links.queued() or (backlogs is not None and backlogs.is_awaited):
+            await self._kernel.caller.sleep(_FLUSH_POLL_S)
+        await self._barrier.confirm_links()
+
+    def _on_stage_ended(self, stage: DrainStage) -> None:
+        self._kernel.publish_fact(
+            DrainStageEnded(self._kernel.loop.time(), stage.name, stage.before, stage.left, round(stage.seconds, 6))
+        )
+        _log.log(
+            logging.INFO if stage.before or stage.left else logging.DEBUG,
+            "drain of node %s: %s, %d of %d left after %.3f s",
+            self._kernel.identity.name,
+            stage.name,
+            stage.left,
+            stage.before,
+            stage.seconds,
+            extra={"node": self._kernel.identity.node, "stage": stage.name, "left": stage.left},
+        )

@@ -1,0 +1,155 @@
+"""The methods with which a node begins and ends a service: `serve` and `withdraw`."""
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from fdn.errors import Overloaded
+from fdn.handlers.injection import inject
+from fdn.handlers.pool_options import mark_service, service_pool_limits, service_timeout_s
+from fdn.handlers.services import Service
+from fdn.registry.check import Check, CheckSpec, checks_of
+from fdn.registry.description import ServiceDescription
+from fdn.scopes.background import TaskSet, start_task
+from fdn.values.durations import Duration
+from fdn.verbs.config import NodeConfigMethods
+from fdn.verbs.worker_pools import NodeWorkerPoolMethods
+
+if TYPE_CHECKING:
+    from fdn.workers.pool_limits import PoolLimits
+
+__all__ = ("NodeServiceMethods",)
+
+
+class NodeServiceMethods(NodeWorkerPoolMethods, NodeConfigMethods):
+    """The methods of a node that serve names.
+
+    A service may run in worker processes, and the live configuration watches each new version of a service.
+    """
+
+    __slots__ = ()
+    _removals: TaskSet  # tasks that remove the services that `serve` has refused
+
+    def serve(
+        self,
+        name: str,
+        target: Any,
+        *,
+        version: str = "",
+        capabilities: Collection[str] = (),
+        concurrency: int | None = None,
+        mailbox_max: int | None = None,
+        threads: int = 0,
+        labels: Mapping[str, str] | None = None,
+        weight: int = 1,
+        endpoint: str = "",
+        checks: Sequence[CheckSpec] = (),
+        retries: int = 0,
+        processes: int | str = 0,
+        memory: int | str | None = None,
+        recycle_after: int | None = None,
+        timeout: Duration | None = None,
+        handler_timeout: Duration | None = None,
+    ) -> None:
+        """Serve a class, an instance or a function under `name`. `fdn.App.service` describes the options.
+
+        Raises:
+            ConfigError: `target` cannot be served, or this node already serves `name`.
+            Overloaded: The node's offers exceed the size that members accept.
+        """
+        self._check_running()
+        description, parsed_checks = ServiceDescription(name, labels or {}, weight, endpoint), checks_of(name, checks)
+        capability_names = tuple(capabilities)
+        pool = service_pool_limits(name, processes, threads, timeout, memory, recycle_after, handler_timeout)
+        limit_s = service_timeout_s(name, handler_timeout)
+        self._add_service(
+            name,
+            target,
+            version,
+            capability_names,
+            concurrency,
+            mailbox_max,
+            threads,
+            description,
+            parsed_checks,
+            retries,
+            pool,
+            limit_s,
+        )
+        mark_service(target, name)
+        try:
+            self._announcer.service_changed(name)
+        except Overloaded:
+            self._own_services.end(name)
+            # the service stops at once; the task only waits for its handlers
+            self._removals.keep(start_task(self._dispatcher.remove(name), self._loop))
+            raise
+        self._compare_version(name, version)
+
+    async def withdraw(self, name: str) -> None:
+        """Stop serving `name`, and cancel its running handlers.
+
+        Raises:
+            NotFound: This node does not serve `name`.
+        """
+        self._check_running()
+        removal = self._dispatcher.remove(name)
+        self._own_services.end(name)
+        await removal
+        self._announcer.service_changed(name)
+        if "_pools" in vars(self):
+            # `_pools` is created on first use; the test of `vars` avoids creating it.
+            await self._pools.withdraw(name)
+
+    def _add_service(
+        self,
+        name: str,
+        target: Any,
+        version: str,
+        capabilities: Collection[str],
+        concurrency: int | None,
+        mailbox_max: int | None,
+        threads: int,
+        description: ServiceDescription,
+        checks: Sequence[Check],
+        retries: int,
+        pool: "PoolLimits | None" = None,
+        timeout_s: float | None = None,
+        is_users: bool = True,
+    ) -> None:
+        """Add a service to the dispatcher and to the local registry.
+
+        `is_users` is false for a part's service, which wraps the user's code itself and does not need the node's
+        runner.
+        """
+        calls = self.settings.calls
+        if pool is not None:
+            pooled = self._pools.pooled(name, target, pool)
+            target, concurrency = pooled.make_stub(), pool.size if concurrency is None else concurrency
+        bound = inject(target, self._injected, builds=False)
+        self._dispatcher.add(
+            Service(
+                name,
+                bound,
+                version=version,
+                capabilities=capabilities,
+                concurrency=calls.concurrency if concurrency is None else concurrency,
+                mailbox_max=calls.mailbox_max if mailbox_max is None else mailbox_max,
+                threads=threads,
+                retries=retries,
+                is_tunable=concurrency is None,
+                runner=self._runner if is_users and pool is None else None,
+                has_node=bound is not target,
+                sheds=True,
+                learns_run_times=is_users,
+                warnings=self._warnings if is_users else None,
+                timeout_s=timeout_s if pool is None else None,
+            )
+        )
+        self._own_services.begin(description, checks)
+        self._events.predecessor.on_handler()
+        if pool is not None:
+            self._pools.offer(pooled)
+            # Other nodes' `node.map` may then run work in this node's pools.
+            self._serve_map()
+        elif is_users:
+            self._offer_unpooled(name, target)
