@@ -1,4 +1,4 @@
-import os
+import random
 import zlib
 
 import pytest
@@ -13,7 +13,7 @@ from fdn.transports.compression import (
 from fdn.transports.errors import MalformedBatch
 
 TEXT = b"\x01" + b"all work and no play makes " * 1000
-NOISE = os.urandom(5000)
+NOISE = random.Random(0).randbytes(5000)
 
 
 def packed(data: bytes, size: int | None = None, codec: int = 1) -> bytes:

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import random
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from fdn.settings import BlobSettings
 from tests.unit.fdn.harness import World, virtual
 
 KIB = 1024
-DATA = os.urandom(1000 * KIB + 17)
+DATA = random.Random(0).randbytes(1000 * KIB + 17)
 SMALL = BlobSettings(piece_bytes=64 * KIB, window_pieces=4)
 
 

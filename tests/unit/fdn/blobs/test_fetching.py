@@ -1,7 +1,6 @@
 """Transfers against holders that are nothing but functions."""
 
 import asyncio
-import os
 import random
 from collections.abc import Callable
 from typing import Any
@@ -18,7 +17,7 @@ from fdn.settings import BlobSettings
 from tests.unit.fdn.harness import virtual
 
 COUNT = 20
-DATA = os.urandom(CHUNK_BYTES_MIN * (COUNT - 1) + 7)
+DATA = random.Random(0).randbytes(CHUNK_BYTES_MIN * (COUNT - 1) + 7)
 
 
 def outline_of(data: bytes) -> BlobOutline:

@@ -1,4 +1,5 @@
 import os
+import random
 
 import pytest
 
@@ -15,7 +16,7 @@ def outline_of(data: bytes) -> BlobOutline:
     return hasher.finish()
 
 
-DATA = os.urandom(PIECE * 5 + 3)
+DATA = random.Random(0).randbytes(PIECE * 5 + 3)
 OUTLINE = outline_of(DATA)
 
 
