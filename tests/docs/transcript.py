@@ -34,6 +34,10 @@ class Transcript:
         with self._changed:
             self._position = len(self._lines)
 
+    def so_far(self) -> str:
+        with self._changed:
+            return "".join(self._lines)
+
     def whole(self) -> str:
         """Wait until every writer has closed the stream, and return all of its text."""
         with self._changed:

@@ -1,0 +1,106 @@
+"""Runs an example as its page says, in a copy of `docs/examples/` on free ports."""
+
+import contextlib
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import Self
+
+from fdn.hosting.processes.launcher import launch
+from fdn.hosting.processes.ports import free_port
+from tests.docs.conftest import PORTS
+from tests.docs.snippets import ROOT, blocks, commands
+from tests.docs.strictness import Strictness
+from tests.docs.transcript import Transcript
+
+__all__ = ("EXAMPLES", "Example", "source_files")
+
+EXAMPLES = ROOT / "docs/examples"
+
+_STARTED = re.compile(r"^ *(\S+) \| started as process (\d+)$", re.MULTILINE)
+
+
+def source_files(folder: Path) -> list[Path]:
+    return [file for file in folder.iterdir() if file.is_file() and file.suffix not in (".md", ".png")]
+
+
+class Example:
+    """A running example. The end of its `with` block presses Ctrl-C, and requires a clean stop.
+
+    With `python`, the interpreter of another environment, the example does not see the checkout's packages.
+    """
+
+    def __init__(self, name: str, folder: Path, *options: str, python: Path | None = None) -> None:
+        base_port = free_port(PORTS)
+        self.url = f"http://127.0.0.1:{base_port + 20}"
+        self.folder = folder / "docs/examples" / name
+        self.folder.mkdir(parents=True)
+        for file in (EXAMPLES / "run.py", *source_files(EXAMPLES / name)):
+            text = re.sub(r"\b74(\d\d)\b", lambda found: str(base_port + int(found[1])), file.read_text("utf-8"))
+            (folder / file.relative_to(ROOT)).write_text(text, "utf-8")
+        (folder / "tools/clients").mkdir(parents=True)
+        (folder / "tools/clients/c").symlink_to(ROOT / "tools/clients/c")
+        (command, _), *_ = commands(
+            next(it for it in blocks(EXAMPLES / name / "README.md") if it.language == "console")
+        )
+        self._temporary = folder / "tmp"
+        self._temporary.mkdir()
+        self._strictness = Strictness(folder)
+        environment = {
+            "PATH": os.environ["PATH"],
+            "HOME": str(folder),
+            "TMPDIR": str(self._temporary),
+            "PYTHONPATH": str(folder if python else ROOT),
+        }
+        self._runner = launch(
+            [python or sys.executable, *command.split()[1:], *options],
+            cwd=folder,
+            env=self._strictness.added_to(environment),
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
+        self._terminal = Transcript(self._runner.stdout)
+        self.expect = self._terminal.expect
+        self.skip = self._terminal.skip
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        try:
+            if kind is None:
+                self._press_ctrl_c()
+        finally:
+            for pid in self._pids().values():
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(pid, signal.SIGKILL)
+            self._runner.close()
+            print(self._terminal.whole())
+
+    @property
+    def data(self) -> Path:
+        """The folder `$DATA`."""
+        (folder,) = self._temporary.glob("fdn-example-*")
+        return folder
+
+    def kill(self, name: str) -> None:
+        """Kill a command of the Procfile. `expect` goes on behind the report of its death."""
+        self.skip()
+        os.kill(self._pids()[name], signal.SIGKILL)
+        self.expect(rf" {name} \| was killed")
+
+    def _pids(self) -> dict[str, int]:
+        return {name: int(pid) for name, pid in _STARTED.findall(self._terminal.so_far()) if name != "build"}
+
+    def _press_ctrl_c(self) -> None:
+        os.killpg(self._runner.pid, signal.SIGINT)
+        printed = self._terminal.whole()
+        assert self._runner.wait() == 0
+        assert re.findall(r"(\S+) \| stopped$", printed, re.MULTILINE) == [*self._pids()][::-1]
+        assert "Traceback" not in printed
+        assert not [*self._temporary.glob("fdn-example-*")]
+        self._strictness.assert_no_warning()
