@@ -55,6 +55,7 @@ if TYPE_CHECKING:
 
     from fdn.calls.retry import Retry
     from fdn.client.client_lock import Acquisition, ClientClaim
+    from fdn.client.direct import ClientAccess
     from fdn.client.handlers import Handler
     from fdn.client.job_tasks import JobTasks
     from fdn.messages.published import Published
@@ -446,6 +447,16 @@ class Client(ClientMethods):
         from fdn.client.client_lock import ClientClaim
 
         return ClientClaim(acquisition, timeout)
+
+    def _direct_access(self) -> ClientAccess:
+        """Give direct calls the fast path of `call`."""
+
+        def begin_call(*arguments: Any) -> Pending | None:
+            if self._checked_on != get_ident():
+                self._bind()
+            return self._operations.begin_call(*arguments)
+
+        return super()._direct_access()._replace(begin_call=begin_call, wait_for_success=self._wait_for_success)
 
     def _in_background(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         task = start_task(work(), self._bind(), name="fdn-client")

@@ -15,25 +15,63 @@ during a wait.
 
 import collections
 import contextlib
-import functools
 import threading
-from collections.abc import Callable, Mapping
-from typing import Any, Final
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from fdn.client.addresses import usable_endpoint
-from fdn.client.client_operations import Steps, resolved
+from fdn.client.client_operations import ClientOperations, Steps, resolved
 from fdn.client.codec import Meta
+from fdn.client.core import Core
 from fdn.client.pending import Pending
 from fdn.errors import Error, NotFound, Unreachable
 from fdn.values.durations import Duration
 
-__all__ = ("DirectCalls",)
+__all__ = ("ClientAccess", "DirectCalls")
 
+_T = TypeVar("_T")
 _MEMBERS_MAX: Final = 8  # members with a direct connection
 _LOOKUP_S: Final = 10.0  # the interval between two lookups, and between two dials of an unreachable member
 _QUIET_S: Final = 2.0  # after this long without a reply, a member must reply to a ping before it gets a call
 _IDLE_S: Final = 60.0  # after this long without a reply, the next lookup closes the member's connection
 _NOT_RUN: Final = object()
+
+
+class _PublicClient(Protocol):
+    @property
+    def node_id(self) -> str: ...
+    def close(self) -> object: ...
+
+
+class _StepRunner(Protocol):
+    def __call__(self, steps: Steps[_T], /) -> Awaitable[_T]: ...
+
+
+class ClientAccess(NamedTuple):
+    """What direct calls may use of a client. `fdn.Client` and `fdn.sync.Client` each provide it.
+
+    Attributes:
+        blocks: Whether the client is the blocking one, whose coroutines never suspend.
+        run: Runs an operation to its end.
+        begin_call: Acts as `ClientOperations.begin_call`, with the checks and the lock that the client needs.
+        wait_for_success: The asyncio client's fast wait for a begun call, which returns False after a failure. None on
+            the blocking client.
+        awaits_replies: Returns whether a sent call still waits for its reply.
+        in_background: Runs a coroutine function in a task or on a thread.
+        check_process: Raises if a forked child may not use the client.
+    """
+
+    client: _PublicClient
+    core: Core
+    operations: ClientOperations
+    clock: Callable[[], float]
+    blocks: bool
+    run: _StepRunner
+    begin_call: Callable[..., Pending | None]
+    wait_for_success: Callable[[Pending], Awaitable[bool]] | None
+    awaits_replies: Callable[[], bool]
+    in_background: Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
+    check_process: Callable[[], None]
 
 
 class _DirectConnection:
@@ -46,69 +84,63 @@ class _DirectConnection:
         next_ping_at: The earliest time of the next ping.
     """
 
-    def __init__(self, client: Any) -> None:
-        self.client = client
+    def __init__(self, access: ClientAccess) -> None:
+        self.access = access
         self.casts: dict[tuple[str, int], int] = {}
         self.usable_until = self.next_ping_at = 0.0
         self.is_closed = False
 
     async def call(self, *arguments: Any) -> Any:
         """Make one attempt, without dialling. Return `_NOT_RUN` if the client's node should take the call."""
-        client = self.client
-        if client._core.moves.node_drains:
+        access = self.access
+        if access.core.moves.node_drains:
             return _NOT_RUN
-        if client._BLOCKS:
-            pending = client._run_now(client._operations.begin_call, *arguments)
-        else:
-            # As in `fdn.Client.call`: check the process and the loop, unless that was done in this loop iteration.
-            if client._checked_on != threading.get_ident():
-                client._bind()
-            pending = client._operations.begin_call(*arguments)
+        pending = access.begin_call(*arguments)
         if pending is None:
             return _NOT_RUN
         try:
-            # `_BLOCKS` marks the blocking client. Only the asyncio client has the fast path, which leaves failures to
-            # `_wait_for_reply`.
-            if client._BLOCKS or not await client._wait_for_success(pending):
-                await client._await_steps(self._wait_for_reply(pending))
+            if access.wait_for_success is None or not await access.wait_for_success(pending):
+                await access.run(self._wait_for_reply(pending))
         except (Unreachable, NotFound) as error:
             # Only these refusals prove that a sent call has not run.
             is_refused = error.retryable and (error.facts.get("stopping") or error.facts.get("not_begun"))
             if pending.sent and not is_refused:
                 raise
             return _NOT_RUN
-        self.usable_until = client._clock() + _QUIET_S
+        self.usable_until = access.clock() + _QUIET_S
         return pending.result()
 
     def _wait_for_reply(self, pending: Pending) -> Steps[None]:
         try:
-            yield from self.client._operations.wait_for_reply(pending)
+            yield from self.access.operations.wait_for_reply(pending)
         finally:
-            self.client._core.forget(pending)
+            self.access.core.forget(pending)
 
     async def ping(self) -> None:
         """Connect if necessary, and mark the member as usable if it replies to a ping."""
         with contextlib.suppress(Error):
             if not self.is_closed:
-                await self.client._await_steps(self.client._operations.ping("data", None))
-                self.usable_until = self.next_ping_at = self.client._clock() + _QUIET_S
+                await self.access.run(self.access.operations.ping("data", None))
+                self.usable_until = self.next_ping_at = self.access.clock() + _QUIET_S
         # another thread may have closed this connection just before the dial
-        if self.is_closed and self.client._BLOCKS:
+        if self.is_closed and self.access.blocks:
             await self.close()
 
     async def close(self) -> None:
         self.is_closed = True
-        await resolved(self.client.close())
+        await resolved(self.access.client.close())
 
 
 class DirectCalls:
-    """The direct connections of the client `client`. `make` creates the client for each connection."""
+    """The direct connections of one client.
 
-    def __init__(self, client: Any, make: Callable[..., Any]) -> None:
-        self._client = client
-        self._make = functools.partial(
-            make, cluster=client.cluster, reconnect=False, key_file=client.key_file, strict=False
-        )
+    Args:
+        connect_to: Creates the client of a direct connection, given a member's address.
+    """
+
+    def __init__(self, access: ClientAccess, connect_to: Callable[[str], ClientAccess]) -> None:
+        self._access = access
+        self._connect_to = connect_to
         self._lock = threading.RLock()  # a signal handler may close the client
         # by target, the id and address of the only member that serves it
         self._servers: dict[str, tuple[str, str]] = {}
@@ -119,10 +151,10 @@ class DirectCalls:
         self, target: Any, payload: Any, timeout: Duration | None, headers: Any, send_options: Mapping[int, Any]
     ) -> Any:
         """Make a call without retries: directly if possible, and otherwise through the client's node."""
-        client = self._client
-        client._check_process()
-        now, casts = client._clock(), client._core.casts
-        timeout_s = client._operations.timeout_of(timeout)
+        access = self._access
+        access.check_process()
+        now, casts = access.clock(), access.core.casts
+        timeout_s = access.operations.timeout_of(timeout)
         connection = self._connection_for(target, now) if isinstance(target, str) else None
         # a reply confirms only the earlier casts with the same target and priority
         ordering_key = target, send_options.get(Meta.PRIORITY, 0)
@@ -131,9 +163,9 @@ class DirectCalls:
             if result is not _NOT_RUN:
                 return result
             # The client's node gets the remaining time, but at least a millisecond.
-            timeout_s = max(timeout_s - (client._clock() - now), min(timeout_s, 0.001))
-        result = await client._await_steps(
-            client._operations.call(
+            timeout_s = max(timeout_s - (access.clock() - now), min(timeout_s, 0.001))
+        result = await access.run(
+            access.operations.call(
                 target,
                 payload,
                 timeout=timeout_s,
@@ -155,35 +187,32 @@ class DirectCalls:
 
     def _connection_for(self, target: str, now: float) -> _DirectConnection | None:
         """Return the connection for a target, and start the background work that is due."""
-        client = self._client
+        access = self._access
         with self._lock:
             if now >= self._next_lookup_at:
                 self._next_lookup_at = now + _LOOKUP_S
-                client._in_background(self._look_up)
+                access.in_background(self._look_up)
             server = self._servers.get(target)
-            if server is None or server[0] == client.node_id:
+            if server is None or server[0] == access.client.node_id:
                 return None
             if server not in self._connections and len(self._connections) < _MEMBERS_MAX:
-                self._connections[server] = _DirectConnection(self._make(server[1], warnings_off=client._warnings_off))
+                self._connections[server] = _DirectConnection(self._connect_to(server[1]))
             connection = self._connections.get(server)
             if connection is not None and now >= connection.usable_until and now >= connection.next_ping_at:
                 connection.next_ping_at = now + _LOOKUP_S
-                client._in_background(connection.ping)
+                access.in_background(connection.ping)
             return connection
 
     async def _look_up(self) -> None:
         """Refresh the routing table, and close the idle connections."""
-        client = self._client
+        access = self._access
         with contextlib.suppress(Error):  # the calls report a lost node, and the core logs a denial
-            services = await client._await_steps(client._operations.request_if_open("fdn.node.services", None, None))
-            members = await client._await_steps(client._operations.request_if_open("fdn.node.members", None, None))
+            services = await access.run(access.operations.request_if_open("fdn.node.services", None, None))
+            members = await access.run(access.operations.request_if_open("fdn.node.members", None, None))
             self._servers = _only_servers(services, members)
-        idle_at = client._clock() - _IDLE_S
+        idle_at = access.clock() - _IDLE_S
         await self._close_where(
-            lambda it: (
-                max(it.usable_until, it.next_ping_at) < idle_at
-                and not it.client._run_now(it.client._core.awaits_replies)
-            )
+            lambda it: max(it.usable_until, it.next_ping_at) < idle_at and not it.access.awaits_replies()
         )
 
     async def _close_where(self, is_due: Callable[[_DirectConnection], bool]) -> None:

@@ -37,7 +37,7 @@ from fdn.values.entropy import random_bits, random_bytes
 if TYPE_CHECKING:
     from fdn.client.client_keys import ClientKeys
     from fdn.client.client_sockets import ClientSockets
-    from fdn.client.direct import DirectCalls
+    from fdn.client.direct import ClientAccess, DirectCalls
     from fdn.warnings.log import WarningLog
 
 __all__ = ("DROPPED_POLL_S", "Driver", "converter")
@@ -61,6 +61,8 @@ class Driver:
 
     if TYPE_CHECKING:  # each subclass implements these methods
         _sockets: ClientSockets
+
+        def close(self) -> Any: ...
 
         # Runs an operation: a coroutine on the asyncio client, and a blocking call otherwise. Shared code uses
         # `_await_steps`.
@@ -170,7 +172,33 @@ class Driver:
             return None
         from fdn.client.direct import DirectCalls
 
-        return DirectCalls(self, make)
+        make_client = functools.partial(
+            make,
+            cluster=self.cluster,
+            reconnect=False,
+            key_file=self.key_file,
+            strict=False,
+            warnings_off=self._warnings_off,
+        )
+        return DirectCalls(self._direct_access(), lambda address: make_client(address)._direct_access())
+
+    def _direct_access(self) -> "ClientAccess":
+        """Return what direct calls may use of this client."""
+        from fdn.client.direct import ClientAccess
+
+        return ClientAccess(
+            client=self,
+            core=self._core,
+            operations=self._operations,
+            clock=self._clock,
+            blocks=self._BLOCKS,
+            run=self._await_steps,
+            begin_call=functools.partial(self._run_now, self._operations.begin_call),
+            wait_for_success=None,
+            awaits_replies=functools.partial(self._run_now, self._core.awaits_replies),
+            in_background=self._in_background,
+            check_process=self._check_process,
+        )
 
     @property
     def _stops(self) -> ClientStops:

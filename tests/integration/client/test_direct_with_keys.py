@@ -45,9 +45,9 @@ def test_the_member_serves_an_allowed_call_and_denies_another(make, tmp_path):
                 with pytest.raises(fdn.Denied):
                     await run(client.call, "b")
                 (shortcut,) = client._direct._connections.values()
-                assert any("denied" in it for it in shortcut.client._core.notices._warnings)
+                assert any("denied" in it for it in shortcut.access.client._core.notices._warnings)
             finally:
                 await run(client.close)
-            assert not shortcut.client._sockets._open
+            assert not shortcut.access.client._sockets._open
 
     asyncio.run(main())

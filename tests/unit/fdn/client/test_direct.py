@@ -91,7 +91,7 @@ async def test_a_broken_connection_repeats_no_sent_call_and_fails_no_later_call(
         call = asyncio.create_task(client.call("job", "hangs"))
         await asyncio.sleep(0.1)
         (shortcut,) = client._direct._connections.values()
-        shortcut.client._sockets._open["data"].on_listener_closed()
+        shortcut.access.client._sockets._open["data"].on_listener_closed()
         with pytest.raises(fdn.Unreachable) as lost:
             await call
         assert lost.value.facts["maybe_carried_out"]
@@ -137,4 +137,4 @@ async def test_connections_are_bounded_and_an_idle_one_makes_room(monkeypatch):
         assert await goes_directly(client, cluster, "other")
         (shortcut,) = client._direct._connections.values()
         await client.close()
-        assert not shortcut.client._sockets._open
+        assert not shortcut.access.client._sockets._open
