@@ -11,6 +11,7 @@ would refuse it. A mark therefore changes only how a key is represented, and nev
 Apply `without_marks` before computing a digest of the bytes, so that it equals the digest of an older release.
 """
 
+import functools
 import re
 import sys
 from collections.abc import Iterator
@@ -20,8 +21,19 @@ __all__ = ("SCALARS", "UnsetKey", "copy_marks", "is_unset", "may_have_marks", "w
 
 SCALARS: Final = frozenset((type(None), bool, int, float, str, bytes))  # the plain types that contain no other values
 _MARK: Final = b"\xdb\x00\x00\x00"  # the type byte of str 32, and the three high bytes of a length below 256
-_ARRAYS: Final = frozenset((*range(0x90, 0xA0), 0xDC, 0xDD))
-_MAPS: Final = frozenset((*range(0x80, 0x90), 0xDE, 0xDF))
+_MARK_BYTES: Final = 5  # with the low byte of the length
+# The tokens that state their length, by first byte: the size of that length, and of the token's whole head.
+_SIZED_TOKENS: Final = {
+    0xC4: (1, 2),  # bin
+    0xC5: (2, 3),
+    0xC6: (4, 5),
+    0xC7: (1, 3),  # ext
+    0xC8: (2, 4),
+    0xC9: (4, 6),
+    0xD9: (1, 2),  # str
+    0xDA: (2, 3),
+    0xDB: (4, 5),
+}
 _CONTAINERS: Final = frozenset((dict, list))
 _KEYS_MAX: Final = 65536
 _BUFFER_BYTES: Final = 16 * 1024
@@ -57,6 +69,8 @@ def copy_marks(packed: Any, value: Any) -> None:
     import msgpack
 
     data = bytes(packed)
+    if len(data) > _BUFFER_BYTES and not _has_marks(data):
+        return
     reader = _reader_of(data)
     start = reader.tell()
     # the reader's position of the last mark; nothing after it needs a visit
@@ -105,25 +119,63 @@ def without_marks(packed: bytes) -> bytes:
         return packed
     import msgpack
 
-    def tokens() -> Iterator[bytes]:
-        reader = _reader_of(packed)
-        base = reader.tell()
-        while (start := reader.tell() - base) < len(packed):
-            if packed.startswith(_MARK, start):
-                yield msgpack.packb(reader.unpack())
-                continue
-            if packed[start] in _MAPS:
-                reader.read_map_header()
-            elif packed[start] in _ARRAYS:
-                reader.read_array_header()
-            else:
-                reader.skip()
-            yield packed[start : reader.tell() - base]
-
+    parts, done = [], 0
     try:
-        return b"".join(tokens())
-    except (ValueError, msgpack.UnpackException):
+        for start, end in _marked_keys(packed):
+            parts += packed[done:start], msgpack.packb(packed[start + _MARK_BYTES : end].decode())
+            done = end
+    except ValueError:
         return packed
+    return b"".join((*parts, packed[done:]))
+
+
+def _has_marks(packed: bytes) -> bool:
+    """Return whether valid MessagePack has a marked key. Unlike `may_have_marks`, this is exact."""
+    try:
+        return any(_marked_keys(packed))
+    except ValueError:
+        return False
+
+
+def _marked_keys(packed: bytes) -> Iterator[tuple[int, int]]:
+    """Yield the start and the end of each marked key. The bytes of a mark can also be part of a number or of `bytes`.
+
+    MessagePack is a flat sequence of tokens, in which a container is only its header. A pattern skips the short tokens,
+    so Python takes a step only for a token that states its length.
+
+    Raises:
+        ValueError: A token is invalid or incomplete.
+    """
+    skip, start = _short_tokens().match, 0
+    while (run := skip(packed, start)) and (start := run.end()) < len(packed):
+        if packed[start] not in _SIZED_TOKENS:
+            raise ValueError("an invalid token")
+        length_bytes, head_bytes = _SIZED_TOKENS[packed[start]]
+        end = start + head_bytes + int.from_bytes(packed[start + 1 : start + 1 + length_bytes])
+        if end > len(packed):
+            raise ValueError("an incomplete token")
+        if packed.startswith(_MARK, start):
+            yield start, end
+        start = end
+
+
+@functools.cache
+def _short_tokens() -> re.Pattern[bytes]:
+    """Return the pattern of a run of tokens whose first byte implies their size."""
+    first_bytes = {  # by the number of bytes that follow: numbers, fixed extensions, and heads of containers
+        8: rb"\xcb\xcf\xd3",
+        0: rb"\x00-\x9f\xc0\xc2\xc3\xe0-\xff",
+        1: rb"\xcc\xd0",
+        2: rb"\xcd\xd1\xd4\xdc\xde",
+        3: rb"\xd5",
+        4: rb"\xca\xce\xd2\xdd\xdf",
+        5: rb"\xd6",
+        9: rb"\xd7",
+        17: rb"\xd8",
+    }
+    tokens = [b"[%s].{%d}" % (first, size) for size, first in first_bytes.items()]
+    tokens += [rb"\x%x.{%d}" % (0xA0 + size, size) for size in range(32)]  # short texts
+    return re.compile(b"(?:%s)*+" % b"|".join(tokens), re.DOTALL)
 
 
 def _reader_of(packed: bytes) -> Any:
