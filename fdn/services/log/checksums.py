@@ -115,30 +115,33 @@ def batch_crc(batch: EventBatch, changes: bytes) -> int:
 
 def with_header_crc(batch: EventBatch) -> bytes:
     """Return the column `changes`. Its last key holds a checksum of the changes and the whole header."""
-    changes = _recounted(batch.changes or FOLDED, 1) + _CRC_KEY
-    return changes + _header_crc(batch, changes)
+    parts = *_recounted(memoryview(batch.changes or FOLDED), 1), _CRC_KEY
+    return b"".join((*parts, _header_crc(batch, *parts)))
 
 
 def verified_changes(header: EventBatch, stored: bytes) -> bytes | None:
     """Undo `with_header_crc`. Returns None for a batch that an earlier version has stored."""
     if stored[-4 - len(_CRC_KEY) : -4] != _CRC_KEY:
         return None
-    if stored[-4:] != _header_crc(header, stored[:-4]):
+    view = memoryview(stored)
+    if stored[-4:] != _header_crc(header, view[:-4]):
         raise Corrupt(f"batch {header.index} fails its checksum")
-    changes = _recounted(stored[: -4 - len(_CRC_KEY)], -1)
+    changes = b"".join(_recounted(view[: -4 - len(_CRC_KEY)], -1))
     return b"" if changes == FOLDED else changes
 
 
-def _header_crc(it: EventBatch, changes: bytes) -> bytes:
-    header = b"%d %d %d %d %a" % (it.index, it.epoch, it.last, it.total_bytes, float(it.time))
-    return zlib.crc32(changes, zlib.crc32(header)).to_bytes(4)
+def _header_crc(it: EventBatch, *changes: bytes | memoryview) -> bytes:
+    crc = zlib.crc32(b"%d %d %d %d %a" % (it.index, it.epoch, it.last, it.total_bytes, float(it.time)))
+    for part in changes:
+        crc = zlib.crc32(part, crc)
+    return crc.to_bytes(4)
 
 
-def _recounted(encoded: bytes, by: int) -> bytes:
-    """Change the number of keys in the head of a MessagePack map."""
+def _recounted(encoded: memoryview, by: int) -> tuple[bytes, memoryview]:
+    """Return the head of a MessagePack map with a changed number of keys, and its entries."""
     # The size of the head: 0xDE is a map 16, 0xDF a map 32, and a fixmap has its count in its one byte.
     size = {0xDE: 3, 0xDF: 5}.get(encoded[0], 1)
     count = (int.from_bytes(encoded[1:size]) if size > 1 else encoded[0] & 0x0F) + by
     if count < 16:
-        return bytes((0x80 | count,)) + encoded[size:]
-    return (b"\xde" + count.to_bytes(2) if count < 2**16 else b"\xdf" + count.to_bytes(4)) + encoded[size:]
+        return bytes((0x80 | count,)), encoded[size:]
+    return b"\xde" + count.to_bytes(2) if count < 2**16 else b"\xdf" + count.to_bytes(4), encoded[size:]

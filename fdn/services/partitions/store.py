@@ -15,7 +15,7 @@ import math
 import sqlite3
 import threading
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -24,9 +24,10 @@ from msgspec.structs import replace
 
 from fdn.consensus.storage.database import IN_MEMORY, open_database, open_reader
 from fdn.errors import BadRequest, Corrupt, Unreachable
+from fdn.services.log.batch_table import ROW_BYTES
 from fdn.services.log.checksums import LogRecord
 from fdn.services.log.incidents import counted
-from fdn.services.log.records import EventBatch, LogBase, LogMetadata
+from fdn.services.log.records import FOLDED, EventBatch, LogBase, LogMetadata
 from fdn.services.log.replication import LogWrite
 from fdn.services.log.store import StreamStore
 from fdn.services.partitions.lost_work import lost_work
@@ -46,6 +47,7 @@ _NEEDED_S: Final = 15.0  # a follower's last read keeps the batches that follow 
 _NEEDED_BYTES_MAX: Final = 1024 * 1024 * 1024
 _decode_changes = msgspec.msgpack.Decoder(dict[str, bytes | None]).decode
 
+_Changes = dict[str, bytes | None]  # None deletes the row
 CheckedRow = tuple[str, int, bytes]  # key, checksum and value
 
 
@@ -150,7 +152,8 @@ class PartitionStore(StreamStore):
         return used, 2**62 if self.path == IN_MEMORY else free
 
     def _connect(self, *pragmas: str) -> sqlite3.Connection:
-        return open_database(self.path, *pragmas, has_readers=self.path != IN_MEMORY)
+        # A fold's statements have journals of their own, for which SQLite would write each large row to a further file.
+        return open_database(self.path, *pragmas, "temp_store=MEMORY", has_readers=self.path != IN_MEMORY)
 
     @contextlib.contextmanager
     def _transaction(self) -> Iterator[None]:
@@ -222,10 +225,6 @@ class PartitionStore(StreamStore):
         """Fold and trim a log. Returns the header of the last folded batch, and the time of the next sweep."""
         (log, last), table = self._find(metadata.uid, commit), self._batches
         old, tip = log, table.header(log, last)
-        while log.applied < tip.index:
-            index = self._last_within(log, tip, table.header(log, log.applied).total_bytes + _FOLD_BYTES).index
-            index = max(index, log.applied + 1)
-            log = self._fold(log, index, self._changes(log, index)[0])
         if metadata.uid in self._reads:
             self._needed[metadata.uid] = self._reads.pop(metadata.uid), wall + _NEEDED_S
         needed, due_at = self._needed.get(metadata.uid, (0, 0.0))
@@ -233,12 +232,37 @@ class PartitionStore(StreamStore):
         size = tip.total_bytes - self.log_bytes
         if due_at > wall:
             size = min(size, max(table.header(log, min(needed, last)).total_bytes, size - _NEEDED_BYTES_MAX))
+        with contextlib.closing(self._unfolded(log, tip.index)) as groups:
+            for header, changes in groups:
+                log = self._fold(log, header.index, changes)
+                # The next rows reuse the pages of these batches, so the file neither grows twice nor has to shrink.
+                if header.total_bytes <= size:
+                    log = self._trim(log, header)
         if size > log.base.total_bytes:
-            log = replace(log, base=self._last_within(log, tip, size))
-            table.remove(log, 0, log.base.index)
+            log = self._trim(log, self._last_within(log, tip, size))
         if log is not old:
             self._set_log(log)
         return tip, due_at if due_at > wall else math.inf
+
+    def _unfolded(self, log: LogRecord, last: int) -> Generator[tuple[EventBatch, _Changes], None, None]:
+        """Yield the changes to fold in groups of about `_FOLD_BYTES`, each with the header of its last batch.
+
+        One pass reads each batch once. A search for a header would read and verify whole batches again.
+        """
+        changes: _Changes = {}
+        size = 0
+        with contextlib.closing(self._batches.walk(log, log.applied, last, events=False)) as batches:
+            for batch in batches:
+                changes.update(_decode_changes(batch.changes or FOLDED))
+                size += len(batch.changes) + ROW_BYTES
+                if size >= _FOLD_BYTES or batch.index == last:
+                    yield replace(batch, changes=b""), changes
+                    changes, size = {}, 0
+
+    def _trim(self, log: LogRecord, base: EventBatch) -> LogRecord:
+        """Remove the batches up to the header `base`."""
+        self._batches.remove(log, 0, base.index)
+        return replace(log, base=base)
 
     def _last_within(self, log: LogRecord, tip: EventBatch, total_bytes: int) -> EventBatch:
         """Return the header of the last batch up to `tip` whose total size is at most `total_bytes`."""
