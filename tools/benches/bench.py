@@ -27,6 +27,7 @@ BENCHES: Final = {
     "foundation": "foundation_overhead",
     "idle": "idle_voters",
     "isolation": "isolation",
+    "large-task": "large_task",
     "model": "model_bench",
     "nats": "peers.messaging",
     "parts": "part_costs",
