@@ -104,8 +104,8 @@ if TYPE_CHECKING:
     from fdn.services.tasks.face.api import Tasks
     from fdn.services.tasks.face.celery_api import AsyncResult
     from fdn.services.tasks.face.decorator import shared_task
-    from fdn.services.tasks.face.definition import task_stub
     from fdn.services.tasks.face.groups import TaskGroup
+    from fdn.services.tasks.face.task_function import task_stub
     from fdn.services.tasks.face.task_run import TaskRun
     from fdn.services.tasks.infos import GroupProgress, StepInfo, TaskCounts, TaskInfo, TaskProgress, TaskSchedule
     from fdn.services.tuning.api import SelfTuning
@@ -397,7 +397,7 @@ _DEFINING_MODULES: Final = {
     "headers": "fdn.scopes.context",
     "idempotent": "fdn.handlers.services",
     "shared_task": "fdn.services.tasks.face.decorator",
-    "task_stub": "fdn.services.tasks.face.definition",
+    "task_stub": "fdn.services.tasks.face.task_function",
     "trace": "fdn.scopes.tracing",
 }
 

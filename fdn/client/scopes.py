@@ -9,7 +9,7 @@ import functools
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from types import ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from fdn.client.codec import Meta, conflated, encode_send_options
 from fdn.errors import DeadlineExceeded
@@ -17,8 +17,8 @@ from fdn.values.durations import Duration, to_seconds
 from fdn.values.imported_modules import imported
 
 if TYPE_CHECKING:
-    from fdn.client.driver import Driver
     from fdn.scopes.context import Scope
+    from fdn.warnings.log import WarningLog
 
 __all__ = (
     "enter",
@@ -33,8 +33,15 @@ __all__ = (
 )
 
 
+class _HasWarnings(Protocol):
+    """A client, whose log of warnings is created at its first use."""
+
+    @property
+    def _warnings(self) -> "WarningLog": ...
+
+
 def meta_of(
-    client: "Driver",
+    client: _HasWarnings,
     target: str,
     headers: object,
     key: str | bytes | None,
@@ -73,7 +80,7 @@ def meta_of(
     return meta
 
 
-def _report_omitted(client: "Driver", target: str, names: set[str]) -> None:
+def _report_omitted(client: _HasWarnings, target: str, names: set[str]) -> None:
     """Warn of omitted headers. System requests and fdn's own headers do not concern the program."""
     omitted = sorted(name for name in names if not name.startswith(("fdn.", "fdn-")))
     if omitted and not str(target).startswith("fdn."):

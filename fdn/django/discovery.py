@@ -7,7 +7,7 @@ import sys
 
 import fdn
 from fdn.declarations import AppContents
-from fdn.services.tasks.face.task_function import declaring_apps
+from fdn.services.tasks.face.task_methods import declaring_apps
 
 __all__ = ("autodiscover_tasks", "installed_task_apps")
 

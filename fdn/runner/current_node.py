@@ -3,12 +3,27 @@
 import asyncio
 import contextvars
 import sys
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
-    from fdn.node import Node
+    from fdn.runtime.loops.fork import ForkGuard
 
-__all__ = ("CurrentRun", "current_node", "current_run_var")
+__all__ = ("CurrentNode", "CurrentRun", "current_node", "current_run_var")
+
+
+class CurrentNode(Protocol):
+    """The members of `fdn.Node` with which code picks a node of its process. `Node` itself is in a higher layer."""
+
+    _loop: asyncio.AbstractEventLoop
+    _guard: "ForkGuard"
+    _draining: bool
+    _injected: Mapping[type, object]
+
+    @property
+    def node_id(self) -> str: ...
+    @property
+    def name(self) -> str: ...
 
 
 class CurrentRun(NamedTuple):
@@ -19,14 +34,14 @@ class CurrentRun(NamedTuple):
         unstored: The tasks that it has submitted from the loop, and whose storing is in flight or has failed.
     """
 
-    node: "Node | None"
+    node: CurrentNode | None
     unstored: set[asyncio.Task[None]]
 
 
 current_run_var = contextvars.ContextVar[CurrentRun | None]("fdn_current_run", default=None)
 
 
-def current_node(node_id: str = "") -> "Node | None":
+def current_node(node_id: str = "") -> CurrentNode | None:
     """Return the node of the running task, or else a running node of this process, or None.
 
     Among running nodes, it prefers `node_id`, then a node on the current loop, then a node that is not draining.
@@ -35,8 +50,8 @@ def current_node(node_id: str = "") -> "Node | None":
         return run.node  # even a stopped node, so that a leftover thread reaches no other cluster
     loop = asyncio._get_running_loop()
 
-    def distance(node: "Node") -> tuple[bool, bool, bool, str]:
+    def distance(node: CurrentNode) -> tuple[bool, bool, bool, str]:
         return node.node_id != node_id, node._loop is not loop, node._draining, node.name
 
-    nodes: list[Node] = list(getattr(sys.modules.get("fdn.node"), "_running", ()))
+    nodes: list[CurrentNode] = list(getattr(sys.modules.get("fdn.node"), "_running", ()))
     return min((it for it in nodes if not it._guard.forked and it._loop.is_running()), key=distance, default=None)

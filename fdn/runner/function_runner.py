@@ -14,7 +14,7 @@ from fdn.runner.run_hooks import bad_hook, call_with_hooks, enter_hooks, wraps_a
 from fdn.scopes.background import TaskSet
 
 if TYPE_CHECKING:
-    from fdn.node import Node
+    from fdn.runner.current_node import CurrentNode
     from fdn.runner.thread_run import ThreadRun
     from fdn.warnings.problems import Problem
 
@@ -43,7 +43,7 @@ class Runner:
             if inspect.iscoroutinefunction(hook) or inspect.isasyncgenfunction(inspect.unwrap(hook)):
                 raise bad_hook(hook, "is an async def")
         self.abandoned: set[ThreadRun] = set()
-        self.node: Node | None = None
+        self.node: CurrentNode | None = None
         self.submissions = TaskSet("fdn-delay")
         self._made_at = time.monotonic()
 

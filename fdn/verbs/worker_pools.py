@@ -18,8 +18,8 @@ from fdn.scopes.context import Context, Scope, scope_var
 from fdn.verbs.pool_owner import PoolOwner
 
 if TYPE_CHECKING:
-    from fdn.node import Node
     from fdn.workers.executor import NodeExecutor
+    from fdn.workers.map_node import MapNode
 
 __all__ = ("MapProgress", "NodeWorkerPoolMethods")
 
@@ -95,7 +95,7 @@ class NodeWorkerPoolMethods(PoolOwner):
         from fdn.workers.map_run import MapRun
 
         self._check_running()
-        node = cast("Node", self)
+        node = cast("MapNode", self)
         run = MapRun(node, function, items, ordered=ordered, return_exceptions=return_exceptions, progress=progress)
         return run.results()
 
@@ -125,7 +125,7 @@ class NodeWorkerPoolMethods(PoolOwner):
         limits = pool_limits("executor", processes)
         if not limits.processes or (processes != "auto" and not local):
             raise ConfigError(f"executor(processes={processes!r})", hint="pass local=True, and at least 1 process")
-        return NodeExecutor(cast("Node", self), self._pools.local(limits) if local else None)
+        return NodeExecutor(cast("MapNode", self), self._pools.local(limits) if local else None)
 
     async def _act_for_worker(
         self,
@@ -160,7 +160,7 @@ class NodeWorkerPoolMethods(PoolOwner):
             return
 
         def find(name: str) -> Any:
-            tasks = (task for app in cast("Node", self)._apps for task in app.tasks.values() if task.name == name)
+            tasks = (task for app in self._kernel.node._apps for task in app.tasks.values() if task.name == name)
             task = next(tasks, None)
             # the setting `tasks.runs` says whether this node runs tasks at all
             runs = task is not None and self.settings.section("tasks").runs

@@ -47,7 +47,7 @@ from fdn.workers.code_digest import CodeDigest, digest_of
 from fdn.workers.task_options import warn_of_options
 
 if TYPE_CHECKING:
-    from fdn.node import Node
+    from fdn.workers.map_node import MapNode
 
 __all__ = ("ChunkScheduler", "ItemFailure", "RegisteredFunction", "registered")
 
@@ -111,7 +111,7 @@ class ChunkScheduler:
         on_slots: Called when a probe for a node's number of workers has ended.
     """
 
-    def __init__(self, node: "Node", function: RegisteredFunction) -> None:
+    def __init__(self, node: "MapNode", function: RegisteredFunction) -> None:
         self._node, self._name, self._function = node, function.name, function.function
         self._loop = asyncio.get_running_loop()
         self._returns = _return_type(function.function)

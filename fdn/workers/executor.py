@@ -27,7 +27,7 @@ from fdn.workers.pool_limits import PoolLimits, cores
 from fdn.workers.task_options import ignored_options, warn_of_options
 
 if TYPE_CHECKING:
-    from fdn.node import Node
+    from fdn.workers.map_node import MapNode
     from fdn.workers.pool import WorkerPool
 
 __all__ = ("NodeExecutor",)
@@ -59,9 +59,8 @@ class _ExecutorFuture(concurrent.futures.Future[_T]):
 class NodeExecutor(concurrent.futures.Executor):
     """An executor that any thread may use. `fdn.Node.executor` documents it. Without `pool`, it uses the cluster."""
 
-    def __init__(self, node: "Node", pool: "WorkerPool | None") -> None:
+    def __init__(self, node: "MapNode", pool: "WorkerPool | None") -> None:
         self._node, self._pool = node, pool
-        # `_thread` is the id of the thread that runs the node's loop
         self._loop, self._thread = node._loop, node._thread
         self._local_slots = asyncio.Semaphore(pool.size if pool else 1)
         self._schedulers: dict[tuple[str, object], ChunkScheduler] = {}

@@ -26,7 +26,7 @@ from fdn.values.units import format_duration
 from fdn.workers.chunk_scheduler import ChunkScheduler, ItemFailure, registered
 
 if TYPE_CHECKING:
-    from fdn.node import Node
+    from fdn.workers.map_node import MapNode
 
 __all__ = ("MapRun",)
 
@@ -45,7 +45,7 @@ class MapRun:
 
     def __init__(
         self,
-        node: "Node",
+        node: "MapNode",
         function: Callable[..., Any] | str,
         items: Iterable[Any] | AsyncIterable[Any],
         *,

@@ -7,6 +7,7 @@ from typing import Any, assert_type
 import fdn
 import fdn.sync
 from fdn.assembly.kernel import KernelNode
+from fdn.workers.map_node import MapNode
 
 
 async def types_of_subscriptions(node: fdn.Node) -> None:
@@ -142,4 +143,8 @@ async def spawns(node: fdn.Node, blocking: fdn.sync.Client) -> None:
 
 
 def what_parts_see(node: fdn.Node) -> KernelNode:
+    return node
+
+
+def what_a_map_sees(node: fdn.Node) -> MapNode:
     return node

@@ -13,6 +13,8 @@ ROOT = Path(__file__).parents[2]
 PACKAGES = ("fdn", "transports", "topologies", "consensus")
 FILES = sorted(path.relative_to(ROOT) for package in PACKAGES for path in (ROOT / package).rglob("*.py"))
 PUBLIC = [path for path in FILES if path.name == "__init__.py" or not path.name.startswith("_")]
+# One import of `Node` in a lower layer ties more than 100 modules together.
+CIRCLE_MODULES_MAX = 15
 
 
 def module_name(path: Path) -> str:
@@ -46,6 +48,16 @@ def test_no_import_circle():
     imports = {name: graph.find_modules_directly_imported_by(name) for name in graph.modules}
     order = list(graphlib.TopologicalSorter(imports).static_order())  # CycleError names the circle
     assert order.index("fdn.transports.channel") < order.index("fdn.node")
+
+
+def test_imports_for_annotations_tie_few_modules_together():
+    """A lower layer names a Protocol, such as `KernelNode`, in place of a class of a higher layer."""
+    graph = grimp.build_graph("fdn", cache_dir=None)
+    for exported in graph.find_modules_directly_imported_by("fdn"):  # the package only lists the public names
+        graph.remove_import(importer="fdn", imported=exported)
+    circles = (graph.find_upstream_modules(it) & graph.find_downstream_modules(it) | {it} for it in graph.modules)
+    largest = max(circles, key=len)
+    assert len(largest) <= CIRCLE_MODULES_MAX, f"these modules import one another: {', '.join(sorted(largest))}"
 
 
 def test_a_class_name_has_one_meaning():

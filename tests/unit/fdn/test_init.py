@@ -152,7 +152,7 @@ PUBLIC_API = {
     "keep_trace": "fdn.messages.spans",
     "option": "fdn.services.config.declaration",
     "shared_task": "fdn.services.tasks.face.decorator",
-    "task_stub": "fdn.services.tasks.face.definition",
+    "task_stub": "fdn.services.tasks.face.task_function",
     "trace": "fdn.scopes.tracing",
 }
 

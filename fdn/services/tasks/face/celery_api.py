@@ -14,7 +14,7 @@ import datetime
 import logging
 import uuid
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, cast, overload
 
 from fdn.errors import BadRequest, Error, Overloaded
 from fdn.parts import resolve
@@ -24,7 +24,8 @@ from fdn.services.tasks.face.api import eager_ports, store_task
 from fdn.services.tasks.face.celery_options import CELERY_HINTS
 from fdn.services.tasks.face.definition import TaskDefinition, define_task, definition_of
 from fdn.services.tasks.face.submission import new_task, valid_arguments, valid_task_id
-from fdn.services.tasks.face.task_function import ApplyOptions, declaring_apps
+from fdn.services.tasks.face.task_function import ApplyOptions
+from fdn.services.tasks.face.task_methods import declaring_apps
 from fdn.services.tasks.face.task_run import TaskRun
 from fdn.services.tasks.face.task_sender import TaskSender
 from fdn.services.tasks.requests import GetTask, NewTask
@@ -329,7 +330,7 @@ async def _wait_for(storing: asyncio.Task[None]) -> None:
 
 def _node_of_loop(node_id: str = "") -> "Node | None":
     """Return the current node if the caller runs on that node's event loop, and otherwise None."""
-    node = current_node(node_id)
+    node = cast("Node | None", current_node(node_id))
     return node if node is not None and node._loop is asyncio._get_running_loop() else None
 
 

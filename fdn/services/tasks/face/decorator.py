@@ -7,7 +7,8 @@ from typing import Annotated, Any, Final, TypeVar, overload
 from fdn.declarations import AppContents, is_redefinition, shared_tasks
 from fdn.errors import ConfigError
 from fdn.services.tasks.face.definition import TaskDefinition, define_task, refuse_unknown_options
-from fdn.services.tasks.face.task_function import TaskFunction, add_delay, declaring_apps
+from fdn.services.tasks.face.task_function import TaskFunction
+from fdn.services.tasks.face.task_methods import add_delay, declaring_apps
 
 __all__ = (
     "declare_with",

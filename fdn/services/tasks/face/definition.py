@@ -15,7 +15,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -23,7 +23,6 @@ from fdn.errors import BadRequest, ConfigError, Error
 from fdn.services.tasks.face.celery_options import CELERY_HINTS
 from fdn.services.tasks.face.parameter_outline import outline_parameters
 from fdn.services.tasks.face.retries import RetryRule
-from fdn.services.tasks.face.task_function import TaskFunction, add_delay
 from fdn.services.tasks.records import HEADER, QueuePolicy
 from fdn.services.tasks.schedules import first_due
 from fdn.services.tasks.value_encoding import pack_value
@@ -45,14 +44,12 @@ __all__ = (
     "parse_duration_option",
     "read_timing",
     "refuse_unknown_options",
-    "task_stub",
     "valid_priority",
     "valid_task_name",
     "warn_if_date",
 )
 
 _log = logging.getLogger("fdn.services.tasks.definition")
-_F = TypeVar("_F", bound=Callable[..., Any])
 _ATTRIBUTE: Final = "__fdn_task__"
 _NAME: Final = re.compile(r"[\w-]+(\.[\w-]+)*")
 _NAME_CHARACTERS_MAX: Final = 200
@@ -273,27 +270,6 @@ def define_task(
         pool=pool,
         soft_timeout_s=soft_timeout_s,
     ).attach()
-
-
-@overload
-def task_stub(function: _F, /) -> TaskFunction[_F]: ...
-@overload
-def task_stub(*, name: str = "") -> Callable[[_F], TaskFunction[_F]]: ...
-def task_stub(function: Any = None, /, *, name: str = "") -> Any:
-    """Mark a function without a body as the signature of a task that another program runs.
-
-    `submit` then checks and types its arguments and its result. The worker's options apply.
-
-    Args:
-        function: The function, when the decorator has no parentheses.
-        name: The task's name, by default the function's.
-    """
-
-    def mark(function: _F) -> _F:
-        add_delay(function, define_task(function, name=name).name)
-        return function
-
-    return mark if function is None else mark(function)
 
 
 def refuse_unknown_options(owner: str, options: Iterable[str]) -> None:

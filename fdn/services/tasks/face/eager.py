@@ -28,7 +28,7 @@ from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.face.api import submit
 from fdn.services.tasks.face.definition import TaskDefinition, definition_of
 from fdn.services.tasks.face.retries import next_arguments
-from fdn.services.tasks.face.task_function import declaring_apps
+from fdn.services.tasks.face.task_methods import declaring_apps
 from fdn.services.tasks.face.task_run import TaskRun
 from fdn.services.tasks.requests import NewTask, TaskState
 from fdn.services.tasks.value_encoding import pack_value

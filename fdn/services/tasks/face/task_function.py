@@ -1,31 +1,28 @@
-"""`delay` and `apply_async`: the forms of `submit` that Celery's users know.
+"""`TaskFunction`, which describes a task's function to a type checker, and `task_stub`, which makes such a function.
 
-They are attributes of the task's own function. So the task stays a plain function, and `mock.patch` can replace them.
-`TaskFunction` describes such a function to a type checker. The code that submits loads at the first call.
+`fdn.services.tasks.face.task_methods` implements the function's methods.
 """
 
 import datetime
 import types
 import uuid
-import weakref
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Final, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, ClassVar, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
 
-from fdn.parts import resolve
+from fdn.services.tasks.face.definition import define_task
+from fdn.services.tasks.face.task_methods import add_delay
 from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
     from fdn.services.tasks.face import celery_api
     from fdn.services.tasks.face.call_types import TakesSupplied
 
-__all__ = ("ApplyOptions", "TaskFunction", "add_delay", "declaring_apps")
+__all__ = ("ApplyOptions", "TaskFunction", "task_stub")
 
+_F = TypeVar("_F", bound=Callable[..., Any])
 _F_co = TypeVar("_F_co", covariant=True)
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
-
-# The last app that has declared each name. Without a node, nothing else leads from a name to its function and hooks.
-declaring_apps: Final = weakref.WeakValueDictionary[str, Any]()
 
 
 class ApplyOptions(TypedDict, total=False):
@@ -96,35 +93,26 @@ class TaskFunction(Protocol[_F_co]):
     def delay_on_commit(self, /, *args: Any, **kwargs: Any) -> None: ...
 
 
-class _TaskMethods:
-    """The methods of one task. As in Celery, each calls the next through the function, where a test may patch it."""
-
-    def __init__(self, function: Any, name: str) -> None:
-        self._function = function
-        self._name = name
-
-    def delay_on_commit(self, /, *args: Any, **kwargs: Any) -> None:
-        """Call `delay` when Django's current transaction commits."""
-        resolve("django.db.transaction:on_commit")(lambda: self._function.delay(*args, **kwargs))
-
-    def delay(self, /, *args: Any, **kwargs: Any) -> Any:
-        """Submit the task, and return its handle. Every keyword is an argument of the function."""
-        return self._function.apply_async(args, kwargs)
-
-    def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
-        """Submit the task with `countdown`, `eta`, `expires`, `priority` or `task_id`, and return its handle."""
-        submit = resolve("fdn.services.tasks.face.celery_api:apply_async")
-        return submit(self._function, self._name, args or (), kwargs or {}, options)
-
-    def AsyncResult(self, task_id: str | int | uuid.UUID) -> Any:  # noqa: N802
-        """Return the handle of a stored task of this function."""
-        return resolve("fdn.services.tasks.face.celery_api:handle_of")(self._function, self._name, task_id)
+@overload
+def task_stub(function: _F, /) -> TaskFunction[_F]: ...
 
 
-def add_delay(function: Callable[..., Any], name: str) -> None:
-    """Give a task's function its methods. An attribute that the program has set itself stays."""
-    methods = _TaskMethods(function, name)
-    for key in ("delay", "apply_async", "delay_on_commit", "AsyncResult"):
-        # `functools.wraps` may have copied the method of another task.
-        if key not in vars(function) or isinstance(getattr(vars(function)[key], "__self__", None), _TaskMethods):
-            setattr(function, key, getattr(methods, key))
+@overload
+def task_stub(*, name: str = "") -> Callable[[_F], TaskFunction[_F]]: ...
+
+
+def task_stub(function: Any = None, /, *, name: str = "") -> Any:
+    """Mark a function without a body as the signature of a task that another program runs.
+
+    `submit` then checks and types its arguments and its result. The worker's options apply.
+
+    Args:
+        function: The function, when the decorator has no parentheses.
+        name: The task's name, by default the function's.
+    """
+
+    def mark(function: _F) -> _F:
+        add_delay(function, define_task(function, name=name).name)
+        return function
+
+    return mark if function is None else mark(function)
