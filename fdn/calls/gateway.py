@@ -5,7 +5,8 @@ and headers. Payloads and stream items are not decoded. Each stream stays within
 
 A simple message is *switched*: it is sent at once, without a task. See `fdn.calls.switch`. Streams, retries, send
 options, observers and full links need the *general path*, which uses tasks. `promote` moves a switched call to the
-general path, and only there can it be cancelled or awaited.
+general path, and only there can it be cancelled or awaited. If a handler of this node serves a switched call, the call
+goes straight into its mailbox, and its result straight to `forward_reply`.
 
 A *flow* is one client's traffic to one receiver. A cast that cannot be sent at once waits in its flow's queue, without
 a timeout: see `fdn.calls.flow_queues`. The node logs a cast that it must drop. It sends no ERROR, because that would
@@ -35,12 +36,14 @@ from fdn.calls.client_handover import ClientHandover
 from fdn.calls.client_jobs import ClientJobs
 from fdn.calls.client_probe import ClientProbe
 from fdn.calls.flow_queues import FlowQueues, WaitingMessage
+from fdn.calls.loopback import UNCOUNTED_BYTES_MAX
 from fdn.calls.pending_calls import decode_error
 from fdn.calls.reply_relay import relay
 from fdn.calls.retry import Retry, RetryDecider
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.calls.switch import SwitchedCall
 from fdn.errors import BadRequest, DeadlineExceeded, Denied, Error, Overloaded, Unreachable, to_wire
+from fdn.handlers.dispatch import PING
 from fdn.handlers.jobs import STREAMED
 from fdn.handlers.request_stream import RequestItems, deliver_item, has_request_stream, receive_items
 from fdn.handlers.stream_flow_control import REPLY_STREAM, StreamReceiver, StreamSender, Window, read_window
@@ -68,6 +71,9 @@ _REFUSAL_BYTES_MAX: Final = 1024
 _SMALL_CALL_BYTES: Final = 4096  # `calls.client_calls_max` bounds the memory of such calls, so they hold no ticket
 _START_POLL_S: Final = 0.01
 _BURST_S: Final = 0.05  # for this long, equal refusals share one span
+# MessagePack `true`: the payload of a ping whose reply waits until the client's messages have reached their nodes
+_FLUSH_PING_BODY: Final = msgspec.Raw(b"\xc3")
+_WAITING_PING_BODY: Final = msgspec.Raw(b"\xa7waiting")  # of a ping whose reply lists the client's queued messages
 _SYSTEM: Final = (*MEMBERS_ONLY, *DATA_REQUESTS)
 # A message with any other meta key needs the general path.
 _PLAIN_META: Final = frozenset({MetaKey.TRACE, MetaKey.TRACESTATE, MetaKey.HEADERS, MetaKey.EXPIRES_MS})
@@ -180,6 +186,7 @@ class Gateway:
         # calls whose task has not had its first step; no later message of the session may overtake them
         self._starting: collections.Counter[Origin] = collections.Counter()
         self._default_timeout_s = settings.calls.timeout_s
+        self._default_timeout_ms = max(1, int(settings.calls.timeout_s * 1000))
         self._start_wait_s = settings.delivery.member_wait_s
         self._retries = RetryDecider(Retry(settings.calls.retries), loop.time())
         self._window: Window = (settings.calls.stream_window_items, settings.calls.stream_window_bytes)
@@ -188,6 +195,8 @@ class Gateway:
         self._refusal: tuple[object, str] = None, ""  # the body of the last refusal, and the name of its class
         self._refusal_ends_at = 0.0
         self._switch = streams.switch
+        self._loopback = caller.loopback
+        self._begin_plain_call = caller.loopback.dispatcher.begin_plain_call
         self._now = caller.recorder.now
         self._meters = caller.recorder.tables["call.out"] if caller.recorder.is_on else None
         # a local handler's reply may start a task, which must not inherit that handler's context
@@ -211,6 +220,9 @@ class Gateway:
         assert isinstance(origin, Session)
         if envelope.kind != _CALL:
             self._accept_cast(origin, envelope, ticket)
+            return
+        if envelope.to == PING:
+            self._on_ping(origin, envelope, ticket)
             return
         calls, owner = self._by_client.get(origin) or {}, origin.owner
         owned = self._by_owner.get(owner, 0)
@@ -294,7 +306,7 @@ class Gateway:
         if forwarded.need_job is not None:
             forwarded.need_job()
         target, node = forwarded.envelope.to, forwarded.node
-        send_exempt = self._caller.loopback.send if forwarded.link is None else forwarded.link.send_exempt
+        send_exempt = self._loopback.send if forwarded.link is None else forwarded.link.send_exempt
         call = self._streams.reopen(forwarded, target.partition("@")[0], node, send_exempt)
         call.ends_at = forwarded.began + forwarded.timeout_s
         call.first_reply = forwarded.first
@@ -303,22 +315,6 @@ class Gateway:
             recorded = self._meters, target, forwarded.began, forwarded.scope
             call.on_end = functools.partial(self._caller.recorder.end, recorded, node, call_id=call.call_id)
         return task
-
-    def reply_when_routed(self, origin: Origin, ping: Envelope, ticket: Ticket) -> None:
-        """See `FlowQueues.reply_when_routed`."""
-        assert isinstance(origin, Session)
-        self._queues.reply_when_routed(origin, ping, ticket)
-
-    def reply_when_sent(self, origin: Origin, call_id: int) -> None:
-        """Reply to a client's ping when its messages have reached their nodes. A later ping replaces a waiting ping."""
-        assert isinstance(origin, Session)
-        reply = Envelope(_REPLY, "", call_id)
-        self._queues.when_empty(origin, lambda: self._handover.when_arrived(lambda late: origin.reply(reply)))
-
-    def report_waiting(self, origin: Origin, call_id: int) -> None:
-        """See `ClientHandover.report_waiting`."""
-        assert isinstance(origin, Session)
-        self._handover.report_waiting(origin, call_id)
 
     def cancel(self, origin: Origin, call_id: int) -> None:
         """Cancel a call that its client has abandoned."""
@@ -373,6 +369,16 @@ class Gateway:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
+    def _on_ping(self, origin: Session, ping: Envelope, ticket: Ticket) -> None:
+        """Reply to a client's ping when its earlier messages have come as far as the ping's payload demands."""
+        if ping.body == _FLUSH_PING_BODY:  # a later ping of this kind replaces a waiting one
+            reply = Envelope(_REPLY, "", ping.id)
+            self._queues.when_empty(origin, lambda: self._handover.when_arrived(lambda late: origin.reply(reply)))
+        elif ping.body == _WAITING_PING_BODY:
+            self._handover.report_waiting(origin, ping.id)
+        else:
+            self._queues.reply_when_routed(origin, ping, ticket)
+
     def _calls(self) -> list[_ForwardedCall]:
         return [forwarded for calls in self._by_client.values() for forwarded in calls.values()]
 
@@ -403,23 +409,16 @@ class Gateway:
         node = forwarded.node = route.only or route.next()
         if self._caller.limited and self._caller.allowances.limits(node, route.to):
             return False
-        send: Callable[[Envelope, float], None]
+        connection = None
         if node == self._node:
             try:
                 self._caller.check_ready(envelope.to)
             except Error:
                 return False
-            send = self._caller.loopback.send
         else:
             link = forwarded.link = self._caller.links.get(node)
-            if link is None or link.connection is None or link.connection.full:
+            if link is None or (connection := link.connection) is None or connection.full:
                 return False
-            send = link.connection.send
-        # True is `is_call`.
-        meta = None if forwarded.scope is None else inherited_meta(forwarded.scope, True)
-        if not route.is_actor:  # the reply may be a stream
-            meta = meta or {}
-            meta[_WINDOW] = self._window
         if route.watch is not None:
             forwarded.first = self._loop.create_future()
             route.watch(node, forwarded.first)
@@ -427,13 +426,27 @@ class Gateway:
         forwarded.callee = node
         forwarded.call_id = call_id = self._caller.next_id()
         forwarded.bucket = self._switch.deadlines.add(forwarded, deadline_at)
-        self._switch.calls[call_id] = forwarded  # first, because a local handler may reply inside `send`
-        call = Envelope(_CALL, route.to, call_id, envelope.deadline_ms, meta, envelope.body)
+        self._switch.calls[call_id] = forwarded  # first, because a local handler may reply at once
+        # True is `is_call`.
+        meta = None if forwarded.scope is None else inherited_meta(forwarded.scope, True)
+        call = Envelope(_CALL, route.to, call_id, envelope.deadline_ms or self._default_timeout_ms, meta, envelope.body)
+        if (
+            connection is None
+            and len(call.body) <= UNCOUNTED_BYTES_MAX
+            and self._begin_plain_call(self._loopback, call)
+        ):
+            return True
+        if not route.is_actor:  # the reply may be a stream
+            call.meta = meta = meta or {}
+            meta[_WINDOW] = self._window
+        if connection is not None:
+            connection.send(call, deadline_at)
+            return True
         # A client of this node serves the target. If `begin_local` takes the call, it bypasses the dispatcher.
-        if forwarded.link is None and type(jobs := self._caller.workers_of(route.to)) is ClientJobs:
-            forwarded.need_job = jobs.begin_local(forwarded, self._caller.loopback, call, forwarded.began, deadline_at)
+        if type(jobs := self._caller.workers_of(route.to)) is ClientJobs:
+            forwarded.need_job = jobs.begin_local(forwarded, self._loopback, call, forwarded.began, deadline_at)
         if forwarded.need_job is None:
-            send(call, deadline_at)
+            self._loopback.send(call, deadline_at)
         return True
 
     def _on_started(self, origin: Origin) -> None:

@@ -7,12 +7,13 @@ A *ticket* holds flow-control credit while its message waits in a mailbox; `tick
 is a body with attached buffers.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final, Protocol
 
 from msgspec import Raw
 
 from fdn.calls.open_calls import OpenCalls
+from fdn.calls.switch import SwitchedCall
 from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.payloads import prepare_local_delivery
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
@@ -22,11 +23,11 @@ from fdn.transports.buffer_ownership import pinned
 from fdn.transports.parcel import Parcel
 from fdn.transports.wire.envelope import Envelope, Kind
 
-__all__ = ("DirectOutlet", "Loopback", "ReplySink")
+__all__ = ("UNCOUNTED_BYTES_MAX", "DirectOutlet", "Loopback", "ReplySink")
 
 _NO_TICKET: Final = NoTicket()
 _CALL, _CAST, _REPLY = int(Kind.CALL), int(Kind.CAST), int(Kind.REPLY)  # members of an enum are slow to look up
-_SMALL_BYTES: Final = 1024  # `mailbox_max` alone bounds the memory of messages up to this size
+UNCOUNTED_BYTES_MAX: Final = 1024  # `mailbox_max` alone bounds the memory of messages up to this size
 _EPSILON_MS: Final = 1  # a deadline written as 0 would mean "the receiver's default"
 
 
@@ -50,9 +51,10 @@ class Loopback:
     Attributes:
         peer: This node's id.
         on_waiting: Counts a message of the given size that waits in a mailbox, so that a full flow slows its senders.
+        switched: `CallSwitch.calls`. The result of such a call goes to its client as the handler has returned it.
     """
 
-    __slots__ = ("_dispatcher", "_first", "_now", "_reply_sink", "on_waiting", "outlet", "peer", "reply")
+    __slots__ = ("_first", "_now", "_reply_sink", "dispatcher", "on_waiting", "outlet", "peer", "reply", "switched")
     is_client = False
 
     def __init__(self, node: str, dispatcher: Dispatcher, reply_sink: ReplySink) -> None:
@@ -60,8 +62,9 @@ class Loopback:
         self.reply: Callable[[Envelope], None] = self._on_reply_frame
         self.outlet: Callable[[], Outlet] = lambda: DirectOutlet(self.reply)
         self.on_waiting: Callable[[FlowTicket, int], None] = lambda ticket, size: None
+        self.switched: Mapping[int, SwitchedCall] = {}
         self._first: dict[str, FlowTicket] = {}  # by target; the first queued message is not counted in a flow
-        self._dispatcher = dispatcher
+        self.dispatcher = dispatcher
         self._reply_sink = reply_sink
         self._now = dispatcher.recorder.now
 
@@ -75,24 +78,24 @@ class Loopback:
             envelope.deadline_ms = max(_EPSILON_MS, int((deadline_at - self._now()) * 1000))
         if type(envelope.body) is not Raw:
             # Only a `Raw` body has its received form already; this one must be converted.
-            if envelope.kind == _CALL and type(envelope.body) is Parcel and self._dispatcher.runs_inline(envelope.to):
+            if envelope.kind == _CALL and type(envelope.body) is Parcel and self.dispatcher.runs_inline(envelope.to):
                 self._call_without_copy(envelope, envelope.body)
                 return
             prepare_local_delivery(envelope)
         match envelope.kind:
-            case kind if len(envelope.body) > _SMALL_BYTES and kind in (_CALL, _CAST):
+            case kind if len(envelope.body) > UNCOUNTED_BYTES_MAX and kind in (_CALL, _CAST):
                 self._send_counted(envelope)
             case kind if kind == _CALL:
-                self._dispatcher.on_call(self, envelope, _NO_TICKET)
+                self.dispatcher.on_call(self, envelope, _NO_TICKET)
             case kind if kind == _CAST:
-                self._dispatcher.on_cast(self, envelope, _NO_TICKET)
+                self.dispatcher.on_cast(self, envelope, _NO_TICKET)
             case Kind.CANCEL:
-                self._dispatcher.on_cancel(self, envelope, _NO_TICKET)
+                self.dispatcher.on_cancel(self, envelope, _NO_TICKET)
             case Kind.CREDIT:
-                self._dispatcher.on_credit(self, envelope)
+                self.dispatcher.on_credit(self, envelope)
             case _:
                 # An ITEM or END of a request stream.
-                self._dispatcher.on_item(self, envelope, _NO_TICKET)
+                self.dispatcher.on_item(self, envelope, _NO_TICKET)
 
     def hold(self, envelope: Envelope) -> FlowTicket:
         """Return a ticket that holds flow-control credit for a small cast that is queued beyond a full mailbox."""
@@ -110,12 +113,12 @@ class Loopback:
             views = [part.toreadonly() if type(part) is memoryview else part for part in parcel.attachments]
             envelope.body = Parcel(parcel.body, views)
             prepare_local_delivery(envelope)
-            self._dispatcher.on_call(self, envelope, _NO_TICKET)
+            self.dispatcher.on_call(self, envelope, _NO_TICKET)
 
     def _send_counted(self, envelope: Envelope) -> None:
         """Dispatch a large call or cast with a ticket, so that a backlog of such messages slows their senders."""
         ticket, size = FlowTicket(None, envelope.to), len(envelope.body)
-        (self._dispatcher.on_call if envelope.kind == _CALL else self._dispatcher.on_cast)(self, envelope, ticket)
+        (self.dispatcher.on_call if envelope.kind == _CALL else self.dispatcher.on_cast)(self, envelope, ticket)
         # A new ticket has one holder, this method. A further holder remains if the message waits in a mailbox.
         ticket.release()
         if not ticket.held:
@@ -129,6 +132,11 @@ class Loopback:
         """Do nothing, because a local reply is never in transit."""
 
     def _on_reply_frame(self, envelope: Envelope) -> None:
+        switched = self.switched.get(envelope.id)
+        if switched is not None and envelope.kind == _REPLY and type(envelope.body) is not Parcel:
+            if switched.forward_reply(envelope.body):
+                return
+            switched.promote()
         if type(envelope.body) is not Raw:
             prepare_local_delivery(envelope)
         match envelope.kind:

@@ -219,6 +219,7 @@ class StreamCaller:
         self.switch = CallSwitch(loop)
         self.next_id = caller.next_id
         caller.streams = self
+        caller.loopback.switched = self.switch.calls
 
     @property
     def count(self) -> int:

@@ -2,7 +2,8 @@
 
 The data plane calls the `on_...` methods. A plain `def` handler runs inline, inside that call. For any other handler,
 the message becomes a *job* in the service's bounded mailbox, and a worker task runs it: see `fdn.handlers.queued_jobs`.
-Messages from clients go to the `ClientForwarder` instead, because any node may serve them.
+Messages from clients go to the `ClientForwarder` instead, because any node may serve them. If it chooses this node for
+a call, `begin_plain_call` takes that call.
 
 A *ticket* holds the flow-control credit of a received message. A queued job holds its ticket until it begins, so a
 backlog slows the sender. A RUN is one frame with consecutive casts to one method. A *relayed* service is served by a
@@ -38,7 +39,7 @@ from fdn.handlers.inline_runs import run_inline, run_observed
 from fdn.handlers.job_runner import JobRunner
 from fdn.handlers.jobs import Job, scope_of
 from fdn.handlers.queued_jobs import QueuedJobs
-from fdn.handlers.request_stream import WITHDRAWN, deliver_item, has_request_stream
+from fdn.handlers.request_stream import WITHDRAWN, deliver_item
 from fdn.handlers.result_encoder import ResultEncoder
 from fdn.handlers.services import Method, Service
 from fdn.handlers.stats import DispatchStats
@@ -69,11 +70,8 @@ _CAST = int(Kind.CAST)
 _REPLY = int(Kind.REPLY)
 _REQUEST_STREAM = int(MetaKey.REQUEST_STREAM)
 _NO_TICKET = NoTicket()
-# MessagePack `true`: the payload of a ping whose reply must wait until the client's queued messages are sent
-_FLUSH_PING_BODY = Raw(b"\xc3")
-_WAITING_PING_BODY = Raw(b"\xa7waiting")  # the payload of a ping whose reply lists the client's queued messages
 _WITHDRAWN_S = 30.0  # for this long after a withdrawal, callers may not know of it
-PING = "fdn.node.ping"  # the dispatcher itself replies to this target, on every channel
+PING = "fdn.node.ping"  # the node itself replies to this target, on every channel
 
 
 def no_longer_served(message: str) -> NotFound:
@@ -89,12 +87,6 @@ class ClientForwarder(Protocol):
     def forward(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None: ...
 
     def forward_run(self, origin: Origin, run: Envelope) -> int: ...
-
-    def reply_when_routed(self, origin: Origin, ping: Envelope, ticket: Ticket) -> None: ...
-
-    def reply_when_sent(self, origin: Origin, call_id: int) -> None: ...
-
-    def report_waiting(self, origin: Origin, call_id: int) -> None: ...
 
     def cancel(self, origin: Origin, call_id: int) -> None: ...
 
@@ -292,33 +284,40 @@ class Dispatcher(QueuedJobs):
 
     def on_call(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Handle a received CALL: run it inline, queue it, forward it for a client, or reply with an error."""
+        if origin.is_client and self.client_forwarder is not None:
+            self._n_calls += 1
+            self.client_forwarder.forward(origin, envelope, ticket)
+            return
         method = self._methods.get(envelope.to)
-        if method is None or origin.is_client:  # a client's call is counted by the service that it is forwarded to
+        if method is None:
             self._n_calls += 1
         else:
             method.counts.calls += 1
-            meta = envelope.meta
-            if method.inline and (meta is None or _REQUEST_STREAM not in meta) and self._accepting:  # the hot path
-                self._call_inline(method, origin, envelope)
-                return
-        if method is None and envelope.to == PING:
-            forwarder = self.client_forwarder if origin.is_client else None
-            if forwarder is not None and envelope.body == _FLUSH_PING_BODY:
-                forwarder.reply_when_sent(origin, envelope.id)
-            elif forwarder is not None and envelope.body == _WAITING_PING_BODY:
-                forwarder.report_waiting(origin, envelope.id)
-            elif forwarder is not None:
-                forwarder.reply_when_routed(origin, envelope, ticket)
-            else:
+        if method is None or not self._accepting:
+            if envelope.to == PING:
                 origin.reply(Envelope(_REPLY, "", envelope.id))
-        elif origin.is_client and self.client_forwarder is not None:
-            self.client_forwarder.forward(origin, envelope, ticket)
-        elif method is None or not self._accepting:
-            self._reply_error(origin, envelope.id, self._not_served_error(envelope.to))
-        elif method.inline and not has_request_stream(envelope):
+            else:
+                self._reply_error(origin, envelope.id, self._not_served_error(envelope.to))
+        elif method.inline and ((meta := envelope.meta) is None or _REQUEST_STREAM not in meta):
             self._call_inline(method, origin, envelope)
         else:
             self._enqueue(method, origin, envelope, ticket)
+
+    def begin_plain_call(self, origin: Origin, envelope: Envelope) -> bool:
+        """Run or queue a small call without streams that holds no credit.
+
+        Returns:
+            False, without any effect, unless a handler of this node takes the call and replies once.
+        """
+        method = self._methods.get(envelope.to)
+        if method is None or method.has_streams or method.relay is not None or not self._accepting:
+            return False
+        method.counts.calls += 1
+        if method.inline:
+            self._call_inline(method, origin, envelope)
+        else:
+            self._enqueue(method, origin, envelope, _NO_TICKET)
+        return True
 
     def on_cast(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Handle a received CAST: run it inline, queue it, forward it for a client, or drop it."""
