@@ -175,8 +175,9 @@ def announce(title: str, figures: _Figures) -> _Figures:
 
 
 def with_range(ratios: Sequence[float]) -> str:
-    """Format the median of some turns' ratios, and their range."""
-    return f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+    """Format the median of some turns' ratios, and the range of several."""
+    spread = f" ({min(ratios):.2f} to {max(ratios):.2f})" if len(ratios) > 1 else ""
+    return f"{statistics.median(ratios):.2f}{spread}"
 
 
 def table(result: Any) -> list[str]:

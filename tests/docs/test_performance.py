@@ -17,13 +17,14 @@ def test_the_page_is_made_from_the_results() -> None:
 
 
 def test_every_table_is_on_the_page() -> None:
-    text = (ROOT / performance.PAGE).read_text(encoding="utf-8")
+    text = "".join((ROOT / page).read_text(encoding="utf-8") for page in performance.PAGES)
     assert performance._BLOCK.findall(text) == list(dict.fromkeys(performance._BLOCK.findall(text)))
     assert {*performance._BLOCK.findall(text)} == {*performance.FIGURES}
 
 
 def test_a_figure_that_was_changed_by_hand_is_found_and_put_right(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "docs" / "explanation", tmp_path / "docs" / "explanation")
+    shutil.copy(ROOT / "README.md", tmp_path)
     page = tmp_path / performance.PAGE
     text = page.read_text(encoding="utf-8")
     page.write_text(text.replace("| fdn def | ", "| fdn def | 9", 1), encoding="utf-8")
@@ -47,8 +48,19 @@ def test_a_figure_with_lost_messages_is_marked() -> None:
     assert lossy == "| b | 5 (1 to 9), LOST 1 |"
 
 
+def test_a_ratio_is_shown_with_its_range() -> None:
+    row = {"load": "events", "route": "local", "fdn": 13_149.5, "nats": 12_949.0, "ratios": [1.1, 0.9, 0.98]}
+    result = {"versions": {"fdn": "1"}, "rows": [{**row, "to_casts": [0.7, 0.8, 0.9]}]}
+    assert performance.FIGURES["nats"]({"nats": result})[2:4] == [
+        "| events/s | 12,900 | 13,100: 0.98 (0.90 to 1.10) |",
+        "| events, to the route's casts |  | 0.80 (0.70 to 0.90) |",
+    ]
+
+
 def test_results_are_of_whole_runs() -> None:
     messages = json.loads((ROOT / performance.RESULTS / "messages.json").read_text(encoding="utf-8"))
-    assert {"budgets", "rows", "shared", "blob", "mixed", "overload", "load", "machine", "versions"} <= {*messages}
+    assert {"budgets", "rows", "shared", "blob", "mixed", "overload", "load", "kv", "lock", "machine", "versions"} <= {
+        *messages
+    }
     for row in messages["rows"]:
         assert row.get("sent") == row.get("received"), row

@@ -89,6 +89,7 @@ def run(arguments: Sequence[str]) -> int:
     result["measured"] = [it for it in parts if it not in result["failed"]]
     result |= {name: _medians(found) for name, found in runs.items() if found}
     result |= _ratios(result)
+    result["compared"] = _compared(runs)
     result["measured_at"] = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
     result["versions"] = {"fdn": fdn.__version__, "python": platform.python_version()}
     result["versions"] |= {name: result[name]["version"] for name in _PEERS if name in result}
@@ -185,3 +186,18 @@ def _ratios(result: dict[str, Any]) -> dict[str, float]:
             ours, theirs = (functools.reduce(operator.getitem, path, result[it]) for it in (own, peer))
             ratios[name] = round(ours / theirs, 3)
     return ratios
+
+
+def _compared(runs: dict[str, list[dict[str, Any]]]) -> dict[str, Any]:
+    """Return both medians of each ratio, and the ratio in each round."""
+    compared = {}
+    for name, (own, peer, *path) in _RATIOS.items():
+        if runs.get(own) and runs.get(peer):
+            ours, theirs = ([functools.reduce(operator.getitem, path, run) for run in runs[it]] for it in (own, peer))
+            compared[name] = {
+                "peer": peer,
+                "fdn": statistics.median_low(ours),
+                "theirs": statistics.median_low(theirs),
+                "ratios": [round(a / b, 3) for a, b in zip(ours, theirs, strict=False)],  # a system may have failed
+            }
+    return compared

@@ -1,7 +1,7 @@
-"""Generates the tables in docs/explanation/performance.md from recorded benchmark results.
+"""Generates the tables in docs/explanation/performance.md and the README from recorded benchmark results.
 
-The page's prose is written by hand. The text between `<!-- figures: NAME -->` and `<!-- end -->` is generated from the
-JSON files in `RESULTS`. A test checks that the page matches these files.
+The pages' prose is written by hand. The text between `<!-- figures: NAME -->` and `<!-- end -->` is generated from the
+JSON files in `RESULTS`. A test checks that the pages match these files.
 """
 
 import difflib
@@ -11,9 +11,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from tools.runs import with_range
+
 __all__ = (
     "FIGURES",
     "PAGE",
+    "PAGES",
     "RESULTS",
     "Results",
     "differences",
@@ -23,10 +26,38 @@ __all__ = (
 )
 
 PAGE: Final = Path("docs", "explanation", "performance.md")
+PAGES: Final = (PAGE, Path("README.md"))
 RESULTS: Final = Path("docs", "explanation", "results")
 _BLOCK: Final = re.compile(r"<!-- figures: ([a-z-]+) -->\n.*?<!-- end -->", re.DOTALL)
 _KIB: Final = 1024
 _MIB: Final = 1024 * _KIB
+_LOADS: Final = {
+    "calls": "calls/s",
+    "casts": "casts/s",
+    "events": "events/s",
+    "fanout": "events/s to 8 subscribers",
+    "lone": "ms for a lone call",
+}
+_ROUTES: Final = {
+    "clients": "client to client",
+    "mixed": "client to member",
+    "local": "client to its node",
+    "members": "member to member",
+}
+_HEADLINE: Final = (
+    ("calls", "clients"),
+    ("calls", "mixed"),
+    ("events", "clients"),
+    ("fanout", "clients"),
+    ("casts", "clients"),
+    ("lone", "mixed"),
+)
+_STORED_WORK: Final = {  # by the name of a comparison of `bench work`: its title, and its peer
+    "task_to_taskiq": ("tasks/s", "taskiq"),
+    "actors_to_restate": ("calls/s over 256 actors", "Restate"),
+    "workflow_to_restate": ("workflows/s", "Restate"),
+    "lone_task_to_restate": ("ms for a lone task", "Restate"),
+}
 
 Results = Mapping[str, Any]  # the parsed JSON of each result file, by the file's stem
 
@@ -51,20 +82,27 @@ def filled(text: str, results: Results) -> str:
 
 
 def write(root: Path) -> list[str]:
-    """Bring the page up to date. Returns its path if it has changed."""
-    held = (root / PAGE).read_text(encoding="utf-8")
-    made = filled(held, load(root))
-    if made == held:
-        return []
-    (root / PAGE).write_text(made, encoding="utf-8")
-    return [str(PAGE)]
+    """Bring the pages up to date. Returns the paths of those that have changed."""
+    outdated = _outdated(root)
+    for page, _, made in outdated:
+        (root / page).write_text(made, encoding="utf-8")
+    return [str(page) for page, _, _ in outdated]
 
 
 def differences(root: Path) -> str:
-    """What `write` would change, as a diff; empty when the page is up to date."""
-    held = (root / PAGE).read_text(encoding="utf-8")
-    made = filled(held, load(root))
-    return "\n".join(difflib.unified_diff(held.splitlines(), made.splitlines(), str(PAGE), "made", lineterm=""))
+    """What `write` would change, as a diff; empty when the pages are up to date."""
+    return "\n".join(
+        line
+        for page, held, made in _outdated(root)
+        for line in difflib.unified_diff(held.splitlines(), made.splitlines(), str(page), "made", lineterm="")
+    )
+
+
+def _outdated(root: Path) -> list[tuple[Path, str, str]]:
+    """Return each page that differs from the results, with its text and its regenerated text."""
+    results = load(root)
+    texts = {page: (root / page).read_text(encoding="utf-8") for page in PAGES}
+    return [(page, held, made) for page, held in texts.items() if (made := filled(held, results)) != held]
 
 
 # -- the tables
@@ -83,6 +121,51 @@ def _machine(results: Results) -> list[str]:
         f"{machine['others_cores']:.2f} were busy with other work, in {machine['elapsed_s'] / 60:.0f} minutes"
         + (f"; {versions}." if versions else ".")
     ]
+
+
+def _headline(results: Results) -> list[str]:
+    nats, work = results["nats"], results["work"]
+    found = {(row["load"], row["route"]): row for row in nats["rows"]}
+    rows = [
+        [
+            f"{_LOADS[load]}, {_ROUTES[route]}",
+            _rounded(row["fdn"]),
+            f"NATS {_rounded(row['nats'])}",
+            with_range(row["ratios"]),
+        ]
+        for load, route in _HEADLINE
+        if (row := found.get((load, route)))
+    ]
+    for name, (title, peer) in _STORED_WORK.items():
+        row = work["compared"][name]
+        rows.append([title, _rounded(row["fdn"]), f"{peer} {_rounded(row['theirs'])}", with_range(row["ratios"])])
+    messages, stored = (it["versions"]["fdn"] for it in (nats, work))
+    versions = messages if messages == stored else f"{messages} for messages, and {stored} for stored work"
+    return [*_table(("Work", "fdn", "Peer", "fdn to peer"), rows), "", f"The figures are of fdn {versions}."]
+
+
+def _nats(results: Results) -> list[str]:
+    result = results["nats"]
+    found = {(row["load"], row["route"]): row for row in result["rows"]}
+    loads, routes = (list(dict.fromkeys(key[at] for key in found)) for at in (0, 1))
+    rows = [
+        [
+            _LOADS[load],
+            _rounded(found[load, routes[0]]["nats"]),
+            *(f"{_rounded(found[load, it]['fdn'])}: {with_range(found[load, it]['ratios'])}" for it in routes),
+        ]
+        for load in loads
+    ]
+    if all(to_casts := [found["events", it].get("to_casts") for it in routes]):
+        rows.append(["events, to the route's casts", "", *map(with_range, to_casts)])
+    versions = ", ".join(f"{name} {version}" for name, version in result["versions"].items())
+    return [*_table(("", "NATS", *(f"`{it}`" for it in routes)), rows), "", f"The versions are {versions}."]
+
+
+def _consensus(results: Results) -> list[str]:
+    measured = {"a write": results["messages"]["kv"], "a lock": results["messages"]["lock"]}
+    rows = ([name, f"{it['p50_ms']:.1f}", f"{it['etcd']['p50_ms']:.1f}"] for name, it in measured.items())
+    return _table(("p50, ms", "fdn", "etcd"), rows)
 
 
 def _side_by_side(figure: str, title: str, digits: int = 0) -> Callable[[Results], list[str]]:
@@ -200,6 +283,11 @@ def _load(results: Results) -> list[str]:
     return [*_table(head, rows), "", told]
 
 
+def _rounded(value: float) -> str:
+    """Format a rate with three significant digits, or a time in milliseconds with two."""
+    return f"{float(f'{value:.3g}'):,.0f}" if value >= 10 else f"{value:#.2g}"
+
+
 def _size(size: int) -> str:
     for unit, name in ((1024 * _MIB, "GiB"), (_MIB, "MiB"), (_KIB, "KiB")):
         if size >= unit:
@@ -208,7 +296,10 @@ def _size(size: int) -> str:
 
 
 FIGURES: Final[Mapping[str, Callable[[Results], list[str]]]] = {
+    "headline": _headline,
+    "nats": _nats,
     "machine": _machine,
+    "consensus": _consensus,
     "cast": _side_by_side("cast", "messages a second"),
     "latency": _side_by_side("latency", "p50, us", 0),
     "calls": _side_by_side("calls", "calls a second"),
