@@ -438,6 +438,7 @@ class Assembly:
 
     def _attach_parts(self, node_identity: NodeIdentity) -> None:
         """Give the parts their `Kernel`, and register their request handlers with the control plane."""
+        from fdn.assembly.client_list import client_list_handlers
         from fdn.assembly.kernel import Kernel
         from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
         from fdn.events.receiver_counts import receiver_count_handlers
@@ -500,6 +501,7 @@ class Assembly:
         self._events.gate.attach(self._control, self._host, self._data_greeter, parts.begin_loading)
         self._control.requests.handlers |= self._consensus.request_handlers() | parts.request_handlers()
         self._control.requests.handlers |= receiver_count_handlers(self._events, self._directory, self._loop)
+        self._control.requests.handlers |= client_list_handlers(self._clients, self._loop)
         self._control.requests.find_handler = parts.find_handler
         self._closers += [*parts.closers(), lambda: self._host.call(self._consensus.close)]
 

@@ -18,6 +18,7 @@ from fdn.calls.send_barrier import SendBarrier
 from fdn.calls.stall_fence import StallFence
 from fdn.events.gateway import EventGateway
 from fdn.handlers.holdup_watch import HoldupWatch
+from fdn.handlers.stream_flow_control import StreamSender
 from fdn.messages.holdups import HOLDUP, MARK
 from fdn.runtime.links.sessions import Session
 from fdn.transports.wire.envelope import Envelope
@@ -76,6 +77,7 @@ class ClientGateways:
             loop,
             kernel.parts.load,
         )
+        self.calls.call_all = self._call_all
         self.services = ClientServices(
             kernel.dispatcher,
             kernel.streams,
@@ -141,6 +143,11 @@ class ClientGateways:
     async def close_probe(self) -> None:
         """Stop probing the clients."""
         self.probe.close()
+
+    async def _call_all(self, envelope: Envelope, sender: StreamSender, timeout_s: float) -> None:
+        from fdn.calls.client_fan_out import call_all_for_client
+
+        await call_all_for_client(self._kernel, envelope, sender, timeout_s)
 
     def _sent_to(self) -> dict[Session, int | None]:
         """See `ClientGoodbyes`."""

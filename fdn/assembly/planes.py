@@ -106,6 +106,7 @@ class PlaneFactory:
                 HEADER_RUNS,
                 "subscription_end",
                 "latest",
+                "call_all",
                 HANDOVER,
             ),
             probe=shared_memory.checked_probe,

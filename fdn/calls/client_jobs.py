@@ -42,6 +42,7 @@ from fdn.handlers.jobs import SMALL_JOB_BYTES_MAX, CallJob, Job, scope_of
 from fdn.handlers.worker_tasks import GRACE_S, WorkerTasks
 from fdn.messages.conflation import LATEST
 from fdn.messages.payloads import encode
+from fdn.messages.preferred_client import NAMED_CLIENT
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.outlets import send_to_client
 from fdn.scopes.background import start_task
@@ -341,6 +342,8 @@ class ClientJobs(WorkerTasks):
         envelope, scope, now = forwarded.envelope, forwarded.scope, self._now()
         is_call = job is None or job.is_call
         if len(self._clients.providers) > 1 and self._clients.needs_ping(provider, now):
+            return False
+        if scope.headers and NAMED_CLIENT in scope.headers:
             return False
         # True is `is_call`: it passes the scope's expiry on, here for casts too.
         meta = inherited_meta(scope, True) or {}

@@ -122,6 +122,10 @@ class ClientServices:
         """Return the names that clients serve."""
         return self._served.keys()
 
+    def clients_of(self, name: str) -> list[str]:
+        """Return the ids of the clients that serve a name, also of the drained ones that may have moved."""
+        return sorted({session.peer for (session, _), served in self._by_number.items() if served == name})
+
     def moving_names(self) -> set[str]:
         """Return the names of the clients that can move to another node without a failed call."""
         return {name for (session, _), name in self._by_number.items() if session.has_handover}

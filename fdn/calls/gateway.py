@@ -49,6 +49,7 @@ from fdn.handlers.request_stream import RequestItems, deliver_item, has_request_
 from fdn.handlers.stream_flow_control import REPLY_STREAM, StreamReceiver, StreamSender, Window, read_window
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
+from fdn.messages.preferred_client import EVERY_INSTANCE
 from fdn.messages.route_directory import Route
 from fdn.parts import DATA_REQUESTS, MEMBERS_ONLY
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
@@ -145,10 +146,13 @@ class Gateway:
     Attributes:
         dropped: The casts without credit that were dropped, because `calls.in_flight_max` messages of their client
             waited.
+        call_all: Serves a CALL to `TARGET@*`, given its reply stream and its timeout.
         is_starting: Returns whether this node has yet to offer its own services.
         is_last_to_stop: Returns whether this node stops, and no other member can take over its clients.
         overruns: The items of clients' request streams that exceeded the granted credit.
     """
+
+    call_all: Callable[[Envelope, StreamSender, float], Awaitable[None]]
 
     def __init__(
         self,
@@ -564,6 +568,9 @@ class Gateway:
             if envelope.to in DATA_REQUESTS:
                 forwarded.release()
                 reply = await self._serve_data_request(forwarded, sender, timeout_s)
+            elif envelope.to.endswith(EVERY_INSTANCE) and MetaKey.WINDOW in (envelope.meta or ()):
+                await self.call_all(envelope, sender, timeout_s)
+                reply = STREAMED
             elif not forwarded.node and options is self._no_options and self._may_forward_as_call(forwarded):
                 reply = await self._caller.call(envelope.to, envelope.body, timeout_s, _raw, None, options)
             else:
@@ -583,7 +590,7 @@ class Gateway:
 
     def _lacks_instance(self, target: str) -> bool:
         try:
-            self._caller.route(target, None)
+            self._caller.route(target.removesuffix(EVERY_INSTANCE), None)
         except Error:
             return not target.startswith("fdn.")
         return False

@@ -30,10 +30,10 @@ from fdn.handlers.request_stream import RequestItems
 from fdn.handlers.services import Service
 from fdn.messages.drop_log import DropLog
 from fdn.messages.payloads import encode
-from fdn.messages.preferred_client import PREFERRED_CLIENT
+from fdn.messages.preferred_client import NAMED_CLIENT, PREFERRED_CLIENT
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import start_task
-from fdn.scopes.context import current_meta, current_scope
+from fdn.scopes.context import current_meta, current_scope, nested, set_scope
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("ServingClient", "ServingClients")
@@ -43,6 +43,7 @@ _YEAR_S: Final = 86_400.0 * 365
 _QUIET_S: Final = 0.1  # after this silence, a client must reply to a ping before it gets a call that another could take
 _PING_TIMEOUT_S: Final = 0.25  # for that ping
 _PING_GRACE_S: Final = 0.05  # the wait for further replies after the first one, so that the clients share a burst
+_TURN_POLL_S: Final = 0.005  # a switched reply frees a slot without a wake-up
 _REFILL_CALLS_MIN: Final = 32  # a smaller batch costs both processes more than its head start gains
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 
@@ -58,6 +59,7 @@ class ServingClient:
         is_full: Whether a cast waits for capacity on its connection. No later job may overtake that cast.
         opening: The number of calls that wait for capacity on its connection.
         is_draining: Whether it gets jobs only while no other client of this node serves the name.
+        turn: Held by the oldest call that names this client, while it waits for a slot.
         refill_at: The value of `running` at which waiting jobs are sent at once, or None. See `fdn.calls.client_jobs`.
     """
 
@@ -72,6 +74,7 @@ class ServingClient:
     refill_at: int | None = None
     opening: int = 0
     is_draining: bool = False
+    turn: asyncio.Lock = dataclasses.field(default_factory=asyncio.Lock)
 
     def __post_init__(self) -> None:
         if self.concurrency >= 2 * _REFILL_CALLS_MIN:
@@ -81,6 +84,11 @@ class ServingClient:
     def is_blocked(self) -> bool:
         """Whether its event loop is blocked, or its handlers hold up their messages."""
         return self.liveness.is_blocked or self.window.is_stuck
+
+    @property
+    def has_reserved_slot(self) -> bool:
+        """Whether it can take a job that `running` already counts."""
+        return self.running <= self.concurrency and not (self.is_full or self.window.is_closed)
 
     def load(self) -> float:
         """Return the used share of its concurrency; 1 if it takes no job now."""
@@ -192,6 +200,13 @@ class ServingClients:
 
     async def _send(self, job: Job, provider: ServingClient | None) -> tuple[ServingClient | None, OpenCall | None]:
         """Send a job to a client. For a call, return that client, which still counts the job, and the open call."""
+        scope = current_scope()
+        if isinstance(job, CallJob) and scope is not None and NAMED_CLIENT in (headers := scope.headers or {}):
+            # The client gets no such header, because it may forward its headers to other services.
+            set_scope(nested(scope, headers={name: it for name, it in headers.items() if name != NAMED_CLIENT}))
+            if provider is not None:
+                self.release(provider)
+            return await self._send_to_named(job, headers[NAMED_CLIENT])
         # `finally` clears `provider`, so each further pass chooses again. The loop ends when no client is left.
         while provider := provider or await self._wait_acquire():
             call = None
@@ -233,6 +248,27 @@ class ServingClients:
         else:
             job.receipt.give_back()
         return None, None
+
+    async def _send_to_named(self, job: CallJob, client: str) -> tuple[ServingClient, OpenCall]:
+        """Send a call to one client, when that has a free slot. Other calls do not wait behind it."""
+        named = next((it for it in self.providers if it.session.peer == client), None)
+        if named is not None:
+            async with named.turn:
+                named.running += 1  # reserves the next free slot
+                call = None
+                try:
+                    while named in self.providers and not named.has_reserved_slot:  # noqa: ASYNC110
+                        await asyncio.sleep(_TURN_POLL_S)
+                    if named in self.providers:
+                        call = await self._open(named, job)
+                        return named, call
+                except _Untaken:
+                    self._end_session(named.session, "it accepts no messages")
+                    raise Unreachable(f"client {client} accepts no messages", hint="call again") from None
+                finally:
+                    if call is None:
+                        self.release(named)
+        raise no_longer_served(f"client {client[:200]} does not serve {job.envelope.to!r} any more")
 
     def _candidates(self) -> list[ServingClient]:
         """Return the clients that may get the next job. A draining or blocked client is the last resort."""

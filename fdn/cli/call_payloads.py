@@ -72,6 +72,7 @@ def call_options(command: _Command) -> _Command:
     """Add the arguments TARGET and BODY, and the options for sending the call and printing its result."""
     return stacked(
         command,
+        click.option("--all", "to_all", is_flag=True, help="Call every instance, and print each reply or error."),
         click.option("--raw", is_flag=True, help="Print text without quotes, and bytes as they are."),
         click.option("--bytes", "as_bytes", is_flag=True, help="Send BODY as raw bytes, not JSON."),
         click.option("--count", type=click.IntRange(1), default=1, help="Number of sequential calls."),
@@ -100,17 +101,24 @@ def call(
     key: str | None = None,
     priority: int = 0,
     match: str | None = None,
+    to_all: bool = False,
 ) -> None:
     """Call `target` `count` times, and print each item of each reply."""
     if items == body == _STDIN:
         raise click.UsageError("standard input is either BODY or the items, not both")
     if items is not None and count > 1:
         raise click.UsageError("--items is for one call: leave --count out")
+    if to_all and (items is not None or key is not None or priority or raw):
+        raise click.UsageError("--all cannot be combined with --items, --key, --priority or --raw")
     payload = read_payload(body, fields, as_bytes)
     with connected(invocation) as client:
         # Where the handler takes a `Decimal`, a high-precision number is sent as text.
         payload = preserve_decimals(client, target, payload)
         for _ in range(count):
+            if to_all:
+                results = client.call_all(target, payload, headers=headers, match=match, timeout=invocation.timeout_s)
+                _write_results(invocation, results)
+                continue
             sent = None if items is None else _ErrorRecordingIterator(items_of(items))
             try:
                 # A handler's single reply arrives as a stream of one item, so this serves both kinds.
@@ -123,14 +131,27 @@ def call(
                     priority=priority,
                     match=match,
                     timeout=invocation.timeout_s,
-                ) as results:
-                    for result in results:
+                ) as replies:
+                    for result in replies:
                         write_value(invocation, result, raw or as_bytes)
             except Error as error:
                 if sent is not None and sent.error is not None:
                     raise sent.error from None
                 _advise_quotes(error, [body or "", *fields])
                 raise
+
+
+def _write_results(invocation: Invocation, results: dict[str, Any]) -> None:
+    """Print one object for each instance. Then raise the first error, so that its kind gives the exit status."""
+    errors = {name: it for name, it in results.items() if isinstance(it, Error)}
+    for name, result in results.items():
+        outcome = (
+            {"error": {"code": result.wire_code, "message": result.message}} if name in errors else {"reply": result}
+        )
+        write_value(invocation, {"instance": name, **outcome})
+    for name, error in errors.items():
+        error.add_note(f"{len(errors)} of {len(results)} instance(s) failed; this is the error of {name}")
+        raise error
 
 
 def _advise_quotes(error: Error, words: Sequence[str]) -> None:

@@ -15,6 +15,7 @@ __all__ = ("command",)
     "fdn request math.add '[2, 3]'",
     "fdn request orders.place region=eu cents=5",
     "fdn request math.add@n2 @sum.json -H tenant:blue --timeout 500ms",
+    "fdn request --all cache.clear   # every instance: a line for each reply or error",
     "fdn request logs.tail '{\"lines\": 10}'   # a streamed reply: a line for each item, as it comes",
     "fdn request stats.mean --items numbers.ndjson",
 )

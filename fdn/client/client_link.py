@@ -44,6 +44,7 @@ class ClientLink:
         dialled: Whether the channel has a socket.
         ready: Whether the node has sent WELCOME.
         supports_match: Whether the node applies `match` on this channel.
+        has_call_all: Whether the node calls every instance for the target `TARGET@*`.
         has_latest: Whether the node obeys `latest` in SUBSCRIBE.
         ends_subscriptions: Whether the node replies to the drain of a subscription with END.
         has_streams: Whether the node may store some subjects in durable streams.
@@ -73,7 +74,7 @@ class ClientLink:
         self.ready = False
         self.is_dormant = False
         self.supports_match = self.has_streams = self.ends_subscriptions = self.has_flows = self.has_progress = False
-        self.has_latest = False
+        self.has_latest = self.has_call_all = False
         self._reports: Reports | None = None
         self.endpoint = ""
         # The handshake's deadline at the current IP address. `_dial_ends_at` is the deadline for all addresses of the
@@ -160,6 +161,7 @@ class ClientLink:
         self.has_progress = PROGRESS in features
         self.ends_subscriptions = "subscription_end" in features
         self.has_latest = "latest" in features
+        self.has_call_all = "call_all" in features
 
     def on_welcome(self, granted: tuple[int, int]) -> None:
         """Mark the link as ready, with the initial credit of the node's WELCOME."""

@@ -11,11 +11,11 @@ from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Itera
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack, cast, overload
 
 from fdn.client.client_operations import node_timeout_s, resolved
-from fdn.client.decoded import Decoded
+from fdn.client.decoded import UNTYPED, Decoded
 from fdn.client.driver import Driver, converter
-from fdn.client.scopes import meta_of, remaining_s
+from fdn.client.scopes import meta_of, remaining_s, within_deadline
 from fdn.client.shared_methods import SharedCoordinationMethods
-from fdn.errors import ConfigError
+from fdn.errors import ConfigError, Error
 from fdn.events.handler_options import (
     OrderedBy,
     SubscribeOptions,
@@ -168,6 +168,43 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         _SUBSCRIPTION: Callable[..., ClientSubscription[Any]]
 
         def _subscribe_durably(self, pattern: str, handler: Any, **options: Any) -> Any: ...
+
+    async def call_all(
+        self,
+        target: str,
+        payload: Any = None,
+        *,
+        returns: TypeForm[Decoded] = UNTYPED,
+        timeout: Duration | None = None,
+        match: str | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> dict[str, Decoded | Error]:
+        """Call every instance of a service at once, also each serving client. Return each reply or error.
+
+        Args:
+            target: `service.method`, or the name of a function service.
+            payload: The handler's argument.
+            returns: The type of each reply. None returns plain values.
+            timeout: The time limit for all calls together. None uses the client's timeout.
+            match: Selects instances, such as `gpu & zone=eu`. `fdn.Registry.find` describes the syntax.
+            headers: Baggage for the handlers and for every message that they send.
+
+        Returns:
+            Each instance's reply or `fdn.Error`, by the name of its node or the id of its serving client.
+
+        Raises:
+            NotFound: No instance offers `target`, or none matches.
+            BadRequest: An argument or the payload is invalid.
+            Unreachable: The connection was lost. Any of the handlers may have run.
+            VersionMismatch: The connected node is older than 0.6.0.
+        """
+        from fdn.client.call_all import call_all, converted
+
+        convert = None if returns is None else converter(returns)
+        timeout = within_deadline(target, timeout, self._operations.timeout_s)
+        steps = call_all(self, target, payload, timeout, headers, meta_of(self, target, headers, None, 0, match))
+        results: dict[str, Any] = await self._await_steps(steps)
+        return results if convert is None else {name: converted(it, convert) for name, it in results.items()}
 
     def stream(
         self,

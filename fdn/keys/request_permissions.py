@@ -30,6 +30,7 @@ _UNTYPED: Final = {
     for request, permission in part.requests.items()
 } | {
     "fdn.node.receivers": (Permission("publish", "<receivers>"), False),
+    "fdn.node.clients": (Permission("call", "{service}"), False),
     "fdn.node.instances": (Permission("call", "{service}"), False),
 }
 # A part's `rows` names its prefix in the key-value store. Writing there needs the permission `admin rows.NAME`.

@@ -1,7 +1,10 @@
-"""The header by which a call with a request stream chooses among the clients that serve one name at a node."""
+"""The names by which a call chooses among the clients that serve one name at a node. Spec 0001, section 4.7."""
 
 from typing import Final
 
-__all__ = ("PREFERRED_CLIENT",)
+__all__ = ("CLIENTS_REQUEST", "EVERY_INSTANCE", "NAMED_CLIENT", "PREFERRED_CLIENT")
 
-PREFERRED_CLIENT: Final = "fdn-client"  # its value is a client's id; spec 0001, section 4.7
+PREFERRED_CLIENT: Final = "fdn-client"  # a header: the id of the client that a call with a request stream prefers
+NAMED_CLIENT: Final = "fdn-instance"  # a header: the id of the only client that may get a call
+CLIENTS_REQUEST: Final = "fdn.node.clients"
+EVERY_INSTANCE: Final = "@*"  # the end of the target of a client's `call_all`

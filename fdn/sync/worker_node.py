@@ -16,7 +16,7 @@ from fdn.workers.child import NodeProxy
 
 __all__ = ("WorkerNode",)
 
-_FORWARDED: Final = ("call", "cast", "publish", "kv")
+_FORWARDED: Final = ("call", "call_all", "cast", "publish", "kv")
 _PROXY_ATTRIBUTES: Final = ("name", "id", "metrics")
 
 
@@ -37,7 +37,7 @@ class _RemoteAttribute:
 
 
 class WorkerNode(Node):
-    """A blocking node that supports `call`, `cast`, `publish`, `kv` and the handles of the parts.
+    """A blocking node that supports `call`, `call_all`, `cast`, `publish`, `kv` and the handles of the parts.
 
     A method that would hold a resource on the node, such as `subscribe`, raises an error.
     """

@@ -1,4 +1,4 @@
-"""The methods of a node that call services: `call`, `cast`, `stream` and `proxy`.
+"""The methods of a node that call services: `call`, `call_all`, `cast`, `stream` and `proxy`.
 
 The class is a mixin of `Node`. Its base `Assembly` holds the components that do the work, such as `_caller`.
 *Interceptors* are the user's middleware around each send, and *observers* only watch messages. A *lane* is one of
@@ -29,7 +29,7 @@ from fdn.calls.reply_stream import Stream
 from fdn.calls.retry import Retry
 from fdn.calls.stream_calls import Items, OpenCall
 from fdn.client.decoded import UNTYPED
-from fdn.errors import BadRequest
+from fdn.errors import BadRequest, Error
 from fdn.events.delivery.guarantees import DeliveryClass, DeliveryGuarantees, delivery_guarantees
 from fdn.messages.interceptors import Outgoing, compose_one_way, compose_send
 from fdn.messages.observers import observed, observed_eagerly
@@ -207,6 +207,51 @@ class NodeCallMethods(Assembly):
             return self._call_intercepted(target, payload, timeout, decoder, tries, options, policy)
         call = self._call
         return call(target, payload, timeout, decoder, tries, options)  # not awaited here, which saves one coroutine
+
+    async def call_all(
+        self,
+        target: str,
+        payload: Any = None,
+        *,
+        returns: "TypeForm[T]" = UNTYPED,
+        timeout: Duration | None = None,
+        match: str | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> dict[str, T | Error]:
+        """Call every instance of a service at once, also each serving client. Return each reply or error.
+
+        Args:
+            target: `service.method`, or the name of a function service.
+            payload: The handler's argument.
+            returns: The type of each reply. None returns plain values.
+            timeout: The time limit for all calls together. None uses `calls.timeout_s`.
+            match: Selects instances, such as `gpu & zone=eu`. `fdn.Registry.find` describes the syntax.
+            headers: Baggage for the handlers and for every message that they send.
+
+        Returns:
+            Each instance's reply or `fdn.Error`, by the name of its node or the id of its serving client.
+
+        Raises:
+            NotFound: No instance offers `target`, or none matches.
+            BadRequest: An argument or the payload is invalid.
+        """
+        from fdn.calls.fan_out import FanOut
+
+        self._check_running()
+        timeout_s = self.settings.calls.timeout_s if (timeout := check_timeout(timeout)) is None else timeout
+        body = self._caller.checked_body(target, payload)
+        results: dict[str, T | Error] = {}
+
+        async def call(pinned: str, left_s: float) -> T:
+            # interceptors must see the payload; without them, all calls share one encoding
+            sent = payload if self._interceptors else body
+            return await self.call(pinned, sent, returns=returns, timeout=left_s, headers=headers)
+
+        async def report(name: str, result: T | Error) -> None:
+            results[name] = result
+
+        await FanOut(self._kernel, target, match, timeout_s, call, report).run()
+        return dict(sorted(results.items()))
 
     def stream(
         self,

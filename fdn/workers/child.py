@@ -193,7 +193,7 @@ class NodeProxy:
         self.config = functools.cache(functools.partial(_link.request, key, "config"))
 
     def __getattr__(self, name: str) -> Any:
-        if name in ("call", "cast", "publish"):
+        if name in ("call", "call_all", "cast", "publish"):
             return functools.partial(self._send, name)
         raise AttributeError(
             f"node.{name} is not available in a worker process; use name, id, config, metrics, call, cast or publish, "

@@ -3,7 +3,8 @@
 import pytest
 
 import fdn
-from tests.contract.forms import PATIENCE_S, Inbox
+from tests.contract.app import Point
+from tests.contract.forms import PATIENCE_S, Inbox, resolved
 
 
 async def case_a_subscriber_keeps_the_newest_event_of_each_subject(api, scene):
@@ -34,3 +35,28 @@ async def case_a_subscriber_keeps_the_newest_event_of_each_subject(api, scene):
     for options in ({"latest": "tea"}, {"latest": True, "durable": "group"}):
         with pytest.raises(fdn.ConfigError, match="latest="):
             await api.subscribe(scene.name, **options)
+
+
+async def case_call_all_returns_each_instances_reply_or_error(api, scene):
+    nodes = ["n1", "n2", "n3"]
+    assert await api.call_all("shapes.about", headers={"a": "b"}) == {it: [it, {"a": "b"}] for it in nodes}
+    assert await api.call_all("shapes.point", 1, returns=Point, match="zone=n2") == {"n2": Point(1)}
+    for error, target, payload, options in [
+        (fdn.RemoteError, "shapes.fail", None, {}),
+        (fdn.BadRequest, "shapes.point", "text", {}),
+        (fdn.BadRequest, "shapes.point", 1, {"returns": int}),
+        (fdn.DeadlineExceeded, "shapes.hang", None, {"timeout": "200ms"}),
+    ]:
+        results = await api.call_all(target, payload, **options)
+        assert {name: isinstance(it, error) for name, it in results.items()} == dict.fromkeys(nodes, True)
+    for error, target, payload, options in [
+        (fdn.NotFound, "shapes.pint", 1, {}),
+        (fdn.NotFound, "shapes.point", 1, {"match": "zone=n9"}),
+        (fdn.BadRequest, "shapes.point", 1, {"match": "zone=="}),
+        (fdn.BadRequest, "shapes.point@n1", 1, {}),
+        (fdn.BadRequest, "shapes.point", object(), {}),
+    ]:
+        with pytest.raises(error):
+            await api.call_all(target, payload, **options)
+    await resolved(api.serve(scene.name, lambda: "own"))
+    assert await api.call_all(scene.name) == {api.id if scene.is_client else api.node_name: "own"}
