@@ -43,6 +43,7 @@ from fdn.coordination.locks.election import Leader
 from fdn.coordination.locks.lease import LeaseState
 from fdn.coordination.quorum import QuorumRow
 from fdn.coordination.requests.messages import LineShown
+from fdn.errors import Error
 from fdn.events.delivery.guarantees import DeliveryClass
 from fdn.events.handler_options import SubscribeOptions
 from fdn.handlers.draining import DrainReport
@@ -730,6 +731,17 @@ class BlockingNodeVerbs:
         headers: Mapping[str, str] | None = ...,
     ) -> T__:
         """Call a service on one of its instances, and return the result. Calls are load-balanced."""
+    def call_all(
+        self,
+        target: str,
+        payload: Any = ...,
+        *,
+        returns: TypeForm[T__] = ...,
+        timeout: Duration | None = ...,
+        match: str | None = ...,
+        headers: Mapping[str, str] | None = ...,
+    ) -> dict[str, T__ | Error]:
+        """Call every instance of a service at once, also each serving client. Return each reply or error."""
     def capacity(self, /, service: str = ..., *, utilization: float | None = ...) -> CapacityReport:
         """Return the knee of each service, and the instances that the next 7 days need."""
     @overload
@@ -1142,6 +1154,17 @@ class BlockingClientVerbs:
         self, name: str, parties: int, *, party: str = ..., ttl: Duration | None = ..., timeout: Duration | None = ...
     ) -> BlockingBarrier:
         """Return a reusable barrier."""
+    def call_all(
+        self,
+        target: str,
+        payload: Any = ...,
+        *,
+        returns: TypeForm[Decoded] = ...,
+        timeout: Duration | None = ...,
+        match: str | None = ...,
+        headers: Mapping[str, str] | None = ...,
+    ) -> dict[str, Decoded | Error]:
+        """Call every instance of a service at once, also each serving client. Return each reply or error."""
     def capacity(self, /, service: str = ..., *, utilization: float | None = ...) -> CapacityReport:
         """Return the knee of each service, and the instances that the next 7 days need."""
     def cast_many(self, target: str, payloads: Iterable[Any]) -> None:

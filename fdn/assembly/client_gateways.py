@@ -145,7 +145,7 @@ class ClientGateways:
         self.probe.close()
 
     async def _call_all(self, envelope: Envelope, sender: StreamSender, timeout_s: float) -> None:
-        from fdn.calls.client_fan_out import call_all_for_client
+        from fdn.assembly.client_fan_out import call_all_for_client
 
         await call_all_for_client(self._kernel, envelope, sender, timeout_s)
 

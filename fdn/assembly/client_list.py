@@ -20,9 +20,9 @@ def client_list_handlers(gateways: "Lazy[ClientGateways]", loop: asyncio.Abstrac
     async def clients_of(name: str) -> list[str]:
         return [] if gateways.built is None else gateways.built.services.clients_of(name)
 
-    async def answer(request: Any) -> list[str]:
+    async def reply(request: Any) -> list[str]:
         if not isinstance(request, dict) or not isinstance(name := request.get("service"), str):
             raise BadRequest("expected the name of a service", hint="send a map with the key service")
         return await run_there(loop, clients_of(name))
 
-    return {CLIENTS_REQUEST: answer}
+    return {CLIENTS_REQUEST: reply}

@@ -235,7 +235,7 @@ class NodeCallMethods(Assembly):
             NotFound: No instance offers `target`, or none matches.
             BadRequest: An argument or the payload is invalid.
         """
-        from fdn.calls.fan_out import FanOut
+        from fdn.assembly.fan_out import FanOut
 
         self._check_running()
         timeout_s = self.settings.calls.timeout_s if (timeout := check_timeout(timeout)) is None else timeout

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import fdn
-from fdn.calls import fan_out
+from fdn.assembly import fan_out
 from fdn.scopes.context import current_scope
 from fdn.testing import Cluster, virtual
 

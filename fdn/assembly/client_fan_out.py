@@ -4,11 +4,12 @@ Wire format: spec 0001, section 4.7. `fdn.client.call_all` reads the stream.
 """
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
-from fdn.calls.fan_out import FanOut
+from fdn.assembly.fan_out import FanOut
+from fdn.assembly.kernel import Kernel
 from fdn.errors import BadRequest, Error, to_wire
 from fdn.handlers.stream_flow_control import StreamSender
 from fdn.messages.payloads import encode
@@ -16,15 +17,12 @@ from fdn.messages.preferred_client import EVERY_INSTANCE
 from fdn.runtime.data.send_options import options_from_wire, reply_ms_of
 from fdn.transports.wire.envelope import Envelope
 
-if TYPE_CHECKING:
-    from fdn.assembly.kernel import Kernel
-
 __all__ = ("call_all_for_client",)
 
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 
 
-async def call_all_for_client(kernel: "Kernel", envelope: Envelope, sender: StreamSender, timeout_s: float) -> None:
+async def call_all_for_client(kernel: Kernel, envelope: Envelope, sender: StreamSender, timeout_s: float) -> None:
     """Call every instance, and stream the results to the client.
 
     Raises:

@@ -7,8 +7,9 @@ Wire format: spec 0001, section 4.7.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
+from typing import Any, Final, NoReturn, TypeAlias
 
+from fdn.assembly.kernel import Kernel
 from fdn.errors import BadRequest, DeadlineExceeded, Error, NotFound
 from fdn.handlers.dispatch import no_longer_served
 from fdn.messages.preferred_client import CLIENTS_REQUEST, NAMED_CLIENT
@@ -17,9 +18,6 @@ from fdn.registry.match_expressions import parse_match
 from fdn.runtime.membership.view import NodeState, version_key
 from fdn.scopes.background import cancel_all, start_task
 from fdn.scopes.context import current_scope, headers
-
-if TYPE_CHECKING:
-    from fdn.assembly.kernel import Kernel
 
 __all__ = ("FanOut",)
 
@@ -33,7 +31,7 @@ class FanOut:
     """One `call_all`. It reports each instance once, unless that has stopped in order before its call began."""
 
     def __init__(
-        self, kernel: "Kernel", target: str, match: str | None, timeout_s: float, call: Call, report: Report
+        self, kernel: Kernel, target: str, match: str | None, timeout_s: float, call: Call, report: Report
     ) -> None:
         self._kernel = kernel
         self._target = target
