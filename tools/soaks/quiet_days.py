@@ -15,7 +15,7 @@ from fdn.metrics.distribution import Distribution
 from fdn.services.alerts.alert_ledger import AlertLedger, finding_of
 from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.symptoms import symptoms
-from fdn.services.alerts.vitals import VitalsTracker
+from fdn.services.alerts.vitals_tracker import VitalsTracker
 from fdn.services.streams.consumers.group_problems import GroupWatch
 from fdn.warnings.problems import Problem
 

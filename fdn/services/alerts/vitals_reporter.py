@@ -19,11 +19,14 @@ from fdn.runtime.diagnostics.redaction import redacted
 from fdn.runtime.loops.loop_reading import LoopReading
 from fdn.scopes.background import cancel, start_task
 from fdn.services.alerts.early_warnings import EarlyWarnings
+from fdn.services.alerts.hot_keys import HotKeyDetector
 from fdn.services.alerts.outbox_relays import outboxes_without_relay
 from fdn.services.alerts.recurring_faults import LOOKBACK_S, DroppedEvents, crash_loops, leader_changes, loop_stalls
+from fdn.services.alerts.resource_usage import read_resources
 from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.trends import BURN_WINDOWS_S, GAP_MAX_S
-from fdn.services.alerts.vitals import HISTORY_METRICS, HotKeyDetector, Vitals, VitalsTracker, read_resources
+from fdn.services.alerts.vitals import Vitals
+from fdn.services.alerts.vitals_tracker import HISTORY_METRICS, VitalsTracker
 from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:

@@ -4,17 +4,12 @@ import pytest
 
 from fdn.metrics.distribution import Distribution
 from fdn.services.alerts.alert_ledger import finding_of
+from fdn.services.alerts.hot_keys import HotKeyDetector
 from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.symptoms import symptoms
 from fdn.services.alerts.trends import ErrorWindows
-from fdn.services.alerts.vitals import (
-    CallBatch,
-    HotKeyDetector,
-    ResourceExhaustion,
-    ServiceErrors,
-    Vitals,
-    VitalsTracker,
-)
+from fdn.services.alerts.vitals import CallBatch, ResourceExhaustion, ServiceErrors, Vitals
+from fdn.services.alerts.vitals_tracker import VitalsTracker
 from tests.unit.fdn.services.alerts.watching import firing
 
 

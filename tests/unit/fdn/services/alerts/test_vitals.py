@@ -8,9 +8,10 @@ from fdn.messages.spans import SpanRing
 from fdn.metrics.distribution import Distribution
 from fdn.metrics.query import MetricPoint, MetricSeries
 from fdn.services.alerts.alert_ledger import AlertLedger, finding_of
+from fdn.services.alerts.resource_usage import read_resources
 from fdn.services.alerts.settings import AlertSettings
 from fdn.services.alerts.symptoms import symptoms
-from fdn.services.alerts.vitals import VitalsTracker, read_resources
+from fdn.services.alerts.vitals_tracker import VitalsTracker
 from fdn.services.metrics import process
 
 
