@@ -1,62 +1,57 @@
 """The base class of the parts that run replicated logs in a node.
 
-Streams and partitions each derive a part from it, with their own file, metadata records and protocol. `LogsPart`
-connects the catalog, the store, the replicas and the network. It gossips the state of this node's store, and derives
-the health of all stores from the members' gossip. Failover and placement act on that health.
+Streams and partitions each derive a part from it, with their own file, metadata records and protocol. `LogsPart` opens
+the store, gossips its state, and connects it to three components:
+
+- `CatalogFollower` keeps the catalog current.
+- `StoreHealthTracker` derives the health of all stores from the members' gossip.
+- `LogMessenger` carries the protocol's messages.
 
 The *catalog* is this node's cache of all logs' metadata records ("rows" on the wire). A *declaration* creates, updates
 or deletes a log, and raises the catalog's *serial*. A replica is named `NODE_ID/STORE_ID`, and is *fit* if it can take
-work. `member.standing` is a member's gossiped Raft status.
+work.
 """
 
 import asyncio
 import contextlib
 import logging
-import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic
 
 import msgspec
 
 from fdn.coordination.key_value.metadata_store import MetadataStore
-from fdn.errors import BadRequest, Corrupt, DeadlineExceeded, Denied, Error, Unreachable, to_wire
-from fdn.messages.failure_log import FailureLog
-from fdn.messages.payloads import decode
+from fdn.errors import Corrupt, DeadlineExceeded, Denied, Error, Unreachable, to_wire
 from fdn.parts import PartOf, resolve
-from fdn.runtime.data.data_plane import Origin, Ticket
-from fdn.runtime.membership.view import NodeState, View
-from fdn.runtime.parts.hand_over import PendingMove, StopSafety, is_retiring
+from fdn.runtime.membership.view import View
+from fdn.runtime.parts.hand_over import PendingMove, StopSafety
 from fdn.runtime.parts.part import Part
 from fdn.scopes.background import TaskSet, cancel
 from fdn.services.log.catalog import LogCatalog
-from fdn.services.log.catch_up import CatalogCatchUp
+from fdn.services.log.catalog_follower import CatalogFollower
 from fdn.services.log.disk import StoreFault, StreamDisk
 from fdn.services.log.hand_over import pending_moves, safety_of_stop
 from fdn.services.log.leader_requests import LeaderRequests
 from fdn.services.log.long_polls import RENEW, LeaderLongPolls
-from fdn.services.log.message_chunks import LogMessageAssembler, split_message, stored_body
 from fdn.services.log.messages import (
     LeaderReply,
     LeaderRequest,
-    LogMessageChunk,
     ReplicaMessage,
     Replicate,
     SealLog,
 )
+from fdn.services.log.messenger import LogMessenger
 from fdn.services.log.peer_watchdog import CHECK_LEADER, LogPeerWatchdog
 from fdn.services.log.placement import ReplicaHealth, with_current_names
 from fdn.services.log.problems import describe_outage, store_fault
 from fdn.services.log.records import LogMetadata, node_of
-from fdn.services.log.replaced_voters import ReplacedVoters
 from fdn.services.log.replica_driver import LeaderT, ReplicaDriver
 from fdn.services.log.replication import LogReplica
 from fdn.services.log.settings import StreamingSettings
 from fdn.services.log.store import StreamStore
-from fdn.transports.channel import Channel
-from fdn.transports.errors import OversizedEnvelope
-from fdn.transports.wire.envelope import NIL, Envelope, Kind
-from fdn.values.entropy import random_bits
+from fdn.services.log.store_health import StoreHealthTracker, StoreRecord, serving_nodes
+from fdn.transports.wire.envelope import NIL
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
@@ -64,36 +59,26 @@ if TYPE_CHECKING:
 __all__ = ("LogsPart",)
 
 _log = logging.getLogger("fdn.services.streams.logs")
-_CORE: Final = int(Kind.CORE)
-_RETRY_S: Final = 0.5
 _LARGE_CLUSTER_MEMBERS: Final = 32  # members; a cluster with more counts as large
 _POLL_S: Final = 0.02
-_PULL_S: Final = 2.0
-_SLOW_EXPIRY_S: Final = 300.0  # a slow store that has not written for this long is no longer considered slow
-_TIMEOUT_SHARE: Final = 0.8  # of `calls.timeout_s`, so that the caller still gets the reason
+_WAIT_S_MAX: Final = 2.0  # for a declaration, and between two polls
 _encode = msgspec.msgpack.Encoder().encode
-
-
-class _StoreRecord(msgspec.Struct, array_like=True, frozen=True):
-    """The state of a member's catalog and store, as that member gossips it."""
-
-    serial: int  # of the member's catalog
-    store: str  # the id of its store; empty without a data directory
-    is_full: bool
-    stores: bool  # its setting `streaming.stores`
-    planned: int  # a digest of the streams that its settings are about to create, or 0
-    fault: int = 0  # a `StoreFault`
-    is_stuck: bool = False  # whether its user's loop hangs in a read
-    peak: int = 0  # its longest recent write, as in `StoreWriteLatency`
-    plan: dict[str, tuple[str, ...]] = {}  # the subjects behind `planned`, by stream; empty if they do not fit
-
-    def encoded(self) -> bytes:
-        """Return the wire form, which omits an empty plan."""
-        return _encode(self if self.plan else msgspec.structs.astuple(self)[:-1])
 
 
 class LogsPart(Part, Generic[LeaderT]):
     """Connects a catalog and this node's replicas, on the user's loop. `LeaderT` is the class of a log's leader.
+
+    The part takes no message and gossips nothing until `_begin` has ended. After `close`, its requests fail. In
+    between, its store is in one of three states:
+
+    | store | `_disk` | `_driver` | the node |
+    |---|---|---|---|
+    | none | None | None | only sends requests to the leaders |
+    | failed to open | set | None | sends requests, and reports `_open_failure` until its next start |
+    | open | set | set | also holds replicas, and may lead |
+
+    Each change of the store or the catalog calls `_gossip`. That, each new view and each timer lead to `on_view`, the
+    only place where `health`, `faults` and `is_behind` change.
 
     Attributes:
         NOUN: What messages call one log. It also names the protocol, the metadata and the request for the catalog.
@@ -102,7 +87,6 @@ class LogsPart(Part, Generic[LeaderT]):
         is_behind: Whether a member or consensus may know a newer declaration.
         health: The state of the members' stores.
         faults: The `StoreFault` of each member that has one, by node id.
-        is_slow: Whether this node's writes take far longer than those of the other replicas.
         watchdog: Detects the members that reply to no message of the protocol.
     """
 
@@ -113,12 +97,52 @@ class LogsPart(Part, Generic[LeaderT]):
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
         self.settings: StreamingSettings = kernel.settings.parts.get("streaming") or StreamingSettings()
-        self._protocol, self._prefix = f"fdn.{self.NOUN}", f"fdn.{declared.rows}/"
+        self.is_behind = False
+        self.health = ReplicaHealth()
+        self.faults: dict[str, int] = {}
+        self._loop = kernel.loop
+        self._node = kernel.identity.node
+        self._is_started = self._is_closed = False
+        self._tasks = TaskSet(f"fdn-{self.NOUN}s")
+        self._spawn = self._tasks.spawn
+
+        # The store.
+        self._disk: StreamDisk | None = None
+        self._driver: ReplicaDriver[LeaderT] | None = None
+        self._open_failure = ""
+
+        # Messages.
+        self._messenger = LogMessenger(kernel, self.NOUN, self.MESSAGES, self._on_message)
+        self._send = self._messenger.send
+        self._long_polls = LeaderLongPolls(self._loop)
+        self._backup_server: Any = None
+        # the sender and the number of each backup request in progress, so that a retry does not run beside it
+        self._backup_requests: set[tuple[str, int]] = set()
+
+        # The catalog.
+        self._prefix = f"fdn.{declared.rows}/"
         rows = MetadataStore(self._request_store, timeout_s=kernel.settings.calls.timeout_s)
         self.catalog = LogCatalog(rows, self._on_metadata, self._on_serial, self._prefix)
-        self.is_behind = self.is_slow = False
-        self._slow_timer: asyncio.TimerHandle | None = None
-        self._loop, self._node = kernel.loop, kernel.identity.node
+        self._follower = CatalogFollower(
+            kernel,
+            self.catalog,
+            self._messenger.protocol,
+            spawn=self._spawn,
+            is_new_cluster=self._is_new_cluster,
+            on_planned=self.route,
+            on_changed=self._refresh_health,
+            on_reloaded=self._on_catalog_reloaded,
+        )
+        self._catch_up = self._follower.catch_up
+        self._serial_changed = asyncio.Event()
+
+        # Gossip and health. Only a subclass changes the plan; see `StoreRecord`.
+        self._gossiped_serial = 0
+        self._plan_digest = 0
+        self._plan: dict[str, tuple[str, ...]] = {}
+        self._health_tracker = StoreHealthTracker(
+            self._loop, self.settings, self.is_large_cluster, self._refresh_health, self._gossip
+        )
         self.watchdog = LogPeerWatchdog(
             self._loop,
             self._node,
@@ -127,6 +151,8 @@ class LogsPart(Part, Generic[LeaderT]):
             self._send,
             self._refresh_health,
         )
+        self.watchdog.round_trip_s = kernel.control.round_trip_s
+
         self._requests = LeaderRequests(
             self._loop,
             kernel.rng,
@@ -137,38 +163,11 @@ class LogsPart(Part, Generic[LeaderT]):
             self._send,
         )
         self.watchdog.is_starved = self._requests.is_starved = self._should_throttle
-        self.watchdog.round_trip_s = kernel.control.round_trip_s
-        self._long_polls = LeaderLongPolls(self._loop)
-        self._gossiped = 0  # the serial in this node's record
-        # identifies this process in the ids of requests and of chunked messages
-        self._boot = random_bits(53)
-        self._disk: StreamDisk | None = None
-        self._driver: ReplicaDriver[LeaderT] | None = None
-        self._open_failure = ""
-        self.health = ReplicaHealth()
-        self.faults: dict[str, int] = {}
-        # for each unfit replica of this node's logs, the loop time since which it is unfit
-        self._unfit_since: dict[str, float] = {}
-        self._replaced_voters = ReplacedVoters()
-        self._repair_timer: asyncio.TimerHandle | None = None
-        self._catch_up = CatalogCatchUp(self.catalog, kernel.rng, self._fetch_catalog_page, self.route)
-        # until consensus is read, the stored metadata may be of a discarded history
-        self._has_unchecked_metadata = False
-        # gossiped in `_StoreRecord`; only a subclass changes them
-        self._planned = 0
-        self._plan: dict[str, tuple[str, ...]] = {}
-        self._serial_changed = asyncio.Event()
-        self._has_logs = asyncio.Event()
-        self._pulling: asyncio.Task[None] | None = None
-        self._tasks = TaskSet(f"fdn-{self.NOUN}s")
-        self._spawn = self._tasks.spawn
-        self._dropped = FailureLog(self._loop, f"%d {self.NOUN} message(s) were dropped, the last with %s: %s")
-        self._chunks = LogMessageAssembler()
-        self._backup_server: Any = None
-        # the sender and the number of each backup request in progress, so that a retry does not run beside it
-        self._backup_requests: set[tuple[str, int]] = set()
-        self._messages_sent = 0
-        self._is_started = self._is_closed = False
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether this node's writes take far longer than those of the other replicas."""
+        return self._health_tracker.is_slow
 
     # -- for subclasses
 
@@ -215,51 +214,20 @@ class LogsPart(Part, Generic[LeaderT]):
             except (Corrupt, Unreachable) as error:
                 self._open_failure = error.message
                 _log.error("this node stores no %ss until its next start: %s", self.NOUN, error)
-        self.kernel.data.protocols[self._protocol] = self._on_envelope
+        self.kernel.data.protocols[self._messenger.protocol] = self._messenger.on_envelope
         self._is_started = True
-        self._spawn(self._run())
+        self._spawn(self._follow_catalog())
 
     async def _await_serial(self, serial: int) -> str:
         """Wait briefly for the declaration `serial`. Return this node's replica name if it can take a replica, or "".
 
-        The wait ends after `_PULL_S`, even if the catalog is still behind.
+        The wait ends after `_WAIT_S_MAX`, even if the catalog is still behind.
         """
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_PULL_S):
+            async with asyncio.timeout(_WAIT_S_MAX):
                 while self.catalog.serial < serial:
                     await self._serial_changed.wait()
         return self._driver.me if self._driver and (self._driver.me in self.health.fit or self.is_slow) else ""
-
-    async def _find(self, is_found: Callable[[], bool], what: str) -> bool:
-        """Return whether the catalog fulfils `is_found`. Only consensus, or a new cluster, can prove that it does not.
-
-        Raises:
-            Unreachable: This node cannot know. The message names `what`.
-        """
-        if is_found():
-            return True
-        try:
-            async with asyncio.timeout(_TIMEOUT_SHARE * self.kernel.settings.calls.timeout_s):
-                while not is_found() and not await self._has_read_catalog():  # noqa: ASYNC110
-                    await asyncio.sleep(_POLL_S)
-        except TimeoutError:
-            text = f"node {self.kernel.identity.name} has not met its cluster, and cannot know its {what}"
-            raise Unreachable(text, hint="start the other nodes; see `fdn members`") from None
-        return is_found()
-
-    async def _has_read_catalog(self) -> bool:
-        """Try to load every declaration that the cluster has acknowledged.
-
-        Return whether the catalog can be relied on.
-        """
-        view = self.kernel.view()
-        if not view.has_leader:
-            return not self._has_logs.is_set() and self._is_new_cluster(view)
-        try:
-            await self.catalog.read_declarations()
-        except Error as error:
-            return isinstance(error, Denied)  # a member that may not read consensus must rely on gossip
-        return True
 
     def _stopped_error(self) -> Unreachable:
         text = f"this node stopped before the {self.NOUN} answered"
@@ -272,7 +240,7 @@ class LogsPart(Part, Generic[LeaderT]):
         if moves or self._driver is None or not self.kernel.view().has_leader:
             return moves
         # A declaration may list this replica although no member gossips it, because its author got no reply.
-        if not await self._has_read_catalog():
+        if not await self._follower.has_read_catalog():
             return [PendingMove(f"the copies of new {self.NOUN}s", "consensus does not answer")]
         return await pending_moves(self)
 
@@ -281,14 +249,14 @@ class LogsPart(Part, Generic[LeaderT]):
 
     def skip_grace_period(self, node: str) -> None:
         """Skip the wait of `streaming.repair_after_s` for the replicas on a node that are unfit now."""
-        self._unfit_since |= {replica: -math.inf for replica in self._unfit_since if node_of(replica) == node}
+        self._health_tracker.skip_grace_period(node)
         self._refresh_health()
 
     async def close(self) -> None:
         self._is_closed = True
         self._requests.close(self._stopped_error)
         self.watchdog.close()
-        cancel(self._repair_timer, self._slow_timer)
+        self._health_tracker.close()
         if self._driver is not None:
             self._driver.close()
             self._driver = None
@@ -317,7 +285,7 @@ class LogsPart(Part, Generic[LeaderT]):
 
     def new_request_id(self) -> str:
         """Return an id for an idempotent request that has come without one. See `fdn.services.log.reply_cache`."""
-        return f"{self._boot:x}-{self._requests.next_number():x}"
+        return f"{self._messenger.boot:x}-{self._requests.next_number():x}"
 
     def _timeout_error(self, name: str, hint: str = "see `fdn members`") -> DeadlineExceeded:
         return DeadlineExceeded(f"{self.NOUN} {name} did not answer in time: {self.timeout_reason(name)}", hint=hint)
@@ -359,7 +327,7 @@ class LogsPart(Part, Generic[LeaderT]):
         if records and not (clock := self.kernel.clock).is_confirmed:
             clock.last_stored_at = max(await disk.run(disk.store.last_time), clock.last_stored_at)
         self.catalog.learn(records, serial)
-        self._has_unchecked_metadata = bool(records)
+        self._follower.has_unchecked_metadata = bool(records)
         effects = self._send, self.catalog.propose, self._spawn, self.name_of, self.send_to_leader
         driver = self._driver = ReplicaDriver(disk, self.kernel.wall, self._create_leader, *effects)
         driver.on_leading = self._on_leading
@@ -379,54 +347,33 @@ class LogsPart(Part, Generic[LeaderT]):
         """
         began = self._loop.time()
         while not self.kernel.is_ready():  # noqa: ASYNC110
-            await asyncio.sleep(min(max(_POLL_S, (self._loop.time() - began) / 4), _PULL_S))
-
-    async def _run(self) -> None:
-        """Follow the catalog in consensus, and pull it from members whenever that fails."""
-        await self._until_ready()
-        self._spawn(self.catalog.propose_forever())
-        await self._has_logs.wait()  # a cluster without logs needs no consensus
-        while True:
-            with contextlib.suppress(Error):
-                await self.catalog.follow(await self._reload_catalog())
-            await self._catch_up.pull()  # consensus has no majority, or this member may not read its keys
-            await asyncio.sleep(_RETRY_S)
-
-    async def _reload_catalog(self) -> int:
-        """Reconcile all metadata with consensus, and return its revision."""
-        try:
-            revision = await self.catalog.read_all()
-        finally:
-            if self._has_unchecked_metadata:
-                self._has_unchecked_metadata = False
-                self._refresh_health()
-        if self._driver is not None and not self._driver.has_current_metadata:
-            self._driver.on_current_metadata()
-        return revision
+            await asyncio.sleep(min(max(_POLL_S, (self._loop.time() - began) / 4), _WAIT_S_MAX))
 
     async def _request_store(self, request: str, payload: Any) -> Any:
         return await self.kernel.host.run(self.kernel.consensus.request_store(request, payload))
 
-    async def _fetch_catalog_page(self, node: str, payload: Any) -> Any:
-        return await self.kernel.host.run(
-            self.kernel.control.send_request(
-                node, f"{self._protocol}.rows", payload, self.kernel.control.stretched(_PULL_S, [node])
-            )
-        )
+    async def _follow_catalog(self) -> None:
+        await self._until_ready()
+        self._spawn(self.catalog.propose_forever())
+        await self._follower.run()
+
+    def _on_catalog_reloaded(self) -> None:
+        if self._driver is not None and not self._driver.has_current_metadata:
+            self._driver.on_current_metadata()
 
     def _on_metadata(self, former: LogMetadata, metadata: LogMetadata) -> None:
         self.route(metadata.name)
-        self._has_logs.set()
+        self._follower.has_logs.set()
         if self._driver is not None:
             if metadata.leader == self._driver.me:
                 self._write_journal(former, metadata)
             metadata = with_current_names(metadata, [self._driver.me])
             self._driver.on_metadata(former, metadata)
-            # A listed replica that is neither fit nor known as unfit needs its entry in `_unfit_since`.
-            if self._driver.me in metadata.all_replicas and not self.health.fit.union(self._unfit_since).issuperset(
-                metadata.copies
-            ):
-                self._refresh_health()
+            # The grace period of a newly listed replica that is not fit must begin.
+            if self._driver.me in metadata.all_replicas:
+                assessed = self.health.fit.union(self._health_tracker.unfit)
+                if not assessed.issuperset(metadata.copies):
+                    self._refresh_health()
         if metadata.uid and (metadata.uid, metadata.epoch, metadata.leader) != (
             former.uid,
             former.epoch,
@@ -454,16 +401,16 @@ class LogsPart(Part, Generic[LeaderT]):
 
     # -- the members
 
-    def _record(self) -> _StoreRecord:
+    def _record(self) -> StoreRecord:
         driver = self._driver
         store, is_full = (driver.me.partition("/")[2], bool(driver.disk.problem)) if driver else ("", False)
         stores = self.settings.stores and not self.kernel.settings.stateless and not self.is_slow
-        return _StoreRecord(
+        return StoreRecord(
             serial=self.catalog.serial,
             store=store,
             is_full=is_full,
             stores=stores,
-            planned=self._planned,
+            planned=self._plan_digest,
             fault=store_fault(self._disk, driver),
             peak=driver.disk.latency.peak if driver else 0,
             plan=self._plan,
@@ -495,8 +442,8 @@ class LogsPart(Part, Generic[LeaderT]):
             record = self._record()
             if not record.store and record.serial <= self._catch_up.wanted_serial and self.is_large_cluster():
                 # Others announce this serial. If each worker did, a new leader would cost a message for each pair.
-                record = msgspec.structs.replace(record, serial=self._gossiped)
-            self._gossiped = record.serial
+                record = msgspec.structs.replace(record, serial=self._gossiped_serial)
+            self._gossiped_serial = record.serial
             # While there is no declaration, plan or fault, the record is empty.
             self.publish_record(record.encoded() if record.serial or record.planned or record.fault else b"")
             self._refresh_health()
@@ -510,11 +457,11 @@ class LogsPart(Part, Generic[LeaderT]):
         """Return the ids of the other members whose user's loop hangs in a read of their store."""
         return {node for node, it in self._decoded(self.records(view), view) if it.is_stuck and node != self._node}
 
-    def _decoded(self, records: dict[str, bytes], view: View) -> Iterator[tuple[str, _StoreRecord]]:
+    def _decoded(self, records: dict[str, bytes], view: View) -> Iterator[tuple[str, StoreRecord]]:
         for node, data in records.items():
             with contextlib.suppress(ValueError):
                 if node in view.members and self._is_trusted(node):
-                    yield node, msgspec.msgpack.decode(data, type=_StoreRecord)
+                    yield node, msgspec.msgpack.decode(data, type=StoreRecord)
 
     def _refresh_health(self) -> None:
         """Recompute the health of the stores from the current membership view."""
@@ -522,98 +469,25 @@ class LogsPart(Part, Generic[LeaderT]):
             self.on_view(self.kernel.view())
 
     def on_view(self, view: View) -> None:
-        """Derive the stores' health from the members' gossip, and start a catch-up if the catalog is behind.
-
-        - A store is `up` if its member gossips a record with a store id.
-        - It is `fit` if it also has no disk problem, and its record has `stores`. Its member must be alive, serving,
-          not retiring, and not `unresponsive` to the watchdog. A failover moves a leadership off an unfit store.
-        - A replica of this node's logs is `lost` after it has been unfit for `streaming.repair_after_s`, or at once if
-          its node has left, retires, or is dead and has lost its vote. Repair replaces a lost replica.
-        """
-        self._chunks.retain(view.members)
+        """Derive the stores' health from the members' gossip, and start a catch-up if the catalog is behind."""
+        self._messenger.on_view(view)
         records = dict(self._decoded({**self.records(view), self._node: _encode(self._record())}, view))
-        serving = {node for node in records if view.members[node].status == "alive"}
-        retiring = {node for node, member in view.members.items() if is_retiring(member)}
-        serving = {node for node in serving - retiring if view.members[node].state is NodeState.SERVING}
+        serving = serving_nodes(records, view)
         self.watchdog.retain(serving)
         serving -= self.watchdog.unresponsive
         self.faults = {
             node: record.fault or StoreFault.FULL for node, record in records.items() if record.fault or record.is_full
         }
-        others = {node: record for node, record in records.items() if node != self._node}
-        for record in others.values():
-            if record.plan:
-                self._catch_up.learn_plan(record.planned, record.plan)
-        self._catch_up.on_gossip(
-            {node: record.serial for node, record in others.items()},
-            {node: record.planned for node, record in others.items() if record.planned},
-        )
-        if self._catch_up.wanted_serial:
-            self._has_logs.set()
-        if self.is_behind != (self._catch_up.is_behind or (self._has_unchecked_metadata and view.has_leader)):
+        self._follower.on_gossip({node: record for node, record in records.items() if node != self._node})
+        if self.is_behind != self._follower.is_behind(view):
             self.is_behind = not self.is_behind
             self._on_behind()
-        if self._catch_up.is_behind and (self._pulling is None or self._pulling.done()):
-            self._pulling = self._spawn(self._catch_up.run())
-            self._pulling.add_done_callback(lambda _: self._refresh_health())
-        stores = {f"{node}/{record.store}": record for node, record in records.items() if record.store}
-        full = frozenset(replica for replica, record in stores.items() if record.is_full)
-        self._check_slow_store(
-            {replica: it.peak for replica, it in stores.items() if node_of(replica) in serving and replica not in full}
-        )
-        fit = (
-            frozenset(replica for replica, record in stores.items() if record.stores and node_of(replica) in serving)
-            - full
-        )
-        lost = self._lost_replicas(fit)
-        left = {node for node, member in view.members.items() if member.status == "left"}
-        if self.settings.follows_votes:
-            left |= self._replaced_voters.among({*map(node_of, self._unfit_since)}, view)
-        lost |= {replica for replica in self._unfit_since if node_of(replica) in left or node_of(replica) in retiring}
-        health = ReplicaHealth(
-            frozenset(stores),
-            fit,
-            full,
-            lost,
-            retiring=frozenset(it for it in lost if node_of(it) in retiring),
-            damaged=frozenset(it for it in full if stores[it].fault == StoreFault.DAMAGED),
-            hanging=frozenset(it for it in full if stores[it].fault == StoreFault.HANGING),
-        )
+        self._follower.catch_up_if_behind()
+        health = self._health_tracker.derive(records, serving, view, self._driver)
         if (health := self._adjust_health(health, view)) != self.health:
             self.health = health
             if self._driver is not None:
                 self._driver.on_health(health)
-
-    def _check_slow_store(self, peaks: dict[str, int]) -> None:
-        """Declare this store unfit while it is far slower than the others. Its leaderships then move."""
-        if (driver := self._driver) is None:
-            return
-        latency = driver.disk.latency
-        latency.is_large_cluster = self.is_large_cluster()
-        if self._loop.time() >= latency.written_at + _SLOW_EXPIRY_S:
-            latency.reset_streak()
-        if self._slow_timer is not None:
-            self._slow_timer.cancel()
-        if is_slow := latency.is_slower_than_peers((it.metadata for it in driver.replicas.values()), peaks):
-            self._slow_timer = self._loop.call_at(latency.written_at + _SLOW_EXPIRY_S + _POLL_S, self._refresh_health)
-        if is_slow != self.is_slow:
-            self.is_slow = is_slow
-            self._loop.call_soon(self._gossip)
-
-    def _lost_replicas(self, fit: frozenset[str]) -> frozenset[str]:
-        """Return the replicas that have been unfit for `streaming.repair_after_s`, and set a timer for the next one."""
-        now, after_s = self._loop.time(), self.settings.repair_after_s
-        listed = (
-            set().union(*{replica.metadata.copies for replica in self._driver.replicas.values()})
-            if self._driver
-            else set()
-        )
-        self._unfit_since = {replica: self._unfit_since.get(replica, now) for replica in listed - fit}
-        if self._repair_timer is not None:
-            self._repair_timer.cancel()
-        if coming := [since + after_s for since in self._unfit_since.values() if since + after_s > now]:
-            self._repair_timer = self._loop.call_at(min(coming) + _POLL_S, self._refresh_health)
-        return frozenset(replica for replica, since in self._unfit_since.items() if since + after_s <= now)
 
     def _is_trusted(self, node: str) -> bool:
         """Return whether a member may store replicas and pass metadata on, because it may write all metadata anyway."""
@@ -621,41 +495,6 @@ class LogsPart(Part, Generic[LeaderT]):
         return allows is None or allows(node, "write", self._prefix + ">")
 
     # -- messages
-
-    def _send(self, node: str, message: msgspec.Struct) -> None:
-        """Send a message on the events channel, in chunks if it is too large. It may be lost."""
-        self._messages_sent += 1
-        if node == self._node:
-            self._loop.call_soon(self._on_message, node, message)
-            return
-        encoded = _encode(message)
-        # The envelope has no id, deadline or meta. `send_exempt` needs no credit, and never waits.
-        envelope = Envelope(_CORE, self._protocol, 0, 0, None, msgspec.Raw(encoded))
-        try:
-            self.kernel.data.links.link(node, Channel.EVENTS).send_exempt(envelope)
-        except Unreachable:
-            pass  # the sender of each request retries it
-        except OversizedEnvelope as oversized:
-            try:
-                for chunk in split_message(self._boot + self._messages_sent, encoded):
-                    self._send(node, chunk)
-            except ValueError as error:
-                hint = f"store smaller events; the link takes {oversized.limit} bytes at once"
-                if len(encoded) > self.kernel.settings.data.body_bytes_max:
-                    hint += ", so you can also raise data.body_bytes_max on every node"
-                self._dropped.report(node, BadRequest(str(error), hint=hint))
-
-    def _on_envelope(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
-        if origin.is_client:
-            return
-        try:
-            message = decode(stored_body(envelope.body).copy(), self.MESSAGES)
-            if isinstance(message, LogMessageChunk) and (whole := self._chunks.add(origin.peer, message)):
-                message = decode(msgspec.Raw(whole), self.MESSAGES)
-        except BadRequest as error:
-            self._dropped.report(origin.peer, error)
-        else:
-            self._on_message(origin.peer, message)
 
     def _on_message(self, sender: str, message: msgspec.Struct) -> None:
         driver = self._driver

@@ -173,7 +173,9 @@ class PartitionsPart(LogsPart[PartitionLeader]):
         driver = self._driver
         held = (len(driver.replicas), len(driver.leaders)) if driver else (0, 0)
         disk = (driver.disk.syncs, driver.disk.used_bytes) if driver else (0, 0)
-        return PartitionStats(*held, len(self._tenant_requests), self._messages_sent, *disk, self._snapshots.pages)
+        return PartitionStats(
+            *held, len(self._tenant_requests), self._messenger.sent_count, *disk, self._snapshots.pages
+        )
 
     # -- for tenants
 
@@ -191,7 +193,9 @@ class PartitionsPart(LogsPart[PartitionLeader]):
             Unreachable: This node knows of none, and reaches no majority of the voters.
         """
         # A `wanted_serial` above 0 means that a member has gossiped a declaration of the partitions.
-        return await self._find(lambda: self.is_created or self._catch_up.wanted_serial > 0, "tasks and actors")
+        return await self._follower.find(
+            lambda: self.is_created or self._catch_up.wanted_serial > 0, "tasks and actors"
+        )
 
     async def request_tenant(
         self, partition: int, tenant: str, request: bytes, *, timeout: float | None = None, is_long_poll: bool = False
@@ -294,7 +298,7 @@ class PartitionsPart(LogsPart[PartitionLeader]):
 
     @responds_to(AwaitPartitions)
     async def _await_partitions(self, request: AwaitPartitions) -> str:
-        self._has_logs.set()
+        self._follower.has_logs.set()
         return await self._await_serial(request.serial)
 
     @responds_to(ReadPartitionCatalog)
@@ -323,7 +327,7 @@ class PartitionsPart(LogsPart[PartitionLeader]):
 
     async def _create(self) -> None:
         await self._until_ready()
-        self._has_logs.set()
+        self._follower.has_logs.set()
         await self._controller.create(lambda: len(self._tenant_requests) > 0)
 
     async def _load_tenant(self, name: str) -> Callable[[Table], Tenant]:

@@ -161,7 +161,9 @@ class StreamsPart(LogsPart[StreamLeader]):
         driver = self._driver
         replicas, led_count = (len(driver.replicas), len(driver.leaders)) if driver else (0, 0)
         disk = (driver.disk.syncs, driver.disk.used_bytes) if driver else (0, 0)
-        return StreamsStats(len(self.catalog), replicas, led_count, self.unfinished(), self._messages_sent, *disk)
+        return StreamsStats(
+            len(self.catalog), replicas, led_count, self.unfinished(), self._messenger.sent_count, *disk
+        )
 
     async def respond(self, request: Request[A], timeout_s: float | None) -> A:
         return await dispatch(request, self, self._declarations)
@@ -213,7 +215,7 @@ class StreamsPart(LogsPart[StreamLeader]):
     def _new_publish_queue(self, stream: str) -> StreamPublishQueue:
         limit = self.settings.pending_bytes_max
         self._publish_queues[stream] = StreamPublishQueue(
-            stream, self._requests, self._boot, self._numbers, limit, self.timeout_reason
+            stream, self._requests, self._messenger.boot, self._numbers, limit, self.timeout_reason
         )
         return self._publish_queues[stream]
 
@@ -256,7 +258,9 @@ class StreamsPart(LogsPart[StreamLeader]):
             Unreachable: This node knows of none, and reaches no majority of the voters.
         """
         await self.settled()
-        return await self._find(lambda: bool(self.catalog) if name is None else name in self.catalog, "streams")
+        return await self._follower.find(
+            lambda: bool(self.catalog) if name is None else name in self.catalog, "streams"
+        )
 
     def timeout_reason(self, name: str) -> str:
         if not self.catalog.metadata(name).uid:
@@ -280,7 +284,7 @@ class StreamsPart(LogsPart[StreamLeader]):
         """Gossip this node's declared streams that the cluster does not store yet."""
         planned = self._declarations.planned()
         # `| 1` keeps the checksum from being 0, which means that nothing is planned.
-        self._planned = zlib.crc32(_encode(planned)) | 1 if planned else 0
+        self._plan_digest = zlib.crc32(_encode(planned)) | 1 if planned else 0
         free_bytes = OFFERS_BYTES_MAX - len(self.kernel.view().offers.get(self._node, b""))
         self._plan = planned if len(_encode(planned)) <= min(free_bytes, self.declared.transient_bytes_max) else {}
         self._gossip()
