@@ -85,7 +85,9 @@ async def check_that_it_follows(cluster, name, new):
 async def test_a_latecomer_follows_and_disturbs_no_leader(tmp_path, before, after, late, new, is_stamped):
     with contextlib.ExitStack() as older_release:
         if not is_stamped:
-            older_release.enter_context(mock.patch("fdn.coordination.raft_group.member.make_stamp", return_value=b""))
+            older_release.enter_context(
+                mock.patch("fdn.coordination.raft_group.local_log.make_stamp", return_value=b"")
+            )
         async with Cluster(3, expect=3, consensus=SHORT_LOG) as cluster:
             await take_snapshots(cluster, tmp_path, before, late)
             older_release.close()

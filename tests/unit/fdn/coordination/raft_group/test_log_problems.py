@@ -89,7 +89,7 @@ async def test_a_single_node_with_a_shortened_log_names_the_recovery_that_works(
 async def test_a_hanging_disk_counts_as_failed_until_it_finishes_a_write(monkeypatch):
     async with Cluster(1) as cluster:
         await cluster[0].kv.put("k", "v")
-        thread, held = cluster[0]._consensus.started_member._thread, []
+        thread, held = cluster[0]._consensus.started_member._local._thread, []
         monkeypatch.setattr(thread, "write", lambda *write: held.append(write))
         with pytest.raises(NoQuorum, match="n1: the disk has finished no write"):
             await cluster[0].kv.put("k", "v", timeout=15.0)

@@ -246,5 +246,5 @@ async def test_two_starts_from_one_backup_write_two_histories(tmp_path):
             restore(cluster[0], tmp_path)
             node = await cluster.start("n1")
             await node.kv.put("k", value)
-            summaries.append(node._consensus.started_member._rollback.summary())
+            summaries.append(node._consensus.started_member._local.rollback.summary())
         assert first_difference(*summaries)

@@ -1,0 +1,140 @@
+"""Serves the consensus requests that reach this node: checks their permissions, routes them, and sends the replies."""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Final, Protocol
+
+from fdn.consensus.machine import TxnResult
+from fdn.coordination.key_value.read_replica import KvReadReplica
+from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
+from fdn.coordination.raft_group.local_log import LocalLog
+from fdn.coordination.requests.batch_splitting import send_fitting
+from fdn.coordination.requests.messages import (
+    PROTOCOL,
+    ConsensusReply,
+    ConsensusReplyBatch,
+    ConsensusRequest,
+    ConsensusRequestKind,
+    encode,
+)
+from fdn.coordination.requests.requester import Requester
+from fdn.errors import BadRequest, Error, NotLeader, to_wire
+from fdn.transports.errors import OversizedEnvelope
+
+__all__ = ("RequestServer",)
+
+_DIRECT: Final = "\0"  # a prefix of a requester's id: the replies go over its direct link
+
+
+class _Member(Protocol):
+    """The part of `ConsensusMember` that the server uses."""
+
+    requester: Requester
+
+    def leader(self) -> str: ...
+    def serves_reads(self) -> bool: ...
+    def bootstrap(self) -> None: ...
+
+
+class RequestServer:
+    """Passes each request to the log's responder or to the read replica, or refuses it."""
+
+    def __init__(
+        self,
+        member: _Member,
+        consensus: LazyConsensus,
+        loop: asyncio.AbstractEventLoop,
+        local: LocalLog,
+        read_replica: KvReadReplica,
+    ) -> None:
+        self._member = member
+        self._consensus = consensus
+        self._loop = loop
+        self._local = local
+        self._read_replica = read_replica
+        self._me = consensus.identity.node
+
+    def serve(self, sender: str, requests: Sequence[ConsensusRequest], *, is_direct: bool = False) -> None:
+        """Serve a batch of requests from the log or the read replica, or refuse it.
+
+        An empty batch requests a bootstrap. With `is_direct`, the replies go over the sender's direct link.
+        """
+        if not requests:
+            self._member.bootstrap()
+            return
+        member = self._consensus.members.get(sender)
+        if member is not None and member.status == "dead":
+            return  # no reply would reach it, so it must not keep its sessions and locks alive
+        if self._consensus.restrict is not None:
+            requests = self._allowed(sender, requests, self._consensus.restrict(sender))
+        if self._local.responder is not None and self._member.serves_reads():
+            self._local.responder.serve(_DIRECT + sender if is_direct else sender, requests)
+        # `replica_for` has routed these reads to this node's read replica.
+        elif sender == self._me and all(it.about is ConsensusRequestKind.LOCAL_READ for it in requests):
+            self._loop.call_soon(self.send_replies, sender, list(map(self._read_replica.serve, requests)))
+        else:
+            leader = self._member.leader()
+            self._refuse(sender, requests, NotLeader("this node holds no log", leader=leader))
+
+    def refuse_oversized_request(self, request: ConsensusRequest, oversized: OversizedEnvelope) -> None:
+        """Fail one of this node's own requests that fits into no message."""
+        self._refuse(
+            self._me,
+            [request],
+            BadRequest(
+                f"too much for one request: {oversized.size} bytes of {oversized.limit}", hint="ask for less at once"
+            ),
+        )
+
+    def send_replies(self, requester: str, replies: list[ConsensusReply]) -> None:
+        """Send replies to a requester, which may be this node."""
+        if requester == self._me:
+            self._member.requester.on_replies(replies)
+        elif requester.startswith(_DIRECT):
+            node = requester.removeprefix(_DIRECT)
+            if not self._consensus.control.links.send_direct(
+                node, PROTOCOL, encode(ConsensusReplyBatch(tuple(replies)))
+            ):
+                self.send_replies(node, replies)
+        else:
+            send_fitting(
+                replies,
+                lambda batch: self._local.send(requester, PROTOCOL, encode(ConsensusReplyBatch(tuple(batch)))),
+                lambda reply, oversized: self._refuse_oversized_reply(requester, reply, oversized),
+            )
+
+    def _allowed(
+        self,
+        sender: str,
+        requests: Sequence[ConsensusRequest],
+        check_permission: Callable[[str, str], Error | None] | None,
+    ) -> Sequence[ConsensusRequest]:
+        """Return the requests that a member is permitted to make, and refuse the others with the reason."""
+        from fdn.coordination.requests.permissions import denial_of
+
+        if check_permission is None:
+            return requests
+        allowed = []
+        for request in requests:
+            denied = denial_of(request, check_permission)
+            if denied is None:
+                allowed.append(request)
+            else:
+                self._refuse(sender, [request], denied)
+        return allowed
+
+    def _refuse(self, sender: str, requests: Sequence[ConsensusRequest], why: Error) -> None:
+        error = to_wire(why, node=self._me)
+        self._loop.call_soon(
+            self.send_replies, sender, [ConsensusReply(request.id, error=error) for request in requests]
+        )
+
+    def _refuse_oversized_reply(self, requester: str, reply: ConsensusReply, oversized: OversizedEnvelope) -> None:
+        error = BadRequest(
+            f"too much for one answer: {oversized.size} bytes of {oversized.limit}",
+            hint="read less at once, as with `limit`; any requested change was applied",
+            reason="too_large",
+        )
+        if isinstance(reply.result, TxnResult):
+            error.facts |= {"revision": reply.result.revision, "count": sum(reply.result.totals)}
+        self.send_replies(requester, [ConsensusReply(reply.id, error=to_wire(error, node=self._me))])
