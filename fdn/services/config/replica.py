@@ -9,12 +9,35 @@ A node never takes a state that another node pushes. It pulls only from members 
 The *head* has the stable release and the *trial*, a release that only canary nodes run. An *override* is a temporary
 value, and an *edit* is a change made without a majority. An ended override stays on offer for `offer_s`, so that an
 operator can still keep it.
+
+A new state takes one path, whatever its source: `merge` joins it with the known state, `apply` runs the result and
+gossips its record, and `persist_changes` saves it. Four loops run for as long as the node:
+
+| loop | waits for | then |
+|---|---|---|
+| `follow_store` | a committed head | merges it |
+| `follow_members` | a member that is ahead | pulls and merges its state |
+| `follow_clock` | the end of an override, or a minute | applies the state again, at the new time |
+| `persist_changes` | an unsaved state | writes it to the disk |
+
+Towards the cluster, the replica is in one of three states:
+
+- Unconfirmed: the cluster has a store, but it has not replied since this node started, and no head is known.
+- Behind: a trusted member is *ahead*. Its record shows a newer head, or overrides or edits that were not pulled yet.
+- Current: neither holds; see `is_current`.
+
+Towards a trial, it is in one of three others:
+
+- None is known: `_trial.number` is 0.
+- Watching: the head has a trial, and `_trial` holds this node's time and calls at its start.
+- Abandoned: the verdict is overdue, or the node has restarted. `tree.abandoned_trial` names the trial, and a canary
+  runs the stable release again.
 """
 
 import hashlib
 import struct
 from collections.abc import Collection, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -32,7 +55,10 @@ __all__ = ("RECORD", "ConfigReplica", "NodeMeasurement", "masked_text")
 
 # The gossip record: the head's version, a digest of overrides and edits, the running release, a digest of its values.
 RECORD: Final = struct.Struct(">Q8sI8s")
-_STATE_BYTES: Final = 16  # the prefix of a record that identifies a `ConfigState`
+# Parts of a record. The version is big-endian, so its bytes compare like the numbers.
+_HEAD_VERSION: Final = slice(0, 8)
+_UNRELEASED_DIGEST: Final = slice(8, 16)
+_STATE_ID: Final = slice(0, 16)
 _COLLECT_READS_S: Final = 60.0
 _SAVE_READS_S: Final = 3600.0
 # a canary fails its trial if its event loop is blocked this long, or for half of a shorter trial
@@ -60,6 +86,14 @@ class NodeMeasurement(msgspec.Struct):
     problem: str = ""
 
 
+class _TrialStart(NamedTuple):
+    """The moment at which this node learned of a trial. Without a trial, the number is 0, and there are no samples."""
+
+    number: int
+    at: float  # by the monotonic clock
+    samples: Samples
+
+
 class ConfigReplica:
     """Keeps a `ConfigTree` at the newest state that this node can learn, and serves the requests of members.
 
@@ -78,12 +112,9 @@ class ConfigReplica:
         self.stored_head = MetadataRecord(self.store, f"{CONFIG_PREFIX}head", ConfigHead)
         self.is_confirmed = False
         self.record = b""
-        # the state that `persist_changes` has last written to the disk
-        self._saved = tree.saved.state
-        # the record prefixes of the states that were merged already
-        self._pulled: set[bytes] = set()
-        # the current trial's number, and the time and call totals at its start
-        self._trial: tuple[int, float, Samples] = (0, 0.0, {})
+        self._state_on_disk = tree.saved.state
+        self._pulled_state_ids: set[bytes] = set()
+        self._trial = _TrialStart(0, 0.0, {})
         # why each section does not run the desired values, as last journaled
         self._problems: dict[str, str] = {}
 
@@ -105,23 +136,36 @@ class ConfigReplica:
 
     def apply(self, state: ConfigState) -> None:
         """Apply a state to the tree, and gossip the resulting record."""
-        tree, trial = self.tree, state.head.trial
-        if (number := trial.release.number if trial else 0) != self._trial[0]:
-            self._trial = number, self.port.now(), self.port.samples() if trial else {}
-        if trial is not None and self.port.now() - self._trial[1] > trial.watch_s + _VERDICT_GRACE_S:
-            tree.abandoned_trial = number
-        tree.apply(state)
-        problems = {name: it.problem for name, it in tree.sections.items() if it.problem}
+        self._follow_trial(state.head)
+        self.tree.apply(state)
+        self._journal_problems()
+        self.record = self._record_of(state)
+        # a node without sections and without state gossips no record
+        self.port.gossip(self.record if self.tree.sections or state != ConfigState() else b"")
+
+    def _follow_trial(self, head: ConfigHead) -> None:
+        """Begin to watch a new trial, and abandon one whose verdict is overdue."""
+        trial = head.trial
+        if (number := trial.release.number if trial else 0) != self._trial.number:
+            self._trial = _TrialStart(number, self.port.now(), self.port.samples() if trial else {})
+        if trial is not None and self.port.now() - self._trial.at > trial.watch_s + _VERDICT_GRACE_S:
+            self.tree.abandoned_trial = number
+
+    def _journal_problems(self) -> None:
+        """Write to the journal each new reason why a section does not run the desired values."""
+        problems = {name: it.problem for name, it in self.tree.sections.items() if it.problem}
         for name, problem in problems.items():
             if problem != self._problems.get(name):
                 self.port.journal(name, f"{self.name} keeps its last good values", cause=problem, level="error")
         self._problems = problems
+
+    def _record_of(self, state: ConfigState) -> bytes:
+        """Return this node's gossip record, once the tree has applied `state`."""
+        tree = self.tree
         ids = [(key, it.dropped) for key, it in state.overrides.items()], [(it.boot, it.sequence) for it in state.edits]
         unreleased = hashlib.blake2b(msgspec.msgpack.encode(ids), digest_size=8).digest()
         release = min((it.release for it in tree.sections.values()), default=tree.release)
-        self.record = RECORD.pack(state.head.version, unreleased, release, tree.digest())
-        # a node without sections and without state gossips no record
-        self.port.gossip(self.record if tree.sections or state != ConfigState() else b"")
+        return RECORD.pack(state.head.version, unreleased, release, tree.digest())
 
     def records(self) -> dict[str, bytes]:
         """Return the valid records of the other living members."""
@@ -132,6 +176,8 @@ class ConfigReplica:
         return not self._members_ahead() and bool(
             self.is_confirmed or self.state.head.version or not self.port.has_store()
         )
+
+    # -- requests between members
 
     async def request_members(
         self, op: Any, members: Collection[str] | None = None, **fields: Any
@@ -149,42 +195,73 @@ class ConfigReplica:
 
     async def handle_request(self, request: ConfigMemberRequest) -> Any:
         """Serve a `ConfigMemberRequest`, whose docstring lists the operations."""
-        tree = self.tree
         if request.op == "state":
             return self.state
         if request.op == "check":
-            try:
-                known = tree.check(
-                    request.state or self.state, request.values, request.unset, is_stored=request.is_stored
-                )
-            except ConfigError as error:
-                # `misfit` is the wire key of a validation error
-                return {"misfit": error.message, "hint": error.hint}
-            is_busy = bool(request.trial and self.port.samples())
-            return {"known": known, "boot": self.port.boot, "busy": is_busy, "ignored": tree.ignored(request.values)}
+            return self._check(request)
         if request.op == "local":
-            return tree.local_values(request.unset)
+            return self.tree.local_values(request.unset)
         if request.op == "drift":
-            tree.collect_reads()
-            unread = {path: self.port.wall() - at for path, at in tree.saved.read_at.items()}
-            rows = [row | {"below": (), "unread_s": unread.get(row["path"], 0.0)} for row in tree.describe("")]
-            drift = tree.drift(self.state.merged_with(request.state or self.state, 0.0))
-            return {"drift": drift, "values": rows, "undeclared": tree.undeclared()}
-        # the first 8 bytes are the head's version in big-endian, so the bytes compare like the numbers
-        await self.port.wait_until(lambda: request.record[:8] <= self.record[:8], _STORE_WAIT_S)
-        if self._is_ahead(request.sender, request.record):
-            await self._pull_state(request.sender, request.record)
+            return self._drift(request)
+        await self._catch_up_with(request.sender, request.record)
         if request.op == "describe":
-            return tree.describe(request.path)
+            return self.tree.describe(request.path)
         if request.op == "measure":
             return self._measurement(request)
         if request.op == "mend":
-            tree.reload()
+            self.tree.reload()
             self.apply(self.state)
-        # The reply to "sync" and "mend" lists this node's problems. An empty list means that it runs the state and has
-        # saved it.
+        return await self._sync(request)
+
+    def _check(self, request: ConfigMemberRequest) -> dict[str, Any]:
+        """Validate a change against this node's sections, without applying it."""
+        tree = self.tree
+        try:
+            known = tree.check(request.state or self.state, request.values, request.unset, is_stored=request.is_stored)
+        except ConfigError as error:
+            # `misfit` is the wire key of a validation error
+            return {"misfit": error.message, "hint": error.hint}
+        is_busy = bool(request.trial and self.port.samples())
+        return {"known": known, "boot": self.port.boot, "busy": is_busy, "ignored": tree.ignored(request.values)}
+
+    def _drift(self, request: ConfigMemberRequest) -> dict[str, Any]:
+        """Return this node's values, how long each has been unread, and those that differ from the desired state."""
+        tree = self.tree
+        tree.collect_reads()
+        unread = {path: self.port.wall() - at for path, at in tree.saved.read_at.items()}
+        rows = [row | {"below": (), "unread_s": unread.get(row["path"], 0.0)} for row in tree.describe("")]
+        drift = tree.drift(self.state.merged_with(request.state or self.state, 0.0))
+        return {"drift": drift, "values": rows, "undeclared": tree.undeclared()}
+
+    async def _catch_up_with(self, member: str, record: bytes) -> None:
+        """Get what a requester's record shows: from the store if that is quick, and otherwise from the requester."""
+        await self.port.wait_until(lambda: record[_HEAD_VERSION] <= self.record[_HEAD_VERSION], _STORE_WAIT_S)
+        if self._is_ahead(member, record):
+            await self._pull_state(member, record)
+
+    async def _sync(self, request: ConfigMemberRequest) -> list[str]:
+        """Save the state, and return this node's problems. With none, it runs the requester's state."""
         late = "has not received the change" if self._is_ahead(request.sender, request.record, is_trusted=True) else ""
         return [it for it in (late, await self.port.save(), *self._problems.values()) if it]
+
+    def _measurement(self, request: ConfigMemberRequest) -> NodeMeasurement | None:
+        """Return this node's samples for a "measure" request, or None if it does not know that trial."""
+        number, began, before = self._trial if request.trial else _TrialStart(0, 0.0, {})
+        if number != request.trial:
+            return None
+        samples = samples_since(self.port.samples(), before)
+        # a name is "ACTIVITY TARGET", so this keeps the incoming messages of the service `path`
+        names = [it for it in samples if not request.path or f".in {request.path}." in f"{it}."]
+        names.sort(key=lambda it: (-samples[it].errors, -samples[it].seconds.count))
+        trial = self.state.head.trial
+        sections = {it.path.partition(".")[0] for it in trial.release.changes} if trial else set()
+        problem = next((it for name, it in self._problems.items() if name in sections), "")
+        if trial and self.port.blocked_s() > min(_BLOCKED_S_MAX, max(1.0, trial.watch_s / 2)):
+            problem = "has a blocked event loop"  # so it completes no call to compare
+        if number and number == self.tree.abandoned_trial:
+            problem = "has restarted, or has waited too long for the verdict"
+        busiest = {it: samples[it] for it in names[:_METHODS_MAX]}
+        return NodeMeasurement(self.port.boot, self.port.now() - began, busiest, problem)
 
     def journal_release(self, release: StoredRelease) -> None:
         """Write a release and its conflicts to the journal."""
@@ -266,13 +343,15 @@ class ConfigReplica:
     async def persist_changes(self) -> None:
         """Write each new state to the disk, and the times of reads once an hour."""
         while True:
-            await self.port.wait_until(lambda: self.state != self._saved, _SAVE_READS_S)
+            await self.port.wait_until(lambda: self.state != self._state_on_disk, _SAVE_READS_S)
             state = self.state
-            # `save` returns an error text, so a true result is a failure
-            if await self.port.save():
+            failure = await self.port.save()
+            if failure:
                 await self.port.sleep(10 * self.settings.check_timeout_s)
             else:
-                self._saved = state
+                self._state_on_disk = state
+
+    # -- pulls from members
 
     def _members_ahead(self) -> list[tuple[str, bytes]]:
         """Return the name and record of each trusted member whose state is worth pulling."""
@@ -280,9 +359,9 @@ class ConfigReplica:
 
     def _is_ahead(self, member: str, record: bytes, *, is_trusted: bool = False) -> bool:
         """Return whether a member's record shows a newer head, or other overrides or edits, not yet pulled."""
-        # bytes 0 to 7 are the head's version, and bytes 8 to 15 the digest of overrides and edits
-        differs = record[:8] > self.record[:8] or record[8:_STATE_BYTES] != self.record[8:_STATE_BYTES]
-        if not differs or member in ("", self.name) or record[:_STATE_BYTES] in self._pulled:
+        has_newer_head = record[_HEAD_VERSION] > self.record[_HEAD_VERSION]
+        differs = has_newer_head or record[_UNRELEASED_DIGEST] != self.record[_UNRELEASED_DIGEST]
+        if not differs or member in ("", self.name) or record[_STATE_ID] in self._pulled_state_ids:
             return False
         return is_trusted or self.port.trusts(member)
 
@@ -299,32 +378,13 @@ class ConfigReplica:
                 text = f"{', '.join(it.nodes)} got the override {it.path} = {masked_text(it.value)}"
                 hint = f"`fdn config keep {it.path}` releases it, `fdn config drop {it.path}` discards it"
                 self.port.journal(it.path, text, cause=hint, actor=it.by.author, key=f"offer {key}", level="warning")
-        if state.head.version < int.from_bytes(record[:8]):
+        if state.head.version < int.from_bytes(record[_HEAD_VERSION]):
             return False  # the member has restarted with an older state than its record shows
-        # forget the prefixes that no member announces any more
-        self._pulled &= {it[:_STATE_BYTES] for it in self.records().values()}
-        self._pulled.add(record[:_STATE_BYTES])
+        # forget the states that no member announces any more
+        self._pulled_state_ids &= {it[_STATE_ID] for it in self.records().values()}
+        self._pulled_state_ids.add(record[_STATE_ID])
         self.apply(self.state)
         return True
-
-    def _measurement(self, request: ConfigMemberRequest) -> NodeMeasurement | None:
-        """Return this node's samples for a "measure" request, or None if it does not know that trial."""
-        number, began, before = self._trial if request.trial else (0, 0.0, {})
-        if number != request.trial:
-            return None
-        samples = samples_since(self.port.samples(), before)
-        # a name is "ACTIVITY TARGET", so this keeps the incoming messages of the service `path`
-        names = [it for it in samples if not request.path or f".in {request.path}." in f"{it}."]
-        names.sort(key=lambda it: (-samples[it].errors, -samples[it].seconds.count))
-        trial = self.state.head.trial
-        sections = {it.path.partition(".")[0] for it in trial.release.changes} if trial else set()
-        problem = next((it for name, it in self._problems.items() if name in sections), "")
-        if trial and self.port.blocked_s() > min(_BLOCKED_S_MAX, max(1.0, trial.watch_s / 2)):
-            problem = "has a blocked event loop"  # so it completes no call to compare
-        if number and number == self.tree.abandoned_trial:
-            problem = "has restarted, or has waited too long for the verdict"
-        busiest = {it: samples[it] for it in names[:_METHODS_MAX]}
-        return NodeMeasurement(self.port.boot, self.port.now() - began, busiest, problem)
 
 
 def masked_text(value: Any) -> str:
