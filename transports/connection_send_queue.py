@@ -1,7 +1,7 @@
 """The coalescing send queue of a connection, shared by every transport.
 
 This module chooses each message's queue and form: a run of casts, a place in a batch, separate attachment frames, or a
-chunked transfer. The base class in `fdn.transports.send_queue_drain` declares all attributes, and drains the queues.
+chunked transfer. The base class in `fdn.transports.send_queue_drain` describes the states, and drains the queues.
 
 `send` needs credit. `send_exempt` needs none, and its messages go first, also while other messages wait for credit. The
 two never share a batch, so the first envelope of a batch shows the receiver whether the batch costs credit.
@@ -18,7 +18,6 @@ Terms:
 - A *joined* payload is larger than a usual batch, but is still copied into a shared batch frame.
 - *Staging* passes whole large messages through shared memory.
 - A *lone* message leaves at once, and does not wait for the end of its pass. `_follows_lone_send` decides that.
-- `_deferred` means that some flush will follow. `_pass_ends` means that it is the one at the end of this pass.
 - A parcel has `departures` if its sender waits until it has left. A caller waits for the reply anyway. So both may
   leave their borrowed memory uncopied in a transfer.
 """
@@ -107,7 +106,7 @@ class SendQueue(SendQueueDrain):
                 batch.timed.append((envelope, deadline_at, on_expired))
             if len(envelopes) >= self._batch_messages_max:
                 self._seal()
-        if not self._deferred:
+        if not self._flush_follows:
             # the argument is `may_be_lone`: only a message with a deadline, such as a call, may leave alone
             self._begin_pass(bool(deadline_at))
 
@@ -127,7 +126,7 @@ class SendQueue(SendQueueDrain):
             and run is CLOSED_RUN
             and self._bulk is None
             and type(body) is bytes
-            and self._deferred
+            and self._flush_follows
         ):
             size = batch.size + len(body) + _ENVELOPE_BYTES
             # an inlined `_join`
@@ -143,7 +142,7 @@ class SendQueue(SendQueueDrain):
         batch = self._open
         free_bytes = self._slow_path_bytes - batch.size - _ENVELOPE_BYTES
         run = OpenRun(to, free_bytes, self._batch_messages_max)
-        if not self._runs or not run.add(body):
+        if not self._peer_accepts.runs or not run.add(body):
             self.send(Envelope(_CAST, to, 0, 0, None, body))
             return CLOSED_RUN
         envelope = Envelope(_RUN, to, 0, 0, None, run.bodies)
@@ -153,7 +152,7 @@ class SendQueue(SendQueueDrain):
         self._run = run
         if len(batch.envelopes) >= self._batch_messages_max:
             self._seal()
-        if not self._deferred:
+        if not self._flush_follows:
             self._begin_pass()
         return run
 
@@ -176,7 +175,7 @@ class SendQueue(SendQueueDrain):
                 return
             envelope, attachments, size = self._wire_form(envelope, size)
         elif (
-            not self._pass_ends
+            not self._is_pass_end_due
             and self._writable
             and not self._exempt
             and self._read_count()
@@ -187,7 +186,7 @@ class SendQueue(SendQueueDrain):
             # this batch bypasses the queue, so it is not counted as queued
             alone.envelopes.append(envelope)
             self._send_batch(alone, needs_credit=False)
-            self._sent_before = self._messages_sent
+            self._sent_before_pass = self._messages_sent
             return
         limits = self._limits
         if self._bytes_queued >= limits.exempt_bytes_max:
@@ -209,7 +208,7 @@ class SendQueue(SendQueueDrain):
         self._bytes_queued += size
         if self._messages_queued >= limits.outbox_messages_max or self._bytes_queued >= limits.outbox_bytes_max:
             self.full = True
-        if self._writable and (not self._pass_ends or len(batch.envelopes) >= self._early_flush_at):
+        if self._writable and (not self._is_pass_end_due or len(batch.envelopes) >= self._early_flush_at):
             # True is `may_be_lone`
             self._begin_pass(True)
 
@@ -219,11 +218,11 @@ class SendQueue(SendQueueDrain):
 
     def enable_features(self, features: Collection[str]) -> None:
         """See `Connection.enable_features`."""
-        self._attaches = ATTACHMENTS in features
-        self._chunks = self._attaches and CHUNKS in features
-        self._clocks = SENT in features
-        self._shares_traces = BATCH_TRACE in features
-        self._runs = RUNS in features and self._batch_bytes_max < RUN_BYTES_MAX
+        self._peer_accepts.attachments = ATTACHMENTS in features
+        self._peer_accepts.chunks = self._peer_accepts.attachments and CHUNKS in features
+        self._peer_accepts.clock_stamps = SENT in features
+        self._peer_accepts.batch_traces = BATCH_TRACE in features
+        self._peer_accepts.runs = RUNS in features and self._batch_bytes_max < RUN_BYTES_MAX
 
     def withdraw(self, kinds: Collection[int], message_id: int) -> None:
         """See `Connection.withdraw`."""
@@ -250,14 +249,14 @@ class SendQueue(SendQueueDrain):
     def drop_queued(self, reason: str) -> None:
         """See `Connection.drop_queued`."""
         for envelope in self._unsent():
-            self._dropped += len(envelope.body) if type(envelope.body) is list else 1
+            self._counts.dropped += len(envelope.body) if type(envelope.body) is list else 1
             self.on_dropped(envelope, reason)
         for transfer in tuple(self._transfers):
             self._transfers.drop(transfer)
         self._transfers.order = SendOrder()
         self._take_open()
         self._sealed.clear()
-        self._n_departed = self._n_sealed
+        self._sealed_departed = self._batches_sealed
         if self._ranked is not None:
             self._ranked.clear()
         self._messages_queued = sum(batch.messages for batch in self._exempt)
@@ -274,9 +273,9 @@ class SendQueue(SendQueueDrain):
         transfer = self._transfers.by_id(transfer_id)
         if transfer is None:
             message = self._transfers.ended(transfer_id)
-            self._refused += message is not None
+            self._counts.transfers_refused += message is not None
             return message
-        self._refused += 1
+        self._counts.transfers_refused += 1
         self._drop_transfer(transfer, notify=False)
         return transfer.envelope
 
@@ -296,7 +295,7 @@ class SendQueue(SendQueueDrain):
         if self._ended:
             return
         self._send_slow_path(envelope, deadline_at, on_expired, (priority, latest))
-        if not self._deferred:
+        if not self._flush_follows:
             self._begin_pass()
 
     def _drop_exempt(self, envelope: Envelope) -> None:
@@ -304,9 +303,9 @@ class SendQueue(SendQueueDrain):
 
         Its sender never waits, and the peer is not reading its replies.
         """
-        self._dropped += 1
-        if not self._dropping:
-            self._dropping = True
+        self._counts.dropped += 1
+        if not self._has_logged_drop:
+            self._has_logged_drop = True
             logger.error(
                 "exempt_bytes_max=%d wait for a peer that does not read; dropping, first an envelope of kind %d",
                 self._limits.exempt_bytes_max,
@@ -339,9 +338,9 @@ class SendQueue(SendQueueDrain):
         else:
             snapshot(body)
             self._queue(envelope, deadline_at, on_expired, rank)
-            number = self._n_sealed
+            number = self._batches_sealed
             # once it has left, the sender's next message may need no copy
-            self._track_departure(body, lambda: self._n_departed >= number)
+            self._track_departure(body, lambda: self._sealed_departed >= number)
 
     def _queue(
         self, envelope: Envelope, deadline_at: float, on_expired: OnExpired | None, rank: SendRank | None
@@ -365,10 +364,10 @@ class SendQueue(SendQueueDrain):
     def _supersede(self, older: OrderedMessage | None) -> None:
         """Drop the older message of a `latest` name, unless it has begun to leave."""
         if isinstance(older, HeldMessage):
-            self._superseded += 1
+            self._counts.superseded += 1
             self._drop_follower(older)
         elif isinstance(older, Transfer) and older in self._transfers.pending:
-            self._superseded += 1
+            self._counts.superseded += 1
             self._drop_transfer(older)
 
     def _append(
@@ -412,7 +411,7 @@ class SendQueue(SendQueueDrain):
         whole_bytes_max = limits.chunk_bytes
         if is_reply and envelope.kind == Kind.REPLY and self._is_exempt_queue_tight():
             whole_bytes_max = ATTACHED_BYTES_MIN
-        if not self._chunks or self._ended or len(body) <= whole_bytes_max:
+        if not self._peer_accepts.chunks or self._ended or len(body) <= whole_bytes_max:
             return False
         if type(body) is Parcel and not self._needs_chunking(body, whole_bytes_max):
             return False
@@ -432,7 +431,7 @@ class SendQueue(SendQueueDrain):
         self._bulk, self._slow_path_bytes = transfers, 0
         if keys:
             self._hold_end(transfer)
-        if not self._deferred:
+        if not self._flush_follows:
             self._begin_pass()
         return True
 
@@ -441,7 +440,7 @@ class SendQueue(SendQueueDrain):
 
         Its parts in shared memory travel as handles, and do not count.
         """
-        if not self._chunks or not is_bulk(parcel, whole_bytes_max):
+        if not self._peer_accepts.chunks or not is_bulk(parcel, whole_bytes_max):
             return False
         if self._lender is None or len(parcel.body) > self._limits.body_bytes_max:
             return True
@@ -459,7 +458,7 @@ class SendQueue(SendQueueDrain):
         if self._ranked:
             transfer.is_clear = functools.partial(self._ranked.has_passed, priority, self._ranked.last_number)
         if not priority:
-            transfer.after = self._n_sealed + bool(self._open.envelopes)  # first, because sealing may flush
+            transfer.after = self._batches_sealed + bool(self._open.envelopes)  # first, because sealing may flush
             if self._open.envelopes:
                 self._seal()
 
@@ -536,13 +535,13 @@ class SendQueue(SendQueueDrain):
             OversizedEnvelope: The body or a part does not fit into one frame.
         """
         body = envelope.body
-        if type(body) is bytes and self._attaches and len(body) >= ATTACHED_BYTES_MIN:
+        if type(body) is bytes and self._peer_accepts.attachments and len(body) >= ATTACHED_BYTES_MIN:
             body = Parcel.of_buffer(body)
         if type(body) is not Parcel:
             self._check_fits(size - _ENVELOPE_BYTES)
             return envelope, (), size
         fields = (envelope.kind, envelope.to, envelope.id, envelope.deadline_ms, envelope.meta)
-        if not self._attaches:
+        if not self._peer_accepts.attachments:
             self._check_fits(len(body))
             return Envelope(*fields, body.inline()), (), size
         shared: Sequence[int] = ()
@@ -566,9 +565,9 @@ class SendQueue(SendQueueDrain):
         if self._ended:
             return
         self._sealed.append(batch)
-        self._n_sealed += 1
+        self._batches_sealed += 1
         self._count(batch.messages, batch.size)
-        if self._writable and self._pass_ends:
+        if self._writable and self._is_pass_end_due:
             self._flush()
 
     def _count(self, messages: int, size: int) -> None:

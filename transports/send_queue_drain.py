@@ -92,6 +92,38 @@ class QueuedBatch:
         return count
 
 
+class _PeerFeatures:
+    """The optional forms of messages that the peer has announced in its handshake."""
+
+    __slots__ = ("attachments", "batch_traces", "chunks", "clock_stamps", "runs")
+
+    def __init__(self) -> None:
+        self.attachments = self.chunks = self.runs = self.clock_stamps = False
+        self.batch_traces = False  # a batch's trace context in its clock stamp
+
+
+class _Counts:
+    """The totals that only `ConnectionStats` reads. No decision depends on them."""
+
+    __slots__ = (
+        "batches_sent",
+        "bytes_sent",
+        "credit_stalls",
+        "dropped",
+        "expired",
+        "hwm_hits",
+        "shed",
+        "superseded",
+        "transfers_refused",
+        "unsendable",
+    )
+
+    def __init__(self) -> None:
+        self.bytes_sent = self.batches_sent = self.hwm_hits = self.credit_stalls = 0
+        self.dropped = self.expired = self.unsendable = self.shed = self.transfers_refused = 0
+        self.superseded = 0  # transfers and followers; the priority queue has a count of its own
+
+
 class SendQueueDrain(abc.ABC):
     """The queues of a `SendQueue`, and their draining under credit and back-pressure.
 
@@ -102,15 +134,27 @@ class SendQueueDrain(abc.ABC):
     *follower* is a small message that waits behind one. A *lone* message leaves at once, without scheduling the end of
     the pass.
 
-    `_writable` is true while the network accepts frames. `_flushing` guards `_flush` against re-entry. `_ended` is
-    final. `full` tells senders to wait for capacity.
+    Three small state machines run side by side. They are flags and not enums, because each `send` reads them.
 
-    `_deferred` and `_pass_ends` say who flushes an ordinary message:
+    The connection:
 
-    - Neither is set: the connection is idle, and the sender calls `_begin_pass`. After a lone message it is still idle.
-    - Both are set: the sender only appends, and the scheduled `_end_pass` flushes.
-    - Only `_deferred` is set: credit or the network is lacking, and `grant` or `_resume` flushes. A new connection
-      starts in this state.
+    | state | shown by | ends at |
+    |---|---|---|
+    | blocked, also when new | no flag | `_resume`, when the network accepts frames |
+    | writable | `_writable` | a `_write` that returns False |
+    | lingering, and blocked or writable | `_linger_until` | the last frame that may leave, or the timer |
+    | ended, for good | `_ended` | |
+
+    The duty to flush an ordinary message:
+
+    | state | `_flush_follows` | `_is_pass_end_due` | flushed by |
+    |---|---|---|---|
+    | idle, also after a lone message | False | False | its sender, in `_begin_pass` |
+    | batching | True | True | `_end_pass`; the sender only appends |
+    | stalled, also when new | True | False | `grant` or `_resume`, when credit or the network is back |
+
+    The back-pressure: `full` is set when the queues reach a limit, and cleared when they are half empty. Senders wait
+    meanwhile.
     """
 
     # The hot attributes. A transport adds its own, and an instance dict with more than 30 attributes is slow.
@@ -121,16 +165,18 @@ class SendQueueDrain(abc.ABC):
         "_batch_messages_max",
         "_bulk",
         "_bytes_queued",
-        "_deferred",
+        "_counts",
         "_departures",
         "_early_flush_at",
         "_ended",
         "_exempt",
+        "_flush_follows",
+        "_is_pass_end_due",
         "_lender",
         "_limits",
         "_messages_queued",
         "_open",
-        "_pass_ends",
+        "_peer_accepts",
         "_run",
         "_slow_path_bytes",
         "_writable",
@@ -140,63 +186,62 @@ class SendQueueDrain(abc.ABC):
     def __init__(self, loop: asyncio.AbstractEventLoop, limits: Limits) -> None:
         self._loop = loop
         self._now = loop.time
+        # The owner of the connection may replace these two.
+        self.on_dropped: Callable[[Envelope, str], None] = lambda envelope, reason: None
+        self.receivers = PeerReceivers()
+
+        # The states of the class docstring.
+        self._writable = False
+        self._linger_until: float | None = None
+        self._linger_timer: asyncio.TimerHandle | None = None
+        self._ended = False
+        self._flush_follows = True
+        self._is_pass_end_due = False
+        self.full = False
+        self._flushing = False  # guards `_flush` against re-entry
+
+        # Limits and credit.
         self._limits = limits
         self._batch_messages_max = min(limits.batch_messages_max, limits.outbox_messages_max)
         self._batch_bytes_max = min(limits.batch_bytes_max, limits.outbox_bytes_max)
         # the batch size at which `send` takes the slow path; 0 while transfers are open
         self._slow_path_bytes = self._batch_bytes_max
-        self._open = QueuedBatch()  # still taking envelopes
-        self._run = CLOSED_RUN  # the CASTs in the last envelope of the open batch; that batch's `size` omits them
-        self._sealed: deque[QueuedBatch] = deque()  # full batches that wait
-        # batches that need no credit; the last one is still taking envelopes
-        self._exempt: deque[QueuedBatch] = deque()
-        self._ranked: RankedQueue | None = None  # made when first used
+        self._window = SendWindow()
+        self._group_credit_attachments_min = 2
+
+        # The queues, in the order in which they drain.
+        self._exempt: deque[QueuedBatch] = deque()  # they need no credit; the last one is still taking envelopes
         self._transfers = TransferScheduler(limits)
         self._bulk: TransferScheduler | None = None  # `_transfers` while a transfer is open, else None
-        self._bulk_timer: asyncio.TimerHandle | None = None  # wakes the sender when pacing allows the next chunk
-        self._n_sealed = self._n_departed = 0  # batches that were sealed, and sealed batches that have left
-        # the credit that the peer has granted
-        self._window = SendWindow()
+        self._ranked: RankedQueue | None = None  # made when first used
+        self._sealed: deque[QueuedBatch] = deque()
+        self._open = QueuedBatch()
+        self._run = CLOSED_RUN  # the CASTs in the last envelope of the open batch; that batch's `size` omits them
+        self._messages_queued = self._bytes_queued = 0  # without the open batch and the transfers
+        self._batches_sealed = self._sealed_departed = 0  # totals, by which a transfer or a sender waits for a batch
+
+        # What waits for the queues to drain.
         self._waiters: dict[asyncio.Future[None], None] = {}  # senders that wait for capacity; they wake in FIFO order
         self._departures: dict[asyncio.Future[None], Callable[[], bool]] = {}  # see `_track_departure`
-        self._writable = False
-        self._flushing = False
-        self._pass_ends = False  # `_end_pass` is scheduled
-        self._deferred = True  # a flush will follow: in `_end_pass`, `_resume` or `grant`
-        self._ended = False
-        self._linger_until: float | None = None  # set by `close`
-        self._linger_timer: asyncio.TimerHandle | None = None
-        self._compressor: FrameCompressor | None = None  # if this connection compresses
-        self._attaches = False  # whether the peer accepts attachments
-        self._lender: Lender | None = None  # set if the peer is on this host
-        self._chunks = False  # whether the peer accepts chunks
-        self._clocks = False  # whether the peer accepts clock stamps
-        self._shares_traces = False  # whether the peer accepts a batch's trace context in the clock stamp
-        self._runs = False  # whether the peer accepts runs
-        # when the last clock stamp, a SENT envelope, left
-        self._clocked_at = 0.0
-        self._halved_from = 2  # a chunk message with at least this many attachments costs `group_credit`
-        self._messages_queued = 0  # excludes the open batch
-        self._bytes_queued = 0
-        self._messages_sent = self._bytes_sent = self._batches_sent = 0
-        self._refused = 0  # transfers that the peer refused
-        self._dropped = self._expired = self._unsendable = self._hwm_hits = self._credit_stalls = 0
-        self._n_shed = 0
-        self._superseded = 0  # superseded transfers, and superseded messages that waited behind a transfer
-        # whether the dropping of exempt messages has been logged
-        self._dropping = False
-        # this many exempt envelopes leave without waiting for the end of the pass
-        self._early_flush_at = _EARLY_FLUSH_MIN
-        self._sent_before = 0  # `_messages_sent` at the end of the previous pass
-        # the callback of `when_idle`, which runs once
-        self._on_idle: Callable[[], None] | None = None
+        self._on_idle: Callable[[], None] | None = None  # see `when_idle`
+        self._pace_timer: asyncio.TimerHandle | None = None  # fires when the next chunk may leave
+
+        # The recent traffic, which decides whether a message leaves alone, early, or at the end of its pass.
+        self._messages_sent = 0
+        self._sent_before_pass = 0
+        self._early_flush_at = _EARLY_FLUSH_MIN  # this many exempt envelopes do not wait for the end of the pass
         self._lone_read_count = 0  # the value of `_read_count` when a message last left alone
         self._lone_sent_at = 0.0
         self._busy_until = 0.0  # no message leaves alone before this loop time
-        # the owner of the connection may replace this callback and `receivers`
-        self.on_dropped: Callable[[Envelope, str], None] = lambda envelope, reason: None
-        self.receivers = PeerReceivers()
-        self.full = False
+
+        # The form in which messages leave.
+        self._peer_accepts = _PeerFeatures()
+        self._compressor: FrameCompressor | None = None  # if this connection compresses
+        self._lender: Lender | None = None  # set if the peer is on this host
+        self._clock_stamp_sent_at = 0.0
+
+        self._counts = _Counts()
+        self._has_logged_drop = False
 
     @abc.abstractmethod
     def _write(self, frame: bytes, attachments: Sequence[Buffer] = ()) -> bool:
@@ -255,7 +300,7 @@ class SendQueueDrain(abc.ABC):
         dropped, freed = self._ranked.shed(priority, size)
         self._messages_queued -= len(dropped)
         self._bytes_queued -= freed
-        self._n_shed += len(dropped)
+        self._counts.shed += len(dropped)
         for envelope in dropped:
             self.on_dropped(envelope, "a more urgent message has taken its place in the send queue")
         return dropped
@@ -344,7 +389,7 @@ class SendQueueDrain(abc.ABC):
         if self._ended:
             return
         self._on_idle = callback
-        if not self._pass_ends:
+        if not self._is_pass_end_due:
             self._loop.call_soon(self._notify_idle)  # otherwise `_end_pass` calls it
 
     def close(self, linger_s: float = 0.0) -> None:
@@ -362,23 +407,23 @@ class SendQueueDrain(abc.ABC):
         """Return the connection's counters, including those of its receiving half."""
         return ConnectionStats(
             messages_sent=self._messages_sent,
-            bytes_sent=self._bytes_sent,
-            batches_sent=self._batches_sent,
-            expired=self._expired,
-            unsendable=self._unsendable,
-            hwm_hits=self._hwm_hits,
-            credit_stalls=self._credit_stalls,
-            dropped=self._dropped,
+            bytes_sent=self._counts.bytes_sent,
+            batches_sent=self._counts.batches_sent,
+            expired=self._counts.expired,
+            unsendable=self._counts.unsendable,
+            hwm_hits=self._counts.hwm_hits,
+            credit_stalls=self._counts.credit_stalls,
+            dropped=self._counts.dropped,
             queued_messages=self._messages_queued + self._open.messages + len(self._transfers),
             queued_bytes=self.backlog,
             batches_received=intake.batches,
             malformed=intake.malformed,
             transfers=len(self._transfers),
             transfers_bytes=self._transfers.queued_bytes,
-            transfers_refused=self._refused,
-            superseded=self._superseded + (0 if self._ranked is None else self._ranked.superseded),
+            transfers_refused=self._counts.transfers_refused,
+            superseded=self._counts.superseded + (0 if self._ranked is None else self._ranked.superseded),
             credit_messages=self._window.messages_left,
-            shed=self._n_shed,
+            shed=self._counts.shed,
             packed_bytes_in=0 if self._compressor is None else self._compressor.bytes_in,
             packed_bytes_out=0 if self._compressor is None else self._compressor.bytes_out,
         )
@@ -397,7 +442,11 @@ class SendQueueDrain(abc.ABC):
     def _bulk_ready(self, within_s: float = 0.0) -> bool:
         """Return whether a chunk could leave now, or after a pause of at most `within_s`."""
         bulk = self._bulk
-        return bulk is not None and self._window.open_for_bulk and bulk.ready(self._now() + within_s, self._n_departed)
+        return (
+            bulk is not None
+            and self._window.open_for_bulk
+            and bulk.ready(self._now() + within_s, self._sealed_departed)
+        )
 
     def _resume(self) -> None:
         """Resume sending, because the network accepts frames again."""
@@ -410,11 +459,11 @@ class SendQueueDrain(abc.ABC):
         """End the connection: drop the queued messages and wake all waiting senders. Idempotent."""
         for envelope in self._unsent():
             self.on_dropped(envelope, "the connection has ended")
-        self._dropped += self._messages_queued + self._open.messages + self._transfers.clear()
+        self._counts.dropped += self._messages_queued + self._open.messages + self._transfers.clear()
         self._bulk = None
-        if self._bulk_timer is not None:
-            self._bulk_timer.cancel()
-        self._ended = self._deferred = True
+        if self._pace_timer is not None:
+            self._pace_timer.cancel()
+        self._ended = self._flush_follows = True
         self._writable = self.full = False
         self._on_idle = None
         self._end_run()
@@ -442,10 +491,10 @@ class SendQueueDrain(abc.ABC):
 
     def _continue_sending(self) -> None:
         """Resume sending after a wait for credit, pacing or the network."""
-        if self._pass_ends:
+        if self._is_pass_end_due:
             return
         if self._idle:
-            self._deferred = False
+            self._flush_follows = False
             self._notify_idle()
         else:
             self._begin_pass()
@@ -456,15 +505,15 @@ class SendQueueDrain(abc.ABC):
         With `may_be_lone`, the first message after a socket read leaves without scheduling `_end_pass`. A message that
         closely follows it waits for the end of the pass.
         """
-        if self._pass_ends or not may_be_lone or not self._follows_lone_send():
+        if self._is_pass_end_due or not may_be_lone or not self._follows_lone_send():
             self._flush()
-        if self._ended or self._pass_ends:
+        if self._ended or self._is_pass_end_due:
             return
         if may_be_lone and self._lone_read_count and self._writable and self._on_idle is None and self._idle:
-            self._deferred = False
-            self._sent_before = self._messages_sent
+            self._flush_follows = False
+            self._sent_before_pass = self._messages_sent
             return
-        self._pass_ends = self._deferred = True
+        self._is_pass_end_due = self._flush_follows = True
         self._loop.call_soon(self._end_pass)
 
     def _follows_lone_send(self) -> bool:
@@ -479,31 +528,31 @@ class SendQueueDrain(abc.ABC):
 
     def _end_pass(self) -> None:
         """Flush this loop pass's messages, or begin an idle period if nothing waits and the pass sent few."""
-        self._pass_ends = False
+        self._is_pass_end_due = False
         if self._ended:
             return
-        before, self._sent_before = self._sent_before, self._messages_sent
-        if self._idle and self._sent_before - before < _EARLY_FLUSH_MIN:
+        before, self._sent_before_pass = self._sent_before_pass, self._messages_sent
+        if self._idle and self._sent_before_pass - before < _EARLY_FLUSH_MIN:
             self._early_flush_at = _EARLY_FLUSH_MIN
             # while the network accepts no frames, `_resume` will flush
-            self._deferred = not self._writable
+            self._flush_follows = not self._writable
             self._notify_idle()
             return
         self._flush()
-        if self._lone_read_count and self._messages_sent - self._sent_before > 1:
+        if self._lone_read_count and self._messages_sent - self._sent_before_pass > 1:
             self._busy_until = self._now() + _BUSY_S
-        self._sent_before = self._messages_sent
+        self._sent_before_pass = self._messages_sent
         self._early_flush_at = max(_EARLY_FLUSH_MIN, (self._messages_sent - before) // 4)
         if self._writable and self._window.open:
             # A pass that sent messages marks the next pass as busy, so that a steady stream is coalesced.
-            self._pass_ends = True
+            self._is_pass_end_due = True
             self._loop.call_soon(self._end_pass)
         else:
             self._notify_idle()
 
     def _notify_idle(self) -> None:
         callback = self._on_idle
-        if callback is not None and self._writable and self._idle and not self._pass_ends:
+        if callback is not None and self._writable and self._idle and not self._is_pass_end_due:
             self._on_idle = None
             callback()
 
@@ -534,7 +583,7 @@ class SendQueueDrain(abc.ABC):
                 elif not (self._sealed or self._open.envelopes or self._ranked):
                     break
                 elif not self._window.open:
-                    self._credit_stalls += 1
+                    self._counts.credit_stalls += 1
                     break
                 # `choose` returns False when it is the ordinary messages' turn
                 elif self._ranked and self._ranked.choose(bool(self._sealed or self._open.envelopes)):
@@ -542,7 +591,7 @@ class SendQueueDrain(abc.ABC):
                     batch.envelopes, batch.size, batch.timed, batch.attachments = self._ranked.pop()
                     self._send_batch(self._uncount(batch), needs_credit=True)
                 elif self._sealed:
-                    self._n_departed += 1
+                    self._sealed_departed += 1
                     self._send_batch(self._uncount(self._sealed.popleft()), needs_credit=True)
                 else:
                     self._send_batch(self._take_open(), needs_credit=True)
@@ -575,12 +624,12 @@ class SendQueueDrain(abc.ABC):
             else:
                 in_runs += len(run.body) - 1
         unstamped, trace = envelopes, None
-        if self._clocks and needs_credit and batch.timed and not batch.attachments:
+        if self._peer_accepts.clock_stamps and needs_credit and batch.timed and not batch.attachments:
             now = self._now()
-            if self._shares_traces and len(envelopes) > 1 and (trace := common_trace(envelopes)):
+            if self._peer_accepts.batch_traces and len(envelopes) > 1 and (trace := common_trace(envelopes)):
                 set_meta(envelopes, None)
-            if trace or now - self._clocked_at >= _CLOCK_S:
-                self._clocked_at = now
+            if trace or now - self._clock_stamp_sent_at >= _CLOCK_S:
+                self._clock_stamp_sent_at = now
                 # the stamp's `id` carries the loop time in milliseconds
                 envelopes = [Envelope(_SENT, "", int(now * 1000), 0, trace), *envelopes]
         try:
@@ -617,12 +666,12 @@ class SendQueueDrain(abc.ABC):
             self._window.spend(messages, size + handle_bytes)
         # a clock stamp is not counted as a message
         self._messages_sent += messages - (envelopes[0].kind == _SENT)
-        self._bytes_sent += size
-        self._batches_sent += 1
+        self._counts.bytes_sent += size
+        self._counts.batches_sent += 1
         if self._bulk is not None and needs_credit:
             self._bulk.on_small(size)
         if not self._writable:
-            self._hwm_hits += 1
+            self._counts.hwm_hits += 1
 
     def _is_chunk_due(self, bulk: TransferScheduler) -> bool:
         """Return whether a chunk goes next. Chunks and waiting small messages alternate, with equal shares of bytes."""
@@ -632,7 +681,7 @@ class SendQueueDrain(abc.ABC):
         """Drop expired transfers, and send one chunk if one may leave. Return whether a chunk was sent."""
         now = self._now()
         for late in bulk.expire(now):
-            self._expired += 1
+            self._counts.expired += 1
             self._after_transfer()
             self.on_dropped(late.envelope, _EXPIRED)
             if late.on_expired is not None:
@@ -644,22 +693,24 @@ class SendQueueDrain(abc.ABC):
             bulk.pause_until(now + window.poll_s)
         was_full = bulk.full
         bytes_max = self._limits.chunk_bytes if window is None else window.chunk_bytes
-        chunk = bulk.next_chunk(now, self._n_departed, self._takes_whole, bytes_max)
+        chunk = bulk.next_chunk(now, self._sealed_departed, self._takes_whole, bytes_max)
         if chunk is None:
             return False
         if chunk.failure:
-            self._unsendable += 1
+            self._counts.unsendable += 1
             logger.error("a large message cannot be sent: %s; dropped", chunk.failure)
         size = len(chunk.frame) + sum(map(len, chunk.attachments))
         self._writable = self._write(chunk.frame, chunk.attachments)
         if window is not None:
             window.on_sent(size)
-        self._window.spend(chunk.envelopes, size if len(chunk.attachments) < self._halved_from else group_credit(size))
+        self._window.spend(
+            chunk.envelopes, size if len(chunk.attachments) < self._group_credit_attachments_min else group_credit(size)
+        )
         self._messages_sent += chunk.envelopes
-        self._bytes_sent += size
-        self._batches_sent += 1
+        self._counts.bytes_sent += size
+        self._counts.batches_sent += 1
         if not self._writable:
-            self._hwm_hits += 1
+            self._counts.hwm_hits += 1
         # a transfer has ended, or the last abort has left
         if chunk.done is not None or not bulk:
             self._after_transfer()
@@ -672,11 +723,11 @@ class SendQueueDrain(abc.ABC):
         return None
 
     def _await_pace(self, bulk: TransferScheduler) -> None:
-        if self._bulk_timer is None and bulk.resumes_at > self._now():
-            self._bulk_timer = self._loop.call_at(bulk.resumes_at, self._on_pace)
+        if self._pace_timer is None and bulk.resumes_at > self._now():
+            self._pace_timer = self._loop.call_at(bulk.resumes_at, self._on_pace)
 
     def _on_pace(self) -> None:
-        self._bulk_timer = None
+        self._pace_timer = None
         if self._bulk is not None:
             self._await_pace(self._bulk)  # a timer may fire early, and the pause may have grown
         if self._writable:
@@ -685,7 +736,7 @@ class SendQueueDrain(abc.ABC):
     def _send_singly(self, envelopes: list[Envelope], needs_credit: bool) -> None:
         """Send each envelope of a failed batch alone, so that only the unsendable envelopes are dropped."""
         if len(envelopes) == 1:
-            self._unsendable += 1
+            self._counts.unsendable += 1
             logger.error(
                 "an envelope of kind %d to %r cannot be encoded into one frame of frame_bytes_max=%d; dropped",
                 envelopes[0].kind, envelopes[0].to, self._limits.frame_bytes_max,
@@ -712,7 +763,7 @@ class SendQueueDrain(abc.ABC):
                 envelope.deadline_ms = floor((deadline_at - now) * 1000.0) or 1  # 0 would mean the receiver's default
         if not expired:
             return batch.envelopes
-        self._expired += len(expired)
+        self._counts.expired += len(expired)
         for envelope, callback in expired.values():
             self.on_dropped(envelope, _EXPIRED)
             if callback is not None:

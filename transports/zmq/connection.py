@@ -225,7 +225,7 @@ class ZmqConnection(SendQueue):
             self._detour = StripeOutlet(count, self._dial_stripe, self._write, self._on_stripe_lost, self._takes_wide)
             if self._takes_wide:
                 # every chunk costs half of its size in credit, not only a group of two or more
-                self._halved_from = 1
+                self._group_credit_attachments_min = 1
         return isinstance(self._detour, StripeOutlet)
 
     def try_write(self, frame: bytes, attachments: Sequence[Buffer] = ()) -> bool:
