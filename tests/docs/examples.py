@@ -6,6 +6,7 @@ import re
 import signal
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Self
 
@@ -16,7 +17,7 @@ from tests.docs.snippets import ROOT, blocks, commands
 from tests.docs.strictness import Strictness
 from tests.docs.transcript import Transcript
 
-__all__ = ("EXAMPLES", "Example", "source_files")
+__all__ = ("EXAMPLES", "Example", "sell_through_a_kill", "source_files")
 
 EXAMPLES = ROOT / "docs/examples"
 
@@ -52,6 +53,7 @@ class Example:
         environment = {
             "PATH": os.environ["PATH"],
             "HOME": str(folder),
+            "FDN_CALLS__TIMEOUT_S": "60",  # for a busy machine
             "TMPDIR": str(self._temporary),
             "PYTHONPATH": str(folder if python else ROOT),
         }
@@ -66,6 +68,7 @@ class Example:
         self._terminal = Transcript(self._runner.stdout)
         self.expect = self._terminal.expect
         self.skip = self._terminal.skip
+        self.printed = self._terminal.so_far
 
     def __enter__(self) -> Self:
         return self
@@ -93,8 +96,17 @@ class Example:
         os.kill(self._pids()[name], signal.SIGKILL)
         self.expect(rf" {name} \| was killed")
 
+    @contextlib.contextmanager
+    def absent(self, name: str) -> Iterator[None]:
+        """Kill a command, and pause its successor until the end of the block."""
+        self.kill(name)
+        successor = int(self.expect(rf" {name} \| started as process (\d+)")[1])
+        os.kill(successor, signal.SIGSTOP)
+        yield
+        os.kill(successor, signal.SIGCONT)
+
     def _pids(self) -> dict[str, int]:
-        return {name: int(pid) for name, pid in _STARTED.findall(self._terminal.so_far()) if name != "build"}
+        return {name: int(pid) for name, pid in _STARTED.findall(self.printed()) if name != "build"}
 
     def _press_ctrl_c(self) -> None:
         os.killpg(self._runner.pid, signal.SIGINT)
@@ -104,3 +116,15 @@ class Example:
         assert "Traceback" not in printed
         assert not [*self._temporary.glob("fdn-example-*")]
         self._strictness.assert_no_warning()
+
+
+def sell_through_a_kill(folder: Path, python: Path | None = None) -> None:
+    """Run the shop, kill the node that writes a receipt, and require that the lamps add up."""
+    with Example("shop", folder, python=python) as shop:
+        node, customer = shop.expect(r"(n\d) \| writes the receipt for (\S+)").groups()
+        shop.kill(node)
+        shop.expect(f"node {node} is ready")
+        shop.expect("has cancelled")
+        shop.expect(" lamps$")
+        assert f"{customer} paid 2500 cents" in shop.printed()
+        assert set(re.findall(r"= (\d+) lamps", shop.printed())) == {"10000"}

@@ -17,6 +17,7 @@ import pytest
 
 from fdn.hosting.processes.ports import free_port
 from tests.docs.conftest import PORTS, Stage
+from tests.docs.examples import sell_through_a_kill
 from tests.docs.readme import survive_kill
 from tools import release
 from tools.progress import StepFailedError
@@ -175,6 +176,11 @@ def run_readme(environment: Environment, folder: Path) -> None:
 @pytest.mark.long
 def test_wheel_runs_the_readme(installed: Environment, tmp_path: Path):
     run_readme(installed, tmp_path)
+
+
+@pytest.mark.timeout(600)
+def test_wheel_runs_an_example(installed: Environment, tmp_path: Path):
+    sell_through_a_kill(tmp_path, installed.bin / "python")
 
 
 @pytest.mark.long
