@@ -239,6 +239,7 @@ class Node(
             self._closers.append(AddressWatch((*bound.values(), *self._endpoints.values()), self._loop).close)
             try:
                 await self._start_and_join()
+                self._has_joined.set()
                 self._changes.on_joined(self.name, self.settings, self._apps)
                 await self._fetch_release()
                 await self._start_apps()
@@ -418,11 +419,7 @@ class Node(
         self._events.predecessor.is_joining = False
         _running.add(self)
         try:
-            # From here on, the node's gossiped record has what its clients offer. `is_offering` below adds its own
-            # services.
-            self._announcer.offers_clients = True
             if self._lifespans:
-                self._announcer.publish()
                 await self._lifespans.enter()
             await self._add_declared()
             await self._parts.on_declared()
@@ -433,7 +430,7 @@ class Node(
             self._events.predecessor.on_started()
             self._dispatcher.is_restarting = False
             self._announcer.is_offering = True
-            self._announcer.publish()  # a client may have connected during the start
+            self._announcer.publish()
             if self._apps:
                 await self._host.run(self._record_acks.wait_confirmed(_SETTLE_TIMEOUT_S, is_start=True))
                 await self._refresh_view()

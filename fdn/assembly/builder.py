@@ -17,6 +17,7 @@ Invariants:
 """
 
 import asyncio
+import contextlib
 import contextvars
 import functools
 import logging
@@ -163,6 +164,7 @@ class Assembly:
         self._identity: NodeIdentity | None = None
         # The node's endpoints by channel name; empty before the start.
         self._endpoints: dict[str, str] = {}
+        self._has_joined = asyncio.Event()
         self._draining = False
         self._hands_over = False  # whether this node drains, and its clients can move to another member
         self._has_drained_for_stop = False
@@ -637,10 +639,18 @@ class Assembly:
     async def _announce(self, timeout_s: float | None, *, only_interests: bool = False) -> tuple[str, ...]:
         """Publish the offers, and return the names of the members that have not confirmed them in time.
 
-        With a `timeout_s` of None, it does not wait for confirmations.
+        With a `timeout_s` of None, it does not wait for confirmations. A joining node first waits for its members.
         """
         self._announcer.publish(only_interests=only_interests)
-        return () if timeout_s is None else await self._host.run(self._record_acks.wait_confirmed(timeout_s))
+        if timeout_s is None:
+            return ()
+        if not self._has_joined.is_set():
+            ends_at = self._loop.time() + timeout_s
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(ends_at):
+                    await self._has_joined.wait()
+            timeout_s = max(0.0, ends_at - self._loop.time())
+        return await self._host.run(self._record_acks.wait_confirmed(timeout_s))
 
     async def _flush_members(self, services: "Receivers", patterns: "Receivers", timeout_s: float) -> None:
         """Wait until the members' earlier messages for some receivers of this node have arrived."""

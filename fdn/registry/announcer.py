@@ -39,7 +39,6 @@ class RecordAnnouncer:
 
     Attributes:
         encoded: The record that was published last.
-        offers_clients: Whether the node has joined. Until then the record is empty.
         is_offering: Whether the node has started. Until then the record holds only what its clients offer.
     """
 
@@ -64,7 +63,6 @@ class RecordAnnouncer:
         self._unpublished_bytes = 0
         self._batch: asyncio.TimerHandle | None = None
         self.encoded = encode_offers(self._published)
-        self.offers_clients = False
         self.is_offering = False
 
     def publish(self, *, only_interests: bool = False) -> None:
@@ -114,14 +112,14 @@ class RecordAnnouncer:
     def _services(self) -> Offers:
         if self.is_offering:
             return self._compose()
-        if not self.offers_clients or not (names := self._of_clients()[0]):
+        if not (names := self._of_clients()[0]):
             return Offers()
         return Offers(tuple(it for it in self._compose().services if it.name in names))
 
     def _encode(self, offers: Offers) -> bytes:
         interests = self._interests()
         if not self.is_offering:
-            wanted = self._of_clients()[1] if self.offers_clients else ()
+            wanted = self._of_clients()[1]
             interests = tuple(it for it in interests if it in wanted)
         names, patterns = self._moving()
         if names or patterns:

@@ -119,6 +119,36 @@ async def test_a_node_that_waits_for_its_seed_keeps_what_it_accepts(kind, has_ap
         await check(cluster[0])
 
 
+@pytest.mark.parametrize("kind", ["service", "subscription", "group"])
+@virtual
+async def test_a_joining_node_confirms_a_receiver_only_when_the_members_know_it(kind):
+    async with founded() as cluster:
+        node = cluster.make("n2")
+        cluster.partition(["n1"], ["n2"])
+        starting = asyncio.create_task(node.start())
+        await cluster.advance(0.1)
+        client = await cluster.client(node).__aenter__()
+        asyncio.get_running_loop().call_later(0.2, cluster.heal)
+        check = await KINDS[kind](client)
+        await check(cluster[0])
+        await starting
+
+
+@pytest.mark.parametrize("kind", ["service", "subscription", "group"])
+@virtual
+async def test_a_node_that_is_slow_after_its_join_serves_its_clients(kind, monkeypatch):
+    may_go_on = asyncio.Event()
+    async with founded() as cluster:
+        node = cluster.make("n2")
+        monkeypatch.setattr(node, "_fetch_release", may_go_on.wait)
+        starting = asyncio.create_task(node.start())
+        await cluster.advance(2)
+        check = await KINDS[kind](await cluster.client(node).__aenter__())
+        await check(cluster[0])
+        may_go_on.set()
+        await starting
+
+
 @each_kind
 @virtual
 async def test_a_node_in_its_lifespan_serves_its_clients_before_its_own_app(kind):
