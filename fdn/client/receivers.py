@@ -197,6 +197,7 @@ class ReceiverTable:
         Running handlers go on, and a subscription still reports their events until `unsubscribe`.
         """
         for service in list(self.services.values()):
+            service.withdrawn = True
             self.withdraw(service, closed_meanwhile())
         for service in self._withdrawn:
             self._notices.drops.report("cast", service.name, CLOSED, service.clear())

@@ -51,7 +51,7 @@ class ClientService(streams.BaseService):
         self.withdraw()
 
     def wait(self) -> None:
-        """Wait until the service is withdrawn.
+        """Wait until the service is withdrawn, or its client is closed.
 
         Raises:
             Error: The node ended the service, or the client lost the node and has `reconnect=False`.

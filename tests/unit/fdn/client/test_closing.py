@@ -65,3 +65,13 @@ async def test_a_waiting_call_ends_with_its_client(waits_for):
         with pytest.raises(fdn.Error, match="closed meanwhile"):
             await call
         assert client.connections == 1
+
+
+@virtual
+async def test_the_wait_for_a_service_returns_when_its_client_closes():
+    async with Cluster(1) as cluster:
+        async with cluster.client() as client:
+            service = await client.serve("echo", lambda text: text)
+            waiting = asyncio.create_task(service.wait())
+            await cluster.advance(1)
+        assert await waiting is None
