@@ -12,6 +12,8 @@ __all__ = ("SeedAddresses", "host_name", "is_remote", "usable_endpoint", "usual_
 
 _REMEMBERED_MAX: Final = 16
 _BACKOFF: Final = Backoff(0.05, 2.0, jitter=1.0)
+_RESTART_BACKOFF: Final = Backoff(0.05, 0.2, jitter=0.5)
+_RESTART_ROUNDS: Final = 400  # about a minute
 _PORT_OFFSETS: Final = {"data": 2, "events": 3}
 
 
@@ -33,6 +35,7 @@ class SeedAddresses:
         self._remembered: tuple[str, ...] = ()
         self._lost = self._preferred = ""
         self._failed_rounds = 0
+        self._expects_restart = False
 
     @property
     def remembered(self) -> tuple[str, ...]:
@@ -75,9 +78,14 @@ class SeedAddresses:
         """Note that the connection to `endpoint` was lost, so that later rounds try it last."""
         self._lost = endpoint
 
+    def expect_restart(self) -> None:
+        """Keep the backoff short for a while, because the node has announced its stop."""
+        self._expects_restart = True
+
     def on_connected(self) -> None:
         """Reset the backoff and the preferred endpoint after a successful round."""
         self._failed_rounds, self._preferred = 0, ""
+        self._expects_restart = False
 
     def next_round(self) -> list[str]:
         """Return the endpoints of the next round, in order.
@@ -93,7 +101,8 @@ class SeedAddresses:
     def next_backoff_s(self) -> float:
         """Count a failed round, and return the backoff before the next one: exponential, with full jitter."""
         self._failed_rounds += 1
-        return _BACKOFF.delay_s(self._failed_rounds, self._rand())
+        backoff = _RESTART_BACKOFF if self._expects_restart and self._failed_rounds <= _RESTART_ROUNDS else _BACKOFF
+        return backoff.delay_s(self._failed_rounds, self._rand())
 
     def _avoids(self, member: Any) -> bool:
         return bool(self.avoided_tag) and self.avoided_tag in member.get("tags", ())

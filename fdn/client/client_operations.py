@@ -562,6 +562,11 @@ class ClientOperations:
             if not deadline_at and progress != (progress := (fence, fence.progress, self.core.credit_granted())):
                 until = self.deadline_at(None)
             if self._clock() >= until:
+                if fence.is_pause:
+                    raise DeadlineExceeded(
+                        f"the node has just restarted, and the receivers of {target!r} may still be returning",
+                        hint="nothing was sent; try again, or allow more time",
+                    )
                 raise DeadlineExceeded(
                     f"earlier messages for {target!r} still wait at the node that this client has left",
                     hint="nothing was sent; send fewer, or allow more time. `fdn problems` names a receiver that hangs",

@@ -241,6 +241,8 @@ class Core(CoreJobs, ConnectionListener):
                 self.receivers.retry_offers()
         if moves.reason or moves.wedged_members:
             moves.tick(now)
+        if moves.pause is not None and 0 < moves.pause.due_at <= now:
+            moves.pause.lift()
         if self.failover.due_at:
             self.failover.tick(now)
         if self._held:
@@ -259,6 +261,8 @@ class Core(CoreJobs, ConnectionListener):
             self.failover.due_at,
         ]
         times += self.notices.due_at, self.reads_paused_until, self._throttle.ends_at
+        if self.moves.pause is not None:
+            times.append(self.moves.pause.due_at)
         if self.formers or self._held:
             times += (former.next_deadline() for former in self.formers)
             times += (self.notices.ticked_at + _RELEASE_POLL_S for held in self._held.values() if held.is_due)
@@ -429,6 +433,8 @@ class Core(CoreJobs, ConnectionListener):
 
     def on_ready(self, channel: str, now: float) -> None:
         """Restore the state that outlives connections: open the needed channels, offer services, and resubscribe."""
+        if self.moves.pause is not None:
+            self.moves.pause.on_ready(channel, now)
         match channel:
             case "coordination":
                 self.moves.on_connected(now)

@@ -14,13 +14,15 @@ class Fence:
 
     Args:
         are_patterns: Whether receivers are named by subject patterns, and not by exact targets.
+        is_pause: Whether the fence belongs to a `fdn.client.restart_pause.RestartPause`, and not to a former node.
 
     Attributes:
         progress: Rises whenever fewer messages wait.
         changed: Fires with each report.
     """
 
-    def __init__(self, *, are_patterns: bool) -> None:
+    def __init__(self, *, are_patterns: bool, is_pause: bool = False) -> None:
+        self.is_pause = is_pause
         self.progress = 0
         self.changed = Signal()
         self._are_patterns = are_patterns

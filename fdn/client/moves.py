@@ -17,6 +17,7 @@ from fdn.client.pending import Pending
 
 if TYPE_CHECKING:
     from fdn.client.core import Core
+    from fdn.client.restart_pause import RestartPause
     from fdn.client.wedge_failover import WedgeFailover
 
 __all__ = ("ClientMoves",)
@@ -43,6 +44,7 @@ class ClientMoves:
         node_drains: Whether any node has announced its drain since this client was created.
         reason: Why the client moves at the next `tick`, if it knows another node; empty without a pending move.
         wedged_members: A wedged node's latest member list, until the next `tick`.
+        pause: The pause after the last announced stop of a node, or None.
     """
 
     def __init__(self, core: "Core", rand: Callable[[], float]) -> None:
@@ -59,6 +61,7 @@ class ClientMoves:
         self._left_at = 0.0
         self._wedge: WedgeFailover | None = None
         self.wedged_members: list[Any] = []
+        self.pause: RestartPause | None = None
 
     def tick(self, now: float) -> None:
         """Begin the pending move, if the members are known or the node stops. Then decide on a wedged node."""
@@ -83,7 +86,9 @@ class ClientMoves:
         self._cancel_move()
 
     def on_disconnected(self) -> None:
-        """Stop the polls, and forget the pending move."""
+        """Stop the polls and the pause, and forget the pending move."""
+        if self.pause is not None:
+            self.pause.lift()
         self.polls_at = 0.0
         self._cancel_move()
 
@@ -100,7 +105,12 @@ class ClientMoves:
         self._moves_with_gap = notice.get("gap") is True
         has_returned = self._left_node == self._core.connection.node.get("node") and now < self._left_at + _STAY_S
         if self._core.reconnects and self._must_move:
+            from fdn.client.restart_pause import RestartPause  # imported late, because most clients never pause
+
             self.reason = "is stopping"
+            if self.pause is not None:
+                self.pause.lift()
+            self.pause = RestartPause(self._core.connection)
         elif self._core.reconnects and not has_returned and not self.reason:
             self.reason = "drains"
             self._request_members(now)

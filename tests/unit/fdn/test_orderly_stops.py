@@ -186,6 +186,23 @@ async def test_the_restart_of_the_only_node_loses_nothing_that_a_client_has_sent
         assert got == sent
 
 
+@pytest.mark.parametrize("kind", ["cast", "publish", "call"])
+@pytest.mark.parametrize("down_s", [0.5, 2, 3, 10, 20])
+@virtual
+async def test_the_restart_of_the_only_node_loses_nothing_between_its_clients(kind, down_s):
+    got = []
+    async with slow_cluster(1) as cluster, cluster.client(timeout=30) as sensor, cluster.client() as recorder:
+        await recorder.serve("reading", lambda number: got.append(number))
+        await recorder.subscribe("reading", lambda event: got.append(event.payload))
+        async with traffic(lambda number: getattr(sensor, kind)("reading", number), step_s=0.02) as sent:
+            for _ in range(3):
+                await cluster.stop("n1")
+                await cluster.advance(down_s)
+                await cluster.start("n1")
+                await cluster.advance(3)
+        assert got == sent
+
+
 @virtual
 async def test_a_subscription_that_moves_beside_an_older_member_reports_a_gap(monkeypatch):
     async with slow_cluster(2) as cluster, cluster.client("n1") as reader:
