@@ -153,6 +153,7 @@ class ProgramRelay:
 
     def __init__(self, end: BridgeEnd, inner: "zmq.Socket[bytes]", stack: contextlib.AsyncExitStack) -> None:
         self._end = end
+        self._inner = inner
         self._loop = end.loop
         self._buffer = memoryview(bytearray(_CHUNK_BYTES))
         self._connections: set[_Connection] = set()
@@ -271,6 +272,8 @@ class ProgramRelay:
         while True:
             connection = await with_retries(connect, _REDIAL_S)
             await connection.closed.wait()
+            if self._inner.closed:  # the bridge has ended the connection by its stop
+                return
             is_refused = not connection.inbound.has_ended
             if is_refused and connection.inbound.copied > _HANDSHAKE_BYTES_MAX and not self._end.options.heartbeat:
                 self._end.warn(BROKEN_PROTOCOL, endpoint)

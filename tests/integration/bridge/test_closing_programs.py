@@ -129,3 +129,14 @@ def test_programs_wait_while_too_many_closed_ones_have_unread_messages(link, log
     logged("2 connections have unread messages")
     puller = link("pull subscribe=crowd queue=q").program()
     assert sorted(puller.recv() for _ in range(2 * len(MESSAGES) + 1)) == sorted([*MESSAGES, *MESSAGES, b"patient"])
+
+
+def test_a_stopping_bridge_does_not_blame_the_program_for_its_own_close(link, context, caplog):
+    with context.socket(zmq.REP) as replier:
+        bridge = link(f"rep serve=large connect={replier.bind_to_random_port('tcp://127.0.0.1')}")
+        caller = link("req call=large retries=1").program()
+        caller.send(b"x")
+        replier.send(replier.recv() * 10_000)  # more than any handshake
+        assert len(caller.recv()) == 10_000
+        bridge.close()
+    assert "broke the protocol" not in caplog.text
