@@ -37,16 +37,11 @@ Where we depart from the paper, and why:
 The driver's duties are those of every overlay (`fdn.topologies.overlay`).
 """
 
-import enum
 import math
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import assert_never
 
-import msgspec
-
-from fdn.topologies.held_links import HeldLinks
-from fdn.topologies.hyparview.distances import NeighborDistances
 from fdn.topologies.hyparview.interface import HyParViewStats
 from fdn.topologies.hyparview.messages import (
     PEERS_MAX,
@@ -65,6 +60,7 @@ from fdn.topologies.hyparview.messages import (
 )
 from fdn.topologies.hyparview.neighbor_search import NeighborSearch
 from fdn.topologies.hyparview.passive_view import PassiveView
+from fdn.topologies.hyparview.relations import ActivePeer, NeighborRequest, PeerRelations, RequestReason
 from fdn.topologies.hyparview.roster import Roster
 from fdn.topologies.hyparview.settings import HyParViewSettings
 from fdn.topologies.identity import NodeId
@@ -90,57 +86,11 @@ _STORM_TRADE_GAP_S = 0.05  # least mean time between two trades of the whole clu
 _CONNECTED_MIN = 3  # with this many neighbours per node, a random graph is almost surely connected
 
 
-class _RequestReason(enum.Enum):
-    """The reason for a neighbour request."""
-
-    JOIN = enum.auto()  # this node has no or few neighbours, and joins through a contact
-    FILL = enum.auto()  # this node has a free slot
-    WALK = enum.auto()  # the peer is new, and its walk ended here
-    TRADE = enum.auto()  # to mix the overlay
-    NEARER = enum.auto()  # a trade, if the peer's link opens faster than a neighbour's did
-
-
-class _Neighbor(msgspec.Struct):
-    """An entry of the active view, with the link ids that this node (`mine`) and the peer (`theirs`) chose."""
-
-    peer: Peer
-    mine: int
-    theirs: int
-
-
-class _Request(msgspec.Struct):
-    """A pending neighbour request. It is sent once the link is up; `is_high` marks high priority."""
-
-    peer: Peer
-    mine: int
-    why: _RequestReason
-    give_up_at: float
-    is_sent: bool = False
-    is_high: bool = False
-
-
-class _Draining(msgspec.Struct):
-    """A former neighbour whose link stays open until it has drained, or until `close_at`."""
-
-    mine: int
-    theirs: int
-    close_at: float
-
-
 class HyParView:
     """One node's HyParView core. It implements `Overlay`.
 
-    A peer is in at most one of three states, each of which holds its link open:
-
-    - Requested (`_requests`). `Accept`, or the peer's own request, makes it a neighbour. `Reject`, a timeout or a lost
-      link ends the request.
-    - Neighbour (`_active`). A demotion by either side makes it draining and passive. A lost link or a restart removes
-      it at once.
-    - Draining (`_draining`). `Drained`, a timeout or a lost link ends the drain. A new request or relation takes the
-      link over.
-
-    A death that membership reports ends any of these states. Handlers need not refill the active view, because `_fill`
-    runs after every input.
+    `PeerRelations` holds the state of each peer. Handlers need not refill the active view, because `_fill` runs after
+    every input.
 
     Args:
         me: This node, with its advertised endpoints.
@@ -159,18 +109,15 @@ class HyParView:
         "_is_join_storm",
         "_is_joined",
         "_join_count",
-        "_last_link",
         "_links",
         "_lost_count",
         "_me",
         "_mix_at",
-        "_neighbours",
         "_now",
         "_optimise_at",
-        "_out",
         "_passive",
-        "_pinned",
         "_refused_count",
+        "_relations",
         "_request_count",
         "_requests",
         "_rng",
@@ -191,29 +138,19 @@ class HyParView:
         self._me = me
         self._settings = settings
         self._rng = rng
-        self._active: dict[NodeId, _Neighbor] = {}
+        self._relations = relations = PeerRelations(me.node, settings, rng)
+        self._active, self._requests, self._draining = relations.active, relations.requests, relations.draining
+        self._links, self._distances = relations.links, relations.distances
         self._passive = PassiveView(settings.passive_max, rng)
-        self._requests: dict[NodeId, _Request] = {}
-        self._draining: dict[NodeId, _Draining] = {}
-        # a pinned peer is a neighbour by the driver's choice, outside the active view
-        self._pinned: dict[NodeId, Mapping[str, str] | None] = {}  # endpoints; None while the peer is dead
-        self._links = HeldLinks()
         # what membership has reported: the number of live members, contacts to join through, and departed peers
         self._roster = Roster(settings.contacts_max, settings.gone_max, rng)
         self._search = NeighborSearch(settings, rng)
         self._is_joined = False  # whether this node has ever had a neighbour
-        optimises = settings.optimise_interval_s < math.inf
-        self._distances = NeighborDistances(settings.unbiased_count) if optimises else None
         # `_add` starts these timers with the first neighbour
         self._shuffle_at = self._mix_at = self._optimise_at = math.inf
         self._shuffle_number = 0
         self._shuffled: tuple[NodeId, ...] = ()  # the peers sent in our last shuffle
-        # Link ids must differ between restarts. Random ones suffice, because peers remember them only briefly.
-        self._last_link = rng.getrandbits(52)
-        # the cache of `neighbours()`; set it to None whenever `_active` or `_pinned` changes
-        self._neighbours: frozenset[NodeId] | None = None
         self._now = -math.inf
-        self._out: list[OverlayEffect | OverlaySend] = []
         self._join_count = self._request_count = self._refused_count = self._failed_count = 0
         self._demoted_count = self._lost_count = self._stale_count = self._ignored_count = 0
 
@@ -230,13 +167,13 @@ class HyParView:
             case MemberChanged():
                 self._on_member_changed(input)
             case Pinned(peers):
-                self._on_pinned(peers)
+                self._relations.on_pinned(peers)
             case Tick():
                 self._on_tick()
             case _:
                 assert_never(input)
         self._fill()
-        out, self._out = self._out, []
+        out, self._relations.out = self._relations.out, []
         return out
 
     def next_deadline(self) -> float | None:
@@ -251,10 +188,7 @@ class HyParView:
 
     def neighbours(self) -> frozenset[NodeId]:
         """Return the active view and the live pinned peers. The same object is returned until the set changes."""
-        if self._neighbours is None:
-            pinned = [node for node, endpoints in self._pinned.items() if endpoints is not None]
-            self._neighbours = frozenset(self._active).union(pinned)
-        return self._neighbours
+        return self._relations.neighbours()
 
     def active_view(self) -> tuple[NodeId, ...]:
         """Return the neighbours that HyParView chose itself, which may omit pinned peers."""
@@ -300,7 +234,7 @@ class HyParView:
             case Drained(your_link):
                 draining = self._draining.get(sender)
                 if draining is not None and draining.mine == your_link:
-                    self._end_drain(sender, "drained")
+                    self._relations.end_drain(sender, "drained")
             case ShuffleReply(number, peers):
                 if number == self._shuffle_number and self._shuffled:
                     self._integrate(peers, self._shuffled)
@@ -321,23 +255,23 @@ class HyParView:
         for node, neighbor in self._active.items():
             if node != sender:
                 # `arwl` is the paper's active random walk length
-                self._send(neighbor.peer, ForwardJoin(neighbor.mine, peer, self._settings.arwl))
+                self._relations.send(neighbor.peer, ForwardJoin(neighbor.mine, peer, self._settings.arwl))
 
     def _on_forward_join(self, sender: NodeId, message: ForwardJoin) -> None:
         self._expect_neighbor(sender, message.link)
         peer, ttl = message.peer, min(message.ttl, self._settings.arwl)
         if not self._is_admissible(peer):
             return
-        next_hop = self._any_neighbor(sender, peer.node)
+        next_hop = self._relations.any_neighbor(sender, peer.node)
         if ttl <= 0 or next_hop is None:
             if peer.node not in self._active:
                 self._passive.add(peer)
-                self._request_neighbor(peer, _RequestReason.WALK)
+                self._request_neighbor(peer, RequestReason.WALK)
             return
         # `prwl`, the passive random walk length, is the ttl at which a walk leaves the joiner in a passive view
         if ttl == self._settings.prwl and peer.node not in self._active:
             self._passive.add(peer)
-        self._send(next_hop.peer, ForwardJoin(next_hop.mine, peer, ttl - 1))
+        self._relations.send(next_hop.peer, ForwardJoin(next_hop.mine, peer, ttl - 1))
 
     def _on_neighbor(self, sender: NodeId, message: Neighbor) -> None:
         if not self._is_sender(sender, message.peer):
@@ -360,18 +294,18 @@ class HyParView:
                 self._stale_count += 1
         else:
             self._stale_count += 1  # a late reply: do not leave a one-sided neighbour relation
-            self._reply(sender, Disconnect(message.link))
+            self._relations.reply(sender, Disconnect(message.link))
 
-    def _on_accepted(self, request: _Request, message: Accept) -> None:
+    def _on_accepted(self, request: NeighborRequest, message: Accept) -> None:
         peer = request.peer
         if len(self._active) >= self._settings.active_max:
-            if request.why is _RequestReason.FILL:  # another peer has filled the slot
+            if request.why is RequestReason.FILL:  # another peer has filled the slot
                 self._passive.add(peer)
-                self._drain(peer, request.mine, message.link, None)
+                self._relations.drain(peer, request.mine, message.link, self._now, Disconnect(message.link))
                 return
             # introduce the demoted neighbour to the node that the peer has dropped in a trade, or else to the peer
             other = message.evicted if message.evicted is not None and self._is_admissible(message.evicted) else peer
-            self._demote_one(instead=other, is_farthest=request.why is _RequestReason.NEARER)
+            self._demote_one(instead=other, is_farthest=request.why is RequestReason.NEARER)
         self._add(peer, request.mine, message.link)
 
     def _on_reject(self, sender: NodeId, message: Reject) -> None:
@@ -380,7 +314,7 @@ class HyParView:
             self._stale_count += 1
             return
         self._refused_count += 1
-        if request.why is _RequestReason.FILL:
+        if request.why is RequestReason.FILL:
             self._search.refused()
         self._abandon_request(sender, "it has no room")
         other = message.instead
@@ -390,12 +324,12 @@ class HyParView:
     def _on_disconnect(self, sender: NodeId, message: Disconnect) -> None:
         neighbor, draining = self._active.get(sender), self._draining.get(sender)
         if neighbor is not None and neighbor.mine == message.your_link:
-            self._remove(sender)
+            self._relations.remove(sender)
             self._passive.add(neighbor.peer)
-            self._drain(neighbor.peer, neighbor.mine, neighbor.theirs, None, Drained(neighbor.theirs))
+            self._relations.drain(neighbor.peer, neighbor.mine, neighbor.theirs, self._now, Drained(neighbor.theirs))
             self._replace_neighbor(message.instead, but=sender)
         elif draining is not None and draining.mine == message.your_link:
-            self._reply(sender, Drained(draining.theirs))  # both nodes disconnected at the same time
+            self._relations.reply(sender, Drained(draining.theirs))  # both nodes disconnected at the same time
         else:
             self._stale_count += 1
 
@@ -404,13 +338,13 @@ class HyParView:
         origin, ttl = message.origin, min(message.ttl, self._settings.shuffle_walk) - 1
         if not self._is_admissible(origin):
             return
-        next_hop = self._any_neighbor(sender, origin.node) if ttl > 0 else None
+        next_hop = self._relations.any_neighbor(sender, origin.node) if ttl > 0 else None
         if next_hop is not None:
             onwards = Shuffle(next_hop.mine, origin, ttl, message.number, message.peers[:PEERS_MAX])
-            self._send(next_hop.peer, onwards)
+            self._relations.send(next_hop.peer, onwards)
             return
         sample = tuple(self._passive.sample(min(len(message.peers), PEERS_MAX)))
-        self._send(origin, ShuffleReply(message.number, sample))
+        self._relations.send(origin, ShuffleReply(message.number, sample))
         self._integrate((origin, *message.peers), tuple(peer.node for peer in sample))
 
     # -- links and members
@@ -432,13 +366,13 @@ class HyParView:
             self._passive.discard(node)
             self._abandon_request(node, why)
         if node in self._draining:
-            self._end_drain(node, why)
+            self._relations.end_drain(node, why)
         neighbor = self._active.get(node)
         if neighbor is not None:
             self._lose(node, why)
             # The link may be broken in one direction only. The peer would then keep this node as a neighbour for a
             # while.
-            self._send(neighbor.peer, Disconnect(neighbor.theirs))
+            self._relations.send(neighbor.peer, Disconnect(neighbor.theirs))
 
     def _on_member_changed(self, change: MemberChanged) -> None:
         node, after = change.subject, change.after
@@ -469,18 +403,16 @@ class HyParView:
         why = "forgotten" if claim is None else f"{claim.status.value}: {claim.reason}"
         self._roster.mark_gone(node, None if claim is None else claim.incarnation)
         neighbor = self._active.get(node)
-        # an incarnation is (boot generation, counter)
         if neighbor is not None and claim is not None and neighbor.peer.incarnation[0] > claim.incarnation[0]:
             return  # it has restarted, and its new incarnation is already our neighbour
         self._passive.discard(node)
         self._requests.pop(node, None)
         self._draining.pop(node, None)
-        if self._pinned.get(node) is not None:
-            self._pinned[node] = None
-            self._neighbours = None
+        if self._relations.pinned.get(node) is not None:
+            self._relations.move_pin(node, None)
         if neighbor is not None:
             self._lose(node, why)
-        self._release(node, why)
+        self._relations.release(node, why)
 
     def _on_member_alive(self, peer: Peer, is_back: bool) -> None:
         """Update the views for a live member that is new or back (`is_back`), or has a higher incarnation."""
@@ -490,13 +422,12 @@ class HyParView:
         if neighbor is not None and neighbor.peer.incarnation[0] < peer.incarnation[0]:
             self._lose(node, "it has restarted")
             neighbor = None
-        if node in self._pinned:
-            self._pinned[node] = peer.endpoints
-            self._neighbours = None
-            self._hold(node, peer.endpoints)
+        if node in self._relations.pinned:
+            self._relations.move_pin(node, peer.endpoints)
+            self._relations.hold(node, peer.endpoints)
         if neighbor is not None:
             if neighbor.peer.endpoints != peer.endpoints:
-                self._hold(node, peer.endpoints)
+                self._relations.hold(node, peer.endpoints)
             neighbor.peer = peer
             return
         is_join_storm = self._is_join_storm()
@@ -514,15 +445,6 @@ class HyParView:
             elif not is_join_storm and self._rng.random() < self._settings.mix_fan / max(1, self._roster.live_count):
                 self._trade(peer)
 
-    def _on_pinned(self, peers: Mapping[NodeId, Mapping[str, str] | None]) -> None:
-        former, self._pinned = self._pinned, {node: it for node, it in peers.items() if node != self._me.node}
-        self._neighbours = None
-        for node, endpoints in self._pinned.items():
-            if endpoints is not None:
-                self._hold(node, endpoints)
-        for node in former:
-            self._release(node, "no longer pinned")
-
     # -- time
 
     def _on_tick(self) -> None:
@@ -533,11 +455,11 @@ class HyParView:
             self._passive.discard(node)
             self._abandon_request(node, "no answer")
         for node in [node for node, draining in self._draining.items() if draining.close_at <= now]:
-            self._end_drain(node, "drained for long enough")
+            self._relations.end_drain(node, "drained for long enough")
         if self._active and self._shuffle_at <= now:
             self._shuffle_at = now + self._settings.shuffle_interval_s * self._rng.uniform(0.75, 1.25)
             self._shuffle()
-            self._shrink()
+            self._relations.shrink()
         if self._active and self._mix_at <= now:
             self._mix_at = now + self._settings.mix_interval_s * self._rng.uniform(0.5, 1.5)
             self._mix()
@@ -545,31 +467,23 @@ class HyParView:
             self._optimise_at = now + self._settings.optimise_interval_s * self._rng.uniform(0.5, 1.5)
             peer = self._passive.choose((*self._requests, *self._draining))
             if peer is not None and len(self._active) >= self._settings.active_max:
-                self._trade(peer, _RequestReason.NEARER)
+                self._trade(peer, RequestReason.NEARER)
 
     def _shuffle(self) -> None:
         settings = self._settings
         target, *others = self._active
         neighbor = self._active[target]
-        self._active = {node: self._active[node] for node in (*others, target)}  # each in turn
+        self._active[target] = self._active.pop(target)  # each in turn
         active_sample = self._rng.sample(others, min(settings.shuffle_active_count, len(others)))
         sample = [self._active[node].peer for node in active_sample] + self._passive.sample(
             settings.shuffle_passive_count
         )
         self._shuffle_number += 1
         self._shuffled = tuple(peer.node for peer in sample)
-        self._send(
+        self._relations.send(
             neighbor.peer,
             Shuffle(neighbor.mine, self._me, settings.shuffle_walk, self._shuffle_number, (self._me, *sample)),
         )
-
-    def _shrink(self) -> None:
-        """Free the unused capacity of the maps, which adds up when one simulator runs ten thousand nodes."""
-        self._links.shrink()
-        for empty in (self._requests, self._draining):
-            if not empty:
-                # an emptied dict keeps its table until it is cleared
-                empty.clear()
 
     def _mix(self) -> None:
         """Trade with a random contact or passive peer, so that separate halves of the overlay get linked."""
@@ -611,21 +525,21 @@ class HyParView:
         """
         return not self._active or (self._search.is_at_refusal_limit and self._has_few_neighbors())
 
-    def _candidate(self) -> tuple[Peer, _RequestReason] | None:
+    def _candidate(self) -> tuple[Peer, RequestReason] | None:
         """Choose the next peer for a request: a passive peer if possible, otherwise a contact to join through."""
         if self._passive and (self._is_joined or self._is_join_storm()):
             peer = self._passive.choose({*self._requests, *self._search.tried})
             if peer is not None:
-                return peer, _RequestReason.FILL
+                return peer, RequestReason.FILL
         # join through a contact only without a pending request, and with no neighbour, or few and no passive peer
         if self._requests or (self._active and (self._passive or not self._has_few_neighbors())):
             return None
         contacts = self._roster.contacts(excluding={*self._search.tried, *self._active})
-        return (self._rng.choice(contacts), _RequestReason.JOIN) if contacts else None
+        return (self._rng.choice(contacts), RequestReason.JOIN) if contacts else None
 
-    def _trade(self, peer: Peer, why: _RequestReason = _RequestReason.TRADE) -> None:
+    def _trade(self, peer: Peer, why: RequestReason = RequestReason.TRADE) -> None:
         """Start a trade with a peer, unless another trade is pending. A full view gives up a neighbour for it."""
-        if not any(request.why in (_RequestReason.TRADE, _RequestReason.NEARER) for request in self._requests.values()):
+        if not any(request.why in (RequestReason.TRADE, RequestReason.NEARER) for request in self._requests.values()):
             self._request_neighbor(peer, why)
 
     def _is_nearer(self, node: NodeId) -> bool:
@@ -641,11 +555,11 @@ class HyParView:
         self._search.restart()
         self._search.tried[but] = None  # its active view is full
         if instead is not None and self._is_admissible(instead) and instead.node not in self._active:
-            self._request_neighbor(instead, _RequestReason.FILL)
+            self._request_neighbor(instead, RequestReason.FILL)
         elif self._active:
             self._search.delay(self._now)
 
-    def _request_neighbor(self, peer: Peer, why: _RequestReason) -> None:
+    def _request_neighbor(self, peer: Peer, why: RequestReason) -> None:
         """Start a neighbour request: open the link now, and send the request once the link is up."""
         node = peer.node
         if node in self._active or node in self._requests or len(self._requests) >= 2 * self._settings.active_max:
@@ -654,34 +568,34 @@ class HyParView:
         self._search.tried[node] = None
         self._draining.pop(node, None)  # its link is needed after all
         timeout_s = self._settings.request_timeout_s * (_JOIN_STORM_TIMEOUT_FACTOR if self._is_join_storm() else 1)
-        request = _Request(peer, self._next_link(), why, self._now + timeout_s)
+        request = NeighborRequest(peer, self._relations.next_link(), why, self._now + timeout_s)
         self._requests[node] = request
         # endpoints from a third party must not move a pinned link
-        self._hold(node, self._pinned.get(node) or peer.endpoints)
+        self._relations.hold(node, self._relations.pinned.get(node) or peer.endpoints)
         if self._links.is_up(node):
             self._send_request(request)
 
-    def _send_request(self, request: _Request) -> None:
-        if request.why is _RequestReason.NEARER and not self._is_nearer(request.peer.node):
+    def _send_request(self, request: NeighborRequest) -> None:
+        if request.why is RequestReason.NEARER and not self._is_nearer(request.peer.node):
             self._abandon_request(request.peer.node, "it is no nearer")
             return
         request.is_sent = True
-        if request.why is _RequestReason.JOIN:
-            self._send(request.peer, Join(request.mine, self._me))
+        if request.why is RequestReason.JOIN:
+            self._relations.send(request.peer, Join(request.mine, self._me))
             return
         priority = Priority.LOW
-        if request.why in (_RequestReason.TRADE, _RequestReason.NEARER):
+        if request.why in (RequestReason.TRADE, RequestReason.NEARER):
             priority = Priority.TRADE
         elif self._is_urgent() and not any(other.is_high for other in self._requests.values()):
             # One at a time: each such request costs another node a neighbour.
             request.is_high = True
             priority = Priority.HIGH
-        self._send(request.peer, Neighbor(request.mine, self._me, priority))
+        self._relations.send(request.peer, Neighbor(request.mine, self._me, priority))
 
     def _abandon_request(self, node: NodeId, why: str) -> None:
         """Abandon the pending request to a node, and release its link."""
         del self._requests[node]
-        self._release(node, why)
+        self._relations.release(node, why)
         # The concurrent requests went out as LOW, and the HIGH request has failed.
         for request in self._requests.values():
             request.is_high = False
@@ -696,8 +610,8 @@ class HyParView:
 
     def _refuse(self, peer: Peer, link: int, is_urgent: bool) -> None:
         """Send `Reject`. An urgent requester is redirected to a random neighbour."""
-        other = self._any_neighbor(peer.node) if is_urgent else None
-        self._send(peer, Reject(link, None if other is None else other.peer))
+        other = self._relations.any_neighbor(peer.node) if is_urgent else None
+        self._relations.send(peer, Reject(link, None if other is None else other.peer))
 
     def _accept_neighbor(self, peer: Peer, theirs: int, is_trade: bool) -> None:
         """Accept a requester as a neighbour, and demote another neighbour if the view is full."""
@@ -707,41 +621,33 @@ class HyParView:
             if neighbor.theirs != theirs:
                 # The peer timed out and retries. A new link id keeps its `Disconnect` for the late first reply from
                 # ending this relation.
-                neighbor.mine, neighbor.theirs = self._next_link(), theirs
+                neighbor.mine, neighbor.theirs = self._relations.next_link(), theirs
             neighbor.peer = peer
-            self._send(peer, Accept(neighbor.mine, theirs))
+            self._relations.send(peer, Accept(neighbor.mine, theirs))
             return
         request = self._requests.pop(node, None)
-        mine = self._next_link() if request is None else request.mine
+        mine = self._relations.next_link() if request is None else request.mine
         evicted = None
         if len(self._active) >= self._settings.active_max:
             evicted = self._demote_one(instead=None if is_trade else peer, is_farthest=is_trade)
         self._add(peer, mine, theirs)
-        self._send(peer, Accept(mine, theirs, evicted if is_trade else None))
+        self._relations.send(peer, Accept(mine, theirs, evicted if is_trade else None))
 
     def _add(self, peer: Peer, mine: int, theirs: int) -> None:
-        node = peer.node
         if not self._active:
             self._shuffle_at = self._now + self._settings.shuffle_interval_s * self._rng.random()
             self._mix_at = self._now + self._settings.mix_interval_s * self._rng.uniform(0.5, 1.5)
             self._optimise_at = self._now + self._settings.optimise_interval_s * self._rng.uniform(0.5, 1.5)
-        self._active[node] = _Neighbor(peer, mine, theirs)
-        self._neighbours = None
+        self._relations.add(ActivePeer(peer, mine, theirs))
         self._is_joined = True
-        self._passive.discard(node)
-        self._draining.pop(node, None)
+        self._passive.discard(peer.node)
         self._search.succeeded()
-        self._hold(node, peer.endpoints)
-
-    def _remove(self, node: NodeId) -> _Neighbor:
-        self._neighbours = None
-        return self._active.pop(node)
 
     def _lose(self, node: NodeId, why: str) -> None:
         """Remove a neighbour that has failed or restarted, and start the search for a replacement."""
         self._lost_count += 1
-        self._remove(node)
-        self._release(node, why)
+        self._relations.remove(node)
+        self._relations.release(node, why)
         self._search.restart()
         if self._roster.live_count < self._settings.large_members:
             self._shuffle_at = self._now  # other neighbours may be dead too, which shows only when their links are used
@@ -753,23 +659,12 @@ class HyParView:
         """Evict one neighbour (dropRandomElementFromActiveView), and return it. Its link drains before it is closed."""
         self._demoted_count += 1
         farthest = self._distances.farthest(self._active) if is_farthest and self._distances is not None else None
-        neighbor = self._remove(farthest or self._rng.choice(list(self._active)))
+        neighbor = self._relations.remove(farthest or self._rng.choice(list(self._active)))
         self._passive.add(neighbor.peer)
-        self._drain(neighbor.peer, neighbor.mine, neighbor.theirs, instead)
+        self._relations.drain(
+            neighbor.peer, neighbor.mine, neighbor.theirs, self._now, Disconnect(neighbor.theirs, instead)
+        )
         return neighbor.peer
-
-    def _drain(
-        self, peer: Peer, mine: int, theirs: int, instead: Peer | None, last_message: Drained | None = None
-    ) -> None:
-        """Send `last_message`, or else a `Disconnect`, and keep the link open until it has drained."""
-        if len(self._draining) >= self._settings.draining_max + 2 * self._settings.active_max:
-            self._end_drain(next(iter(self._draining)), "too many are draining")
-        self._draining[peer.node] = _Draining(mine, theirs, self._now + self._settings.drain_timeout_s)
-        self._send(peer, Disconnect(theirs, instead) if last_message is None else last_message)
-
-    def _end_drain(self, node: NodeId, why: str) -> None:
-        del self._draining[node]
-        self._release(node, why)
 
     # -- shared steps
 
@@ -777,11 +672,7 @@ class HyParView:
         """Send `Disconnect` to a peer that wrongly takes this node for its neighbour."""
         if sender not in self._active and sender not in self._draining and sender not in self._requests:
             self._stale_count += 1
-            self._reply(sender, Disconnect(link))
-
-    def _any_neighbor(self, *but: NodeId) -> _Neighbor | None:
-        others = [neighbor for node, neighbor in self._active.items() if node not in but]
-        return self._rng.choice(others) if others else None
+            self._relations.reply(sender, Disconnect(link))
 
     def _integrate(self, peers: tuple[Peer, ...], evict_first: tuple[NodeId, ...]) -> None:
         """Add the peers of a shuffle to the passive view. A full view evicts the peers in `evict_first` first."""
@@ -806,25 +697,3 @@ class HyParView:
             return True
         self._ignored_count += 1
         return False
-
-    def _hold(self, node: NodeId, endpoints: Mapping[str, str]) -> None:
-        self._out += self._links.hold(node, endpoints)
-
-    def _release(self, node: NodeId, why: str) -> None:
-        """Close a link that is no longer needed."""
-        needed = node in self._active or node in self._requests or node in self._draining
-        if not needed and self._pinned.get(node) is None:
-            self._out += self._links.release(node, why)
-            if self._distances is not None:
-                self._distances.forget(node)
-
-    def _send(self, peer: Peer, message: OverlayMessage) -> None:
-        self._out.append(OverlaySend(peer.node, message, peer.endpoints))
-
-    def _reply(self, node: NodeId, message: OverlayMessage) -> None:
-        """Send to a peer that has just sent us a message, so that its endpoints are not needed."""
-        self._out.append(OverlaySend(node, message, self._links.endpoints(node)))
-
-    def _next_link(self) -> int:
-        self._last_link += 1
-        return self._last_link

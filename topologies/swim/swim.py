@@ -69,10 +69,9 @@ import msgspec
 
 from fdn.topologies.cluster_sizes import HUGE_MEMBERS
 from fdn.topologies.identity import NodeId
-from fdn.topologies.swim.awareness import LocalHealth
-from fdn.topologies.swim.claim_history import ClaimHistory, ClaimHistoryEntry
-from fdn.topologies.swim.cut_detector import CUT_OFF, SWEEPING, AdvanceRefutation, CutDetector, CutFound
-from fdn.topologies.swim.gossiper import Gossiper
+from fdn.topologies.swim.claim_history import ClaimHistoryEntry
+from fdn.topologies.swim.claim_processor import REASON_CHARS_MAX, ClaimProcessor
+from fdn.topologies.swim.cut_detector import CUT_OFF, SWEEPING, CutFound
 from fdn.topologies.swim.interface import (
     ClaimsBroadcast,
     CpuStarved,
@@ -88,18 +87,14 @@ from fdn.topologies.swim.interface import (
     PeerMet,
     RanLate,
     Received,
-    Refuted,
     Send,
     SwimStats,
     Tick,
 )
-from fdn.topologies.swim.join_storm import BATCHING_MEMBERS_MIN, PREVIEW_S_MAX, JoinStormDetector
-from fdn.topologies.swim.mass_failure import REFUSED, MassFailureDetector
-from fdn.topologies.swim.member_table import MemberTable, outranks
+from fdn.topologies.swim.join_storm import BATCHING_MEMBERS_MIN
+from fdn.topologies.swim.mass_failure import REFUSED
 from fdn.topologies.swim.messages import (
     CLAIMS_MAX,
-    COUNTER_FIRST_MAX,
-    COUNTER_JUMP_MAX,
     NEIGHBOURS_MAX,
     Ack,
     Compare,
@@ -113,30 +108,22 @@ from fdn.topologies.swim.messages import (
     Status,
     validation_error,
 )
-from fdn.topologies.swim.non_neighbour_probes import NonNeighbourProbes
-from fdn.topologies.swim.probe import PingPeer, ProbeEvent, ProbeFailed, Prober, SendNack, SendPingReqs
-from fdn.topologies.swim.push_pull import PUSH_PULL_SCALE_MEMBERS, PushPullExchange
+from fdn.topologies.swim.probe import PingPeer, ProbeEvent, ProbeFailed, SendNack, SendPingReqs
 from fdn.topologies.swim.settings import SwimSettings
-from fdn.topologies.swim.suspicion_timers import Suspicion, Suspicions
+from fdn.topologies.swim.swim_state import LIVE, SwimState
 
 __all__ = ("Swim",)
 
-_LIVE = (Status.ALIVE, Status.SUSPECT)
-_REASON_CHARS_MAX = 512
 _LONG_STALL_INTERVALS = 3.0  # after a stall this long, another member's probe of this node has failed
-_STALL_REFUTATION_INTERVALS = 30.0  # least probe intervals between two pre-emptive refutations after stalls
-_SETTLED_INTERVALS = 3.0  # from the last arrival of a join storm until member lists are compared
-_DOUBTED_INTERVALS = 10.0  # how long a returned member's verdicts are doubted, while old ones still circulate
 # the announcement of a join storm
 _BUSY = Gossip((), is_busy=True)
 _STARVED_TURNS_SKIPPED = 3
 _SWEEP_MEMBERS_MIN = 3  # other members; with fewer, no cut has two members on each side
 _RECOVERY_INTERVALS = 1.5  # without a report of starvation; the driver checks the load at least once per interval
-_BROADCAST_SENDER = NodeId("")  # the sender of a claim that came by broadcast
 
 
 class Swim:
-    """One node's membership core.
+    """One node's membership core. It handles inputs and timers, and passes each claim to its `ClaimProcessor`.
 
     Args:
         me: This node's claim about itself: ALIVE, with all the endpoints that other members need.
@@ -147,9 +134,6 @@ class Swim:
         is_host_silent: Returns whether TCP gets no response from a member's host just now. It must be False for a
             process that is merely stopped or slow. Without it, a cut is detected one member at a time.
         is_busy: Returns whether the machine has no free processor right now. It is called for each waiting joiner.
-
-    Attributes:
-        is_joining: Set by the driver while this node waits for its first member list; the seed may be busy.
     """
 
     def __init__(
@@ -166,41 +150,40 @@ class Swim:
         self._is_busy = is_busy
         self._settings = settings
         self._rng = rng
-        self._membership = MemberTable(me, settings)
-        self._awareness = LocalHealth(settings.health_score_max)
-        self._prober = Prober(settings, self._awareness, rng)
-        self._history = ClaimHistory(settings.statements_max)
-        self._suspicions = Suspicions()
-        self._gossiper = Gossiper(self._membership, self._suspicions, settings, rng)
-        self._join_storm = JoinStormDetector(settings)
-        self._admission = self._join_storm.admission
-        self._non_neighbours = NonNeighbourProbes(self._membership, settings, rng)
-        self._mass_failure = MassFailureDetector(settings)
-        self._cuts = CutDetector(settings, is_host_silent)
-        self._advance = AdvanceRefutation(settings)
-        self._exchange = PushPullExchange(self._membership, settings, rng)
-        self.is_joining = False
-        self._neighbours: frozenset[NodeId] | None = None  # None under a full mesh
-        self._doubted_until: dict[NodeId, float] = {}  # members that have refuted an accusation
-        # when suspects are next reminded of their suspicion
-        self._remind_at = 0.0
-        # the earliest time at which this node may again outbid an ALIVE claim about itself
-        self._rise_at = 0.0
-        # the earliest time of the next pre-emptive refutation after a stall
-        self._stall_refutation_at = 0.0
+        self._state = state = SwimState(me, settings, rng, is_host_silent)
+        self._claims = ClaimProcessor(state, settings, rng)
+        self._membership = state.membership
+        self._awareness = state.awareness
+        self._prober = state.prober
+        self._history = state.history
+        self._suspicions = state.suspicions
+        self._gossiper = state.gossiper
+        self._join_storm = state.join_storm
+        self._non_neighbours = state.non_neighbours
+        self._mass_failure = state.mass_failure
+        self._cuts = state.cuts
+        self._advance = state.advance
+        self._exchange = state.exchange
+        self._admission = state.join_storm.admission
         self._last_now: float | None = None
         # the cache of `next_deadline`, valid while `_due_is_known`
         self._due: float | None = None
         self._due_is_known = False
-        self._is_broadcast = False  # whether the claims being applied reach all members without this node's gossip
-        self._out: list[Effect] = []
-        self._suspicion_count = self._death_count = self._refutation_count = 0
-        self._ignored_count = self._pause_count = 0
+        self._pause_count = 0
 
     @property
     def me(self) -> MemberClaim:
         """This node's claim about itself."""
         return self._membership.me
+
+    @property
+    def is_joining(self) -> bool:
+        """Set by the driver while this node waits for its first member list; the seed may be busy."""
+        return self._state.is_joining
+
+    @is_joining.setter
+    def is_joining(self, is_joining: bool) -> None:
+        self._state.is_joining = is_joining
 
     def members(self, now: float | None = None) -> Mapping[NodeId, MemberClaim]:
         """Return all claims, including this node's, as a new map. Ages count up to `now`, or up to the last input."""
@@ -242,7 +225,7 @@ class Swim:
 
         That is so while this node is joining, its machine is starved, or a join storm is in progress.
         """
-        return self.is_joining or self.is_starved(now) or self.is_join_storm(now)
+        return self._state.is_joining or self.is_starved(now) or self.is_join_storm(now)
 
     @property
     def waiting(self) -> Mapping[NodeId, MemberClaim]:
@@ -261,10 +244,10 @@ class Swim:
             probes=self._prober.probes_count,
             probes_failed=self._prober.failed_count,
             indirect_probes=self._prober.indirect_count,
-            suspicions=self._suspicion_count,
-            deaths=self._death_count,
-            refutations=self._refutation_count,
-            claims_ignored=self._ignored_count + self._membership.refused_count,
+            suspicions=self._claims.suspicion_count,
+            deaths=self._claims.death_count,
+            refutations=self._claims.refutation_count,
+            claims_ignored=self._claims.ignored_count + self._membership.refused_count,
             health_score=self._awareness.score,
             acks_unexpected=self._prober.unexpected_count,
             pauses=self._pause_count,
@@ -301,13 +284,13 @@ class Swim:
             case LeaveCluster(reason):
                 self._on_leave(reason)
             case ClaimsBroadcast(claims):
-                self._on_broadcast(claims, now)
+                self._claims.on_broadcast(claims, now)
             case RanLate() | CpuStarved():
                 pass
             case _:
                 assert_never(input)
         self._due_is_known = False
-        out, self._out = self._out, []
+        out, self._state.out = self._state.out, []
         return out
 
     def next_deadline(self) -> float | None:
@@ -324,12 +307,12 @@ class Swim:
         is_alone = not self._membership.live_count
         if self._gossiper.queue and not is_alone:
             due = min(due, self._gossiper.due_at)
-        if not self._left:
+        if not self._state.has_left:
             if not is_alone:
                 due = min(due, self._exchange.due_at)
             verdict_at = self._suspicions.next_deadline()
             if verdict_at != math.inf:
-                due = min(due, verdict_at, self._remind_at)
+                due = min(due, verdict_at, self._claims.remind_at)
             probe_at = self._prober.next_deadline()
             due = min(
                 due, self._non_neighbours.due_at, self._cuts.next_deadline(), due if probe_at is None else probe_at
@@ -337,15 +320,6 @@ class Swim:
             due = min(due, self._admission.due_at, self._join_storm.announce_at if self.waiting else due)
             due = min(due, self._advance.due_at)
         return None if due == math.inf else due
-
-    @property
-    def _has_preview(self) -> bool:
-        """Whether this node is still joining, but already knows a huge member list: the seed's preview of its batch."""
-        return self.is_joining and self._membership.live_count > HUGE_MEMBERS
-
-    @property
-    def _left(self) -> bool:
-        return self._membership.me.status is Status.LEFT
 
     # -- inputs
 
@@ -366,28 +340,15 @@ class Swim:
         self._cuts.pause(now)
         if lag_s <= self._settings.probe_interval_s:
             self._prober.postpone(lag_s)
-        elif not self._left:
+        elif not self._state.has_left:
             self._carry_out(self._prober.restart_probes(now), now)
             if lag_s > _LONG_STALL_INTERVALS * self._settings.probe_interval_s:
-                self._refute_after_stall(lag_s, now)
-
-    def _refute_after_stall(self, lag_s: float, now: float) -> None:
-        """Refute pre-emptively after a stall in which peers must have accused this node, and start a push-pull."""
-        # A message to every member would slow all of them further.
-        if now < self._stall_refutation_at or self.is_starved(now):
-            return
-        self._stall_refutation_at = now + _STALL_REFUTATION_INTERVALS * self._settings.probe_interval_s
-        former = self.me
-        if self._membership.live_count and self._membership.raise_incarnation(former.incarnation):
-            reason = f"it did not run for {lag_s:.1f} s"
-            claim = msgspec.structs.replace(former, status=Status.SUSPECT, by=former.subject, reason=reason)
-            self._refuted(claim, former.subject, now)
-            self._exchange.due_at = min(self._exchange.due_at, now)
+                self._claims.refute_after_stall(lag_s, now)
 
     def _on_tick(self, now: float) -> None:
         for change in self._membership.forget_due(now):
-            self._on_changed(change, now, self.me.subject)
-        if not self._left:
+            self._claims.on_changed(change, now, self.me.subject)
+        if not self._state.has_left:
             if now >= self._admission.due_at:
                 self._admit(now)
             if self.waiting and now >= self._join_storm.announce_at:
@@ -403,50 +364,50 @@ class Swim:
                     self._cuts.pause(now)
             self._carry_out(self._cuts.tick(now), now)
             if now >= self._advance.due_at and self._advance.take(self._membership.live_count + 1):
-                self._refute_in_advance(now)
-            if self._has_preview or (
-                self.is_joining and (self.is_starved(now) or now < self._join_storm.announced_until)
+                self._claims.refute_in_advance(now)
+            if self._state.has_preview or (
+                self._state.is_joining and (self.is_starved(now) or now < self._join_storm.announced_until)
             ):
                 self._prober.skip_turn(now)  # hundreds of joiners would probe one seed
-            self._prober.share(self._neighbours is not None and self._prober.is_large, now)
+            self._prober.share(self._state.neighbours is not None and self._prober.is_large, now)
             probes = self._prober.probes_count
             self._carry_out(self._prober.tick(now), now)
             # on a starved machine silence proves little, so probe less often
             if self._prober.probes_count > probes and self.is_starved(now):
                 self._prober.skip_turn(now + _STARVED_TURNS_SKIPPED * self._settings.probe_interval_s)
-            is_join_storm = self._has_preview or self.is_join_storm(now)
+            is_join_storm = self._state.has_preview or self.is_join_storm(now)
             successor = self._non_neighbours.take_successor(is_mass_failure=now < self._mass_failure.active_until)
             for peer in filter(None, (successor, self._non_neighbours.take_random(now, is_join_storm=is_join_storm))):
                 self._carry_out(self._prober.probe_now(peer, now), now)
-            if self._suspicions and now >= self._remind_at:
+            if self._suspicions and now >= self._claims.remind_at:
                 self._remind(now)
             if self._suspicions.next_deadline() <= now:
                 for peer in self._suspicions.overdue(now):
-                    self._declare_dead(peer, now)
+                    self._claims.declare_dead(peer, now)
             if self._membership.live_count and now >= self._exchange.due_at:
                 linked = self._linked()
                 if linked:
-                    self._out.append(self._exchange.compare(self._rng.choice(linked)))
+                    self._state.out.append(self._exchange.compare(self._rng.choice(linked)))
                 self._exchange.schedule(now)
         if self._gossiper.queue and now >= self._gossiper.due_at:
-            self._out += self._gossiper.gossip(self._linked(), now)
+            self._state.out += self._gossiper.gossip(self._linked(), now)
 
     def _on_received(self, sender: NodeId, message: Message, now: float) -> None:
         if sender == self.me.subject:
-            self._ignored_count += len(message.claims)
+            self._claims.ignored_count += len(message.claims)
             return
-        if sender in self.waiting and not self._is_live(sender):
+        if sender in self.waiting and not self._state.is_live(sender):
             self._on_waiting(sender, message)
             return
         self._suspicions.on_any_message(sender)
         self._cuts.on_alive(sender)
         # compared below, to learn whether this message has made this node refute
-        refutations = self._refutation_count
+        refutations = self._claims.refutation_count
         subjects = {claim.subject: claim for claim in message.claims[:CLAIMS_MAX]}
         missed_refutation = self.me.subject in subjects and self._accuses_old_incarnation(message)
-        self._is_broadcast = self._is_known_to_all(message)
-        is_behind = self._apply_claims(message, subjects, sender, now)
-        self._is_broadcast = False
+        self._claims.is_broadcast = self._is_known_to_all(message)
+        is_behind = self._claims.apply_claims(message, subjects, sender, now)
+        self._claims.is_broadcast = False
         match message:
             case Ping(seq):
                 self._prober.on_ping(sender, now)
@@ -457,7 +418,7 @@ class Swim:
                 self._cuts.on_ack(sender, seq)
             case Ack(seq, _, neighbours):
                 if neighbours:
-                    self._prober.on_neighbours(sender, tuple(filter(self._is_live, neighbours[:NEIGHBOURS_MAX])))
+                    self._prober.on_neighbours(sender, tuple(filter(self._state.is_live, neighbours[:NEIGHBOURS_MAX])))
                 relay = self._prober.on_ack(sender, seq, now)
                 if relay is not None:
                     self._send(relay.requester, Ack(relay.seq, self._claims_for(relay.requester)))
@@ -465,10 +426,10 @@ class Swim:
                 if not self._cuts.owns(seq):
                     self._prober.on_nack(sender, seq)
             case Gossip():
-                if message.is_busy and self._is_live(sender):
+                if message.is_busy and self._state.is_live(sender):
                     self._join_storm.on_announced(now)
             case PushPull():
-                if self.is_joining:  # the seed is alive, and has more urgent work than this node's probe
+                if self._state.is_joining:  # the seed is alive, and has more urgent work than this node's probe
                     self._prober.cancel(sender)
                 # `reply=True` requests the peer's list in return, so the answer to a request must not set it
                 if message.reply:
@@ -486,7 +447,7 @@ class Swim:
             and held.status in (Status.DEAD, Status.LEFT)
             and not any(claim.subject == sender and claim.status is Status.LEFT for claim in message.claims)
         )
-        if (accused or refutations != self._refutation_count) and not isinstance(message, Ping):
+        if (accused or refutations != self._claims.refutation_count) and not isinstance(message, Ping):
             # after a Ping, the Ack has already carried these claims
             self._send(sender, Gossip(self._claims_for(sender)))
         if missed_refutation:
@@ -501,7 +462,7 @@ class Swim:
         """Return whether all members get a message's claims anyway, so that this node need not gossip them."""
         if isinstance(message, PushPull):
             return (
-                self.is_joining
+                self._state.is_joining
                 and self._settings.crowd_intervals_max > 0
                 and len(message.claims) > BATCHING_MEMBERS_MIN
             )
@@ -514,7 +475,7 @@ class Swim:
         this node dead, and only a push-pull would correct it.
         """
         me = self.me
-        return not self._left and any(
+        return not self._state.has_left and any(
             claim.subject == me.subject
             and claim.status in (Status.SUSPECT, Status.DEAD)
             and claim.incarnation < me.incarnation
@@ -525,10 +486,10 @@ class Swim:
         if target == self.me.subject:
             self._send(sender, self._ack(seq, sender))
             return
-        if self._left or not self._is_live(target):
+        if self._state.has_left or not self._state.is_live(target):
             return
         # A sweep's helper may be the only member that reaches both sides, and it gets few requests.
-        if self._neighbours is None or target in self._neighbours or self._cuts.is_announced(now):
+        if self._state.neighbours is None or target in self._state.neighbours or self._cuts.is_announced(now):
             self._carry_out(self._prober.on_ping_req(sender, seq, target, now), now)
         else:  # not a neighbour: if many members fell silent, each helper would have to open a link
             self._send(sender, Nack(seq, self._claims_for(sender)))
@@ -537,9 +498,9 @@ class Swim:
         """Add a joiner to the waiting batch if it must wait, and return whether it was added."""
         held = self._membership.get(claim.subject)
         if (
-            self._left
+            self._state.has_left
             or validation_error(claim, held)
-            # an incarnation is (boot generation, counter); only a new or restarted process waits
+            # only a new or restarted process waits
             or (held is not None and held.incarnation[0] >= claim.incarnation[0])
         ):
             return False
@@ -561,7 +522,7 @@ class Swim:
             self._admission.on_ready(joiner)
 
     def _on_met(self, claim: MemberClaim, now: float) -> None:
-        self._apply(claim, claim.subject, now)
+        self._claims.apply(claim, claim.subject, now)
         held = self._membership.get(claim.subject)
         if held is None:
             return
@@ -573,7 +534,7 @@ class Swim:
     def _on_evidence(self, evidence: LinkEvidence, now: float) -> None:
         peer = evidence.peer
         held = self._membership.get(peer)
-        if self._left or held is None or held.status not in _LIVE:
+        if self._state.has_left or held is None or held.status not in LIVE:
             return
         match evidence.kind:
             case EvidenceKind.UNREACHABLE if not self.is_cluster_slow(now):
@@ -584,15 +545,15 @@ class Swim:
             case EvidenceKind.REFUSED:
                 detail = "" if evidence.detail.lower() in ("", REFUSED) else f": {evidence.detail}"
                 self._prober.on_refused(peer)
-                self._suspect(peer, REFUSED + detail, now)
+                self._claims.suspect(peer, REFUSED + detail, now)
                 self._suspicions.cap_deadline(peer, now + self._settings.probe_interval_s)
             case _:
                 assert_never(evidence.kind)
 
     def _on_neighbours(self, peers: frozenset[NodeId] | None, now: float) -> None:
-        if self._neighbours is not None and peers is not None and self.is_starved(now):
-            self._cuts.on_neighbours_lost(self._neighbours - peers, now)
-        self._neighbours = peers
+        if self._state.neighbours is not None and peers is not None and self.is_starved(now):
+            self._cuts.on_neighbours_lost(self._state.neighbours - peers, now)
+        self._state.neighbours = peers
         if peers is None:
             self._prober.share(False, now)
         self._non_neighbours.on_neighbours(peers, now)
@@ -601,7 +562,7 @@ class Swim:
             live = self._membership.live()
         else:
             # only the members that have become neighbours, or have stopped being neighbours
-            live = sorted(filter(self._is_live, peers.symmetric_difference(self._prober.watched)))
+            live = sorted(filter(self._state.is_live, peers.symmetric_difference(self._prober.watched)))
         self._prober.remove_from_rotation(*(peer for peer in live if peers is not None and peer not in peers))
         for peer in live:
             if peers is None or peer in peers:
@@ -612,21 +573,16 @@ class Swim:
         if peers is not None:
             self._gossiper.queue.set_neighbours(self._prober.watched)
 
-    def _on_broadcast(self, claims: tuple[MemberClaim, ...], now: float, sender: NodeId = _BROADCAST_SENDER) -> None:
-        self._is_broadcast = True
-        self._apply_claims(Gossip(claims), {claim.subject: claim for claim in claims[:CLAIMS_MAX]}, sender, now)
-        self._is_broadcast = False
-
     def _remind(self, now: float) -> None:
         """Repeat each suspicion to its suspect, which replies with its refutation if it is alive.
 
         Suspicions of non-neighbours go to a random neighbour instead, or the suspect would get a message from every
         node. By then gossip has spread any refutation. A node that gossip missed would otherwise wait for a push-pull.
         """
-        self._remind_at = self._next_reminder_at(now)
+        self._claims.remind_at = self._claims.next_reminder_at(now)
         non_neighbours = []
         for peer in self._suspicions.older_than(self._settings.probe_interval_s, now):
-            if self._neighbours is None or peer in self._neighbours:
+            if self._state.neighbours is None or peer in self._state.neighbours:
                 claims = self._claims_for(peer)
                 if claims:
                     self._send(peer, Gossip(claims))
@@ -637,8 +593,8 @@ class Swim:
             return
         neighbour = self._rng.choice(linked)
         if len(non_neighbours) > self._settings.claims_per_message_max:
-            self._out.append(self._exchange.compare(neighbour))
-            self._exchange.due_at = max(self._exchange.due_at, self._remind_at)
+            self._state.out.append(self._exchange.compare(neighbour))
+            self._exchange.due_at = max(self._exchange.due_at, self._claims.remind_at)
         else:
             held = (self._membership.get(peer) for peer in non_neighbours)
             self._send(neighbour, Gossip(tuple(claim for claim in held if claim is not None)))
@@ -650,204 +606,31 @@ class Swim:
         if readers := admission.preview(now, is_overloaded=is_overloaded):
             claims = tuple(filter(None, map(admission.claims.get, admission.previewed)))
             parts = [Gossip(claims[at : at + size], is_told=True) for at in range(0, len(claims), size)]
-            self._out.append(JoinersPreviewed(admission.previewed, readers))
-            self._out += [Send(peer, part) for part in parts for peer in readers]
+            self._state.out.append(JoinersPreviewed(admission.previewed, readers))
+            self._state.out += [Send(peer, part) for part in parts for peer in readers]
             return
         if (has_preview := bool(admission.previewed)) and admission.is_reading(now, is_overloaded=is_overloaded):
             return
         # set the effects so far aside: of the joiners' effects only the changes are kept, inside `JoinersAdmitted`
-        batch, earlier, self._out = admission.take_batch(now), self._out, []
+        batch, earlier, self._state.out = admission.take_batch(now), self._state.out, []
         # after a preview the joiners have their batch's claims, so their list is built before those are applied
         rest = self._exchange.push(*(it.subject for it in batch), now=now, reply=False) if has_preview else None
-        self._is_broadcast = True
+        self._claims.is_broadcast = True
         for claim in batch:
-            self._apply(claim, self.me.subject, now)
-        self._is_broadcast = False
-        changes, self._out = tuple(it for it in self._out if isinstance(it, MemberChanged)), earlier
-        if joiners := tuple(claim.subject for claim in batch if self._is_live(claim.subject)):
-            self._out.append(JoinersAdmitted(joiners, changes))
-            self._out += rest or self._exchange.push(*joiners, now=now, reply=False)
+            self._claims.apply(claim, self.me.subject, now)
+        self._claims.is_broadcast = False
+        changes, self._state.out = tuple(it for it in self._state.out if isinstance(it, MemberChanged)), earlier
+        if joiners := tuple(claim.subject for claim in batch if self._state.is_live(claim.subject)):
+            self._state.out.append(JoinersAdmitted(joiners, changes))
+            self._state.out += rest or self._exchange.push(*joiners, now=now, reply=False)
 
     def _on_leave(self, reason: str) -> None:
-        if self._left:
+        if self._state.has_left:
             return
-        self._membership.leave(reason[:_REASON_CHARS_MAX])
+        self._membership.leave(reason[:REASON_CHARS_MAX])
         self._gossiper.queue.put(self.me)
         for peer in self._linked():
             self._send(peer, Gossip((self.me,)))
-
-    # -- claims
-
-    def _apply_claims(
-        self, message: Message, subjects: Mapping[NodeId, MemberClaim], sender: NodeId, now: float
-    ) -> bool:
-        """Apply the claims of a message.
-
-        Args:
-            message: The received message.
-            subjects: The message's last claim about each subject. If all its claims counted, one forged message could
-                raise an incarnation by many steps.
-            sender: The sender of the message.
-            now: Monotonic seconds.
-
-        Returns:
-            Whether a claim may be about an outdated incarnation.
-        """
-        count = len(message.claims)
-        self._ignored_count += max(0, count - CLAIMS_MAX)
-        is_push_pull = isinstance(message, PushPull)
-        # several claims about one subject: an earlier one may be outdated
-        is_behind = count != len(subjects)
-        get, suspicions = self._membership.table.get, self._suspicions.by_peer
-        # the claims still to be sent to the sender, by subject; those that it has sent itself are removed
-        waiting = self._gossiper.queue.waiting_for(sender)
-        for subject, claim in subjects.items():
-            held = get(subject)
-            if held is claim:  # as in a simulator, where messages are not decoded
-                if waiting:
-                    waiting.pop(subject, None)
-                continue
-            if held is not None:  # fast path for known claims, which are most, and are many in a mass failure
-                incarnation, status = claim.incarnation, claim.status
-                if incarnation == held.incarnation:
-                    if status is held.status and (
-                        status is not Status.SUSPECT or not suspicions[subject].wants(claim.by)
-                    ):
-                        if waiting:
-                            waiting.pop(subject, None)
-                        continue
-                elif incarnation < held.incarnation:
-                    is_behind = True
-                    continue
-                # such a verdict only makes the member suspect; see the module docstring
-                if status is Status.DEAD and held.status in _LIVE and (is_push_pull or self._doubts(claim.by, now)):
-                    claim = msgspec.structs.replace(claim, status=Status.SUSPECT, age_s=0.0)
-            self._apply(claim, sender, now)
-        return is_behind
-
-    def _doubts(self, accuser: NodeId, now: float) -> bool:
-        """Return whether a member may have issued its verdicts while it was cut off."""
-        held = self._membership.get(accuser)
-        is_accused = held is not None and held.status in (Status.SUSPECT, Status.DEAD)
-        return is_accused or now < self._doubted_until.get(accuser, -math.inf)
-
-    def _apply(self, claim: MemberClaim, sender: NodeId, now: float) -> None:
-        """Apply one claim: ignore it, refute it, count it as a confirmation, or store it in the member table."""
-        subject, me = claim.subject, self._membership.me
-        held = me if subject == me.subject else self._membership.get(subject)
-        confirms = (
-            held is not None and held.status is claim.status is Status.SUSPECT and held.incarnation == claim.incarnation
-        )
-        if held is not None and not (
-            self._suspicions.by_peer[subject].wants(claim.by) if confirms else outranks(claim, held)
-        ):
-            return  # most received claims are already known
-        if validation_error(claim, held) is not None or _is_incarnation_jump(claim, held):
-            self._ignored_count += 1
-            return
-        if held is me:
-            self._refute(claim, sender, now)
-            return
-        if confirms:
-            self._suspicions.confirm(subject, claim.by)
-            self._history.add(claim, sender, now, confirms=True)
-            if not (self._is_broadcast or self._mass_failure.is_moot(claim, now)):
-                self._gossiper.spread(claim, now, confirms=True)
-            return
-        for change in self._membership.on_claim(claim, now):
-            self._on_changed(change, now, sender)
-
-    def _refute(self, claim: MemberClaim, sender: NodeId, now: float) -> None:
-        """Refute a claim about this node that outranks its own, by raising the incarnation."""
-        if self._left:
-            return
-        if claim.status is Status.ALIVE:
-            # A peer holds a higher incarnation of this node: a data directory was restored, or the node runs twice. Two
-            # such processes would outbid each other for ever, so this step is rate-limited.
-            if now < self._rise_at:
-                return
-            self._rise_at = now + self._settings.probe_interval_s
-        if not self._membership.raise_incarnation(claim.incarnation):
-            self._ignored_count += 1
-            return
-        self._awareness.on_accused()
-        self._refuted(claim, sender, now)
-
-    def _refuted(self, claim: MemberClaim, sender: NodeId, now: float) -> None:
-        self._refutation_count += 1
-        self._out.append(Refuted(self.me, claim, sender))
-        self._spread(self.me, now)
-
-    def _on_changed(self, change: MemberChanged, now: float, sender: NodeId) -> None:
-        """Emit a change of the member table, gossip it, and update the probes, timers and history that depend on it.
-
-        Invariant: a member has a suspicion timer exactly while it is SUSPECT, which `_apply` and `_apply_claims` rely
-        on. So each change drops the timer, and a SUSPECT claim starts a new one. The cases of the new claim:
-
-        - None: the member is forgotten, with its queued claims and its history.
-        - DEAD or LEFT: the member is no longer probed.
-        - ALIVE or SUSPECT: the member is probed if it is a neighbour, or under a full mesh. A live member that has just
-          introduced itself also gets a push-pull, unless this node awaits its seed's list.
-        """
-        before, after, peer = change.before, change.after, change.subject
-        self._out.append(change)
-        self._prober.is_large = self._membership.live_count > PUSH_PULL_SCALE_MEMBERS
-        self._suspicions.drop(peer)
-        if self._non_neighbours.is_large or after is None or after.status is Status.ALIVE:
-            self._mass_failure.on_changed(change)
-        if after is None:
-            self._gossiper.queue.forget(peer)
-            self._history.forget(peer)
-            self._doubted_until.pop(peer, None)
-            return
-        if before is not None or after.status is not Status.ALIVE:  # a plain join is not worth a history entry
-            self._history.add(after, sender, now)
-        self._note_cut(before, after, now)
-        is_arrival = after.status in _LIVE and (before is None or before.status not in _LIVE)
-        # refutations in advance are cheap, and must not pass for a join storm
-        is_in_advance = before is not None and before.status is Status.ALIVE and now < self._advance.arrive_until
-        if is_arrival or (after.status is Status.ALIVE and not is_in_advance):
-            self._on_arrival(now)
-        # the arriving member has delivered its own claim
-        is_met = is_arrival and peer == sender and after.status is Status.ALIVE
-        # the only receiver would be the seed itself
-        if not (is_met and self.is_joining and self._membership.live_count == 1):
-            self._spread(after, now)
-        self._gossiper.queue.waiting_for(sender).pop(peer, None)
-        is_neighbour = self._neighbours is not None and peer in self._neighbours
-        if after.status not in _LIVE:
-            self._death_count += after.status is Status.DEAD
-            self._exchange.forget(peer)
-            if now < self._mass_failure.active_until + _SETTLED_INTERVALS * self._settings.probe_interval_s:
-                # A mass failure has broken links, so some claims may be lost. Compare lists once it has ended.
-                self._exchange.due_at = now + 2 * _SETTLED_INTERVALS * self._settings.probe_interval_s
-            self._prober.unwatch(peer)
-            if is_neighbour:
-                self._gossiper.queue.set_neighbours(self._prober.watched)
-            return
-        if self._membership.live_count == 1 and (before is None or before.status not in _LIVE):
-            self._exchange.schedule(now)
-        if before is not None and after.incarnation[0] > before.incarnation[0]:
-            self._exchange.forget(peer)
-        if is_neighbour or self._neighbours is None:
-            self._prober.watch(peer, now)
-        if is_neighbour:
-            self._gossiper.queue.set_neighbours(self._prober.watched)
-        # the same process is still live after an accusation
-        if before is not None and before.status is not Status.ALIVE and before.incarnation[0] == after.incarnation[0]:
-            if not before.reason.startswith(CUT_OFF):  # such a member was unreachable, and not slow
-                self._prober.on_refuted(peer)
-            self._doubted_until[peer] = now + _DOUBTED_INTERVALS * self._settings.probe_interval_s
-        if after.status is Status.SUSPECT:
-            self._suspicion_count += 1
-            if not self._suspicions:
-                self._remind_at = self._next_reminder_at(now)
-            self._suspicions.put(peer, Suspicion(after.by, self._membership.live_count + 1, self._settings, now))
-        elif is_met and not (
-            self.is_joining and now < self._join_storm.announced_until
-        ):  # the seed has promised a list
-            # Two parts of the cluster may be meeting here for the first time, or again.
-            self._out += self._exchange.push(peer, now=now, reply=True)
 
     def _announce_join_storm(self, now: float) -> None:
         """Announce a join storm to the waiting joiners and the linked members, so that they extend their timeouts.
@@ -855,33 +638,7 @@ class Swim:
         The members need the announcement because they learn of the joiners only when the batch is admitted.
         """
         self._join_storm.on_announcing(now)
-        self._out += [Send(peer, _BUSY) for peer in dict.fromkeys((*self._linked(), *self.waiting))]
-
-    def _on_arrival(self, now: float) -> None:
-        self._join_storm.on_arrival(now)
-        if self._has_preview:  # a push-pull with another joiner would end the wait too early
-            self._exchange.due_at = now + PREVIEW_S_MAX
-        elif self.is_join_storm(now):  # a member without neighbours may have missed a batch
-            settled_at = now + _SETTLED_INTERVALS * self._settings.probe_interval_s
-            self._exchange.due_at = min(self._exchange.due_at, settled_at)
-
-    def _next_reminder_at(self, now: float) -> float:
-        return now + self._settings.probe_interval_s * self._rng.uniform(2.0, 3.0)
-
-    def _suspect(self, peer: NodeId, reason: str, now: float) -> None:
-        held = self._membership.get(peer)
-        assert held is not None
-        accusation = msgspec.structs.replace(
-            held, status=Status.SUSPECT, by=self.me.subject, reason=reason[:_REASON_CHARS_MAX]
-        )
-        self._apply(accusation, self.me.subject, now)
-
-    def _declare_dead(self, peer: NodeId, now: float) -> None:
-        held = self._membership.get(peer)
-        assert held is not None
-        reason = f"{held.reason[:_REASON_CHARS_MAX]}; not refuted"
-        verdict = msgspec.structs.replace(held, status=Status.DEAD, by=self.me.subject, reason=reason)
-        self._apply(verdict, self.me.subject, now)
+        self._state.out += [Send(peer, _BUSY) for peer in dict.fromkeys((*self._linked(), *self.waiting))]
 
     # -- cuts
 
@@ -891,19 +648,21 @@ class Swim:
         through = f", nor through {_others(len(failure.helpers))}" if failure.helpers else ""
         reason = f"no answer in {failure.waited_s:.2f} s{through}"
         if not self._may_sweep(peer, now):
-            self._suspect(peer, reason, now)
+            self._claims.suspect(peer, reason, now)
             return
-        self._suspect(peer, reason + SWEEPING, now)
+        self._claims.suspect(peer, reason + SWEEPING, now)
         seqs = {member: self._prober.next_seq() for member in self._membership.live()}
         self._cuts.start(seqs, now)
         announcement = (self._membership.table[peer],)
-        self._out += [Send(member, Ping(seq, announcement)) for member, seq in seqs.items()]
+        self._state.out += [Send(member, Ping(seq, announcement)) for member, seq in seqs.items()]
 
     def _may_sweep(self, peer: NodeId, now: float) -> bool:
         """Return whether this peer's failed probe starts a sweep. In a huge cluster, it would dial too many members."""
         return (
             self._membership.table[peer].status is Status.ALIVE
-            and (self._neighbours is None or peer in self._neighbours or self._cuts.was_neighbour(peer, now))
+            and (
+                self._state.neighbours is None or peer in self._state.neighbours or self._cuts.was_neighbour(peer, now)
+            )
             and _SWEEP_MEMBERS_MIN <= self._membership.live_count <= HUGE_MEMBERS
             and not (self._has_arrivals(now) or self._is_starved_now(now))
             and self._cuts.is_sweep_due(peer, now)
@@ -911,7 +670,7 @@ class Swim:
 
     def _has_arrivals(self, now: float) -> bool:
         """Return whether the cluster is slow because this node or many members are joining."""
-        return self.is_joining or self._join_storm.has_arrivals(self._membership.live_count, now)
+        return self._state.is_joining or self._join_storm.has_arrivals(self._membership.live_count, now)
 
     def _is_starved_now(self, now: float) -> bool:
         """Like `is_starved`, but False as soon as the machine has recovered.
@@ -932,36 +691,14 @@ class Swim:
             reason += "; not refuted"
         claims = tuple(
             msgspec.structs.replace(self._membership.table[peer], status=cut.status, by=self.me.subject, reason=reason)
-            for peer in filter(self._is_live, cut.silent)
+            for peer in filter(self._state.is_live, cut.silent)
         )
         if cut.is_repeat:  # without the members that have refuted meanwhile
             claims = tuple(it for it in map(self._membership.get, cut.silent) if it and it.status is Status.DEAD)
         if claims:
             notice = Gossip(claims, is_told=True)
-            self._out += [Send(peer, notice) for peer in filter(self._is_live, cut.others)]
-            self._on_broadcast(claims, now, self.me.subject)
-
-    def _note_cut(self, before: MemberClaim | None, claim: MemberClaim, now: float) -> None:
-        """Process what an accepted claim reveals about a cut."""
-        if claim.status is Status.SUSPECT:
-            self._advance.on_suspicion(self._membership.live_count + 1)
-        if claim.status is Status.ALIVE:
-            self._cuts.on_alive(claim.subject)
-        elif claim.reason.endswith(SWEEPING):
-            self._cuts.on_announced(now)
-        elif claim.reason.startswith(CUT_OFF):
-            if not self._mass_failure.is_late(now):
-                self._awareness.on_cut()
-            if claim.status is Status.DEAD and before is not None and before.status in _LIVE:
-                self._advance.on_verdict(self._membership.live_count + 1, now)
-
-    def _refute_in_advance(self, now: float) -> None:
-        """Outrank the verdict that the other side of a cut has probably issued about this node."""
-        former = self.me
-        if self._membership.raise_incarnation(former.incarnation):
-            verdict = msgspec.structs.replace(former, status=Status.DEAD, reason=CUT_OFF)
-            self._out.append(Refuted(self.me, verdict, former.subject))
-            self._spread(self.me, now)
+            self._state.out += [Send(peer, notice) for peer in filter(self._state.is_live, cut.others)]
+            self._claims.on_broadcast(claims, now, self.me.subject)
 
     # -- sending
 
@@ -982,23 +719,12 @@ class Swim:
                 case _:
                     assert_never(event)
 
-    def _spread(self, claim: MemberClaim, now: float) -> None:
-        if (self._is_broadcast and claim is not self.me) or self._mass_failure.is_moot(claim, now):
-            self._gossiper.queue.forget(claim.subject)  # the queued claims about this member are outdated
-        else:
-            self._gossiper.spread(claim, now)
-
     def _linked(self) -> list[NodeId]:
         """Return the peers for gossip and push-pull: the live neighbours, or all live members under a full mesh."""
-        return self._membership.live() if self._neighbours is None else self._prober.watched
-
-    def _is_live(self, peer: NodeId) -> bool:
-        """Return whether a peer is another member that is alive or suspect."""
-        held = self._membership.get(peer)
-        return held is not None and held.status in _LIVE
+        return self._membership.live() if self._state.neighbours is None else self._prober.watched
 
     def _ack(self, seq: int, peer: NodeId) -> Ack:
-        neighbours = () if self._neighbours is None else tuple(sorted(self._neighbours)[:NEIGHBOURS_MAX])
+        neighbours = () if self._state.neighbours is None else tuple(sorted(self._state.neighbours)[:NEIGHBOURS_MAX])
         return Ack(seq, self._claims_for(peer), neighbours)
 
     def _claims_for(self, peer: NodeId) -> tuple[MemberClaim, ...]:
@@ -1006,29 +732,21 @@ class Swim:
 
     def _reply_to_push_pull(self, peer: NodeId, now: float, *, reply: bool) -> None:
         held = self._membership.get(peer)
-        if self._left or held is None or held.status not in _LIVE:
+        if self._state.has_left or held is None or held.status not in LIVE:
             return
         if peer in self.waiting:
             self._admission.on_ready(peer)
         elif sends := self._exchange.reply_with_list(peer, now, reply=reply):
             self._send_proven_deaths(peer, now)  # a verdict inside a push-pull would only start a suspicion
-            self._out += sends
+            self._state.out += sends
 
     def _send_proven_deaths(self, peer: NodeId, now: float) -> None:
-        if self._neighbours is not None and (missed := self._mass_failure.recent_proven_deaths(now)):
+        if self._state.neighbours is not None and (missed := self._mass_failure.recent_proven_deaths(now)):
             self._send(peer, Gossip(missed[-self._settings.push_pull_claims_max :]))
 
     def _send(self, peer: NodeId, message: Message) -> None:
-        self._out.append(Send(peer, message))
+        self._state.out.append(Send(peer, message))
 
 
 def _others(count: int) -> str:
     return "1 other" if count == 1 else f"{count} others"
-
-
-def _is_incarnation_jump(claim: MemberClaim, held: MemberClaim | None) -> bool:
-    """Return whether a claim raises the incarnation so far that a few more would leave its subject unable to refute."""
-    generation, counter = claim.incarnation
-    if held is None:  # it may have refuted many false claims before this node learned of it
-        return counter > COUNTER_FIRST_MAX
-    return counter - (held.incarnation[1] if held.incarnation[0] == generation else 0) > COUNTER_JUMP_MAX

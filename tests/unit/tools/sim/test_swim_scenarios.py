@@ -1,6 +1,7 @@
 import pytest
 
-from fdn.topologies.swim import Swim, SwimSettings
+from fdn.topologies.swim import SwimSettings
+from fdn.topologies.swim.claim_processor import ClaimProcessor
 from fdn.topologies.swim.member_table import MemberTable
 from fdn.topologies.swim.suspicion_timers import Suspicion
 from tools.sim import swim_scenarios
@@ -24,7 +25,7 @@ def test_a_partition_in_which_the_gossip_of_a_refutation_missed_one():
 PLANTS = {
     "nobody refutes": ("swim-pause", MemberTable, "raise_incarnation", lambda self, heard: False),
     "a suspect is dead at once": ("swim-loss", Suspicion, "_deadline", lambda self: 0.0),
-    "the dead are remembered as alive": ("swim-crash", Swim, "_declare_dead", lambda self, peer, now: None),
+    "the dead are remembered as alive": ("swim-crash", ClaimProcessor, "declare_dead", lambda self, peer, now: None),
 }
 
 

@@ -553,7 +553,9 @@ def test_any_inputs_leave_bounds_and_views_in_order(data):
     driver = Driver(draining_max=3, gone_max=5, contacts_max=3, passive_max=6, active_max=3)
     names = st.sampled_from([f"n{index}" for index in range(12)] + ["me"])
     peers = st.builds(peer_of, names, st.integers(1, 2))
-    links = st.one_of(st.integers(0, 3), st.integers(driver.core._last_link, driver.core._last_link + 20))
+    links = st.one_of(
+        st.integers(0, 3), st.integers(driver.core._relations._last_link, driver.core._relations._last_link + 20)
+    )
     some = st.lists(peers, max_size=4).map(tuple)
     messages = st.one_of(
         st.builds(Join, links, peers),
