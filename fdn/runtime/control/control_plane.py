@@ -4,11 +4,9 @@ It never runs user code, so that heartbeats continue while the user's loop is bl
 
 This module wires the pure cores together. SWIM detects failures, and anti-entropy replicates each node's *record* of
 services and state. The overlay chooses neighbours, Plumtree broadcasts over them, and the relay core chooses routes.
-`fdn.runtime.loops.core_pump` drives all of them. Here their effects become messages, or inputs of another core. The
-plane publishes the result as immutable views of the cluster, and watches the user's loop for stalls.
-
-Two states of load slow the plane's reactions, because reacting would add to the load; see `docs/explanation/crowds.md`.
-In a *join storm*, many members have arrived at once. A *starved* machine has far more runnable threads than processors.
+`fdn.runtime.loops.core_pump` drives all of them. `MembershipDriver` turns the effects of SWIM and anti-entropy into
+messages, or inputs of another core. The plane publishes the result as immutable views of the cluster, and watches the
+user's loop for stalls. `ClusterLoad` says when its reactions must slow down.
 """
 
 import asyncio
@@ -18,16 +16,18 @@ import logging
 import math
 import random
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any, assert_never
+from typing import Any
 
 import msgspec
 
 from fdn.runtime.control.broadcaster import BROADCAST, Broadcaster
+from fdn.runtime.control.cluster_load import ClusterLoad
 from fdn.runtime.control.control_bulk import BULK, BULK_FEATURE, ControlBulk
 from fdn.runtime.control.control_interface import ControlLayer, ControlPlaneStats, DataPlaneSide, TopologyDecider
 from fdn.runtime.control.control_links import DIRECT_FEATURE, NEWCOMER_FEATURE, ControlLinks
 from fdn.runtime.control.control_requests import ControlRequests
 from fdn.runtime.control.member_sender import MemberSender
+from fdn.runtime.control.membership_driver import MembershipDriver
 from fdn.runtime.data.route_driver import RELAY, RELAY_FEATURE, RouteDriver
 from fdn.runtime.diagnostics import facts
 from fdn.runtime.diagnostics.stall_watch import LoopStall
@@ -35,7 +35,7 @@ from fdn.runtime.links.dial_back import DIAL_BACK, DIAL_BACK_FEATURE, DialBack
 from fdn.runtime.links.greeter import Greeter
 from fdn.runtime.links.link import REPLY_ROUND_TRIPS, ROUND_TRIP_S_MAX, Link
 from fdn.runtime.links.sessions import HANDOVER, Session
-from fdn.runtime.loops.core_pump import CorePump, DrivenCore
+from fdn.runtime.loops.core_pump import CorePump
 from fdn.runtime.membership.advisor_driver import AdvisorDriver
 from fdn.runtime.membership.batch_admission import RECORDS, SWIM, BatchAdmission
 from fdn.runtime.membership.cluster_view import DecodedRecords, make_view
@@ -44,10 +44,7 @@ from fdn.runtime.membership.joiner import Joiner
 from fdn.runtime.membership.member_claims import (
     claim_of,
     is_live,
-    is_restarted,
-    log_refutation,
     name_refusal,
-    should_broadcast,
 )
 from fdn.runtime.membership.member_facts import MemberReports
 from fdn.runtime.membership.network_partition import CutOffNotices
@@ -60,8 +57,8 @@ from fdn.topologies import records, relay, swim, switching
 from fdn.topologies.anti_entropy import Message as RecordsMessage
 from fdn.topologies.cluster_sizes import HUGE_MEMBERS, LARGE_MEMBERS
 from fdn.topologies.errors import RemoteProtocolError
-from fdn.topologies.identity import NodeId
-from fdn.topologies.swim.messages import Gossip, PushPull
+from fdn.topologies.identity import Incarnation, NodeId
+from fdn.topologies.swim.messages import PushPull
 from fdn.transports.channel import Channel
 from fdn.transports.transport import ConnectionEvent, EventKind, Transport
 from fdn.transports.wire.envelope import Envelope, Kind
@@ -77,7 +74,6 @@ _EVIDENCE = {
     EventKind.FAILED: swim.EvidenceKind.UNREACHABLE,
 }
 _RECORDS_SLACK_S = 1.0  # an anti-entropy round may wait this long, to share a wake-up with a probe
-_BACKGROUND_DELAY_S = 2.0  # after a death on a starved machine, anti-entropy and dials to dead members wait this long
 _STARVED_LAG_S = 0.25
 _LINK_REPORT_DELAY_S = 0.5
 _FIRST_NEIGHBOUR_S = 60.0  # the first view of a huge cluster waits this long for a link to a neighbour
@@ -143,8 +139,12 @@ class ControlPlane:
         self._loop = loop
         self._rng = rng
         self._data_side = data_side
+        self._claims: dict[NodeId, swim.MemberClaim] = {}  # SWIM's current claim about each other member
+        self._load = load = ClusterLoad(self._claims, loop, is_overloaded)
+        self.is_join_storm, self.is_starved = load.is_join_storm, load.is_starved
+        self.is_huge, self.saves_work = load.is_huge, load.saves_work
         self._pump = CorePump(loop, self._on_settled, has_pure_cores=True)
-        self._views = ViewPacer(self._pump, self._publish_view, data_side.fact, self._is_starved_now)
+        self._views = ViewPacer(self._pump, self._publish_view, data_side.fact, self._load.is_starved_now)
         self.fact = self.publish_fact = self._views.publish_fact  # publishes a fact on the user's loop
         self.links = ControlLinks(
             transport=transport,
@@ -154,7 +154,7 @@ class ControlPlane:
             rng=rng,
             publish=self.fact,
             owner=self,
-            is_cluster_slow=self._is_cluster_slow,
+            is_cluster_slow=self._load.is_cluster_slow,
             has_joiners=lambda: self._swim is not None and bool(self._swim.waiting),
         )
         make_link = functools.partial(Link, transport=transport, settings=settings.links, loop=loop, rng=rng)
@@ -175,20 +175,11 @@ class ControlPlane:
         self.advisor: AdvisorDriver | None = None
         self._broadcaster: Broadcaster | None = None
         self._admission: BatchAdmission | None = None
-        # the last SWIM message and its encoding: all joiners of a batch get the same member list
-        self._encoded: tuple[swim.Message | None, bytes] = None, b""
-        self._neighbours: frozenset[NodeId] | None = None  # None: all members
         self._swim: swim.Swim | None = None
-        self._claims: dict[NodeId, swim.MemberClaim] = {}  # SWIM's current claim about each other member
-        # `_reports` turns changes of members into facts. `_has_updates` is true when a member or a record has changed
-        # since `_on_settled` last ran.
-        self._reports = MemberReports(self._claims, self._is_huge_and_starved)
-        self._has_updates = False
+        self._reports = MemberReports(self._claims, self._load.is_huge_and_starved)
         self._published = b""  # this node's last published record, encoded
         self._records: records.Records | None = None
         self._decoded = DecodedRecords(lambda node: None if self._records is None else self._records.get(node))
-        # The pump's handles of the SWIM and anti-entropy cores, by protocol. It is empty until `start`.
-        self._driven: dict[str, DrivenCore[Any]] = {}
         self._own = OwnRecord(settings.data, loop, data_side, self._publish_record, adapts=settings.adapts_topology)
         self._own.on_stall.append(self._notify_clients_of_wedge)
         self.layers: list[ControlLayer] = []
@@ -198,25 +189,38 @@ class ControlPlane:
         sender = MemberSender(self._claims, self.links, self.bulk)
         self.send, self.send_core = sender.send, sender.send_core
         self._joiner = Joiner(
-            identity.node, settings, self._claims, self._pump, self.links.dial, self.record_version, self._is_seed_slow
+            identity.node,
+            settings,
+            self._claims,
+            self._pump,
+            self.links.dial,
+            self.record_version,
+            self._load.is_seed_slow,
         )
         self.routes = RouteDriver(self._claims, self._pump, self.send_core, self._on_route_changed)
+        self._membership = membership = MembershipDriver(
+            self,
+            self._claims,
+            loop,
+            sender=sender,
+            joiner=self._joiner,
+            load=load,
+            views=self._views,
+            reports=self._reports,
+            decoded=self._decoded,
+        )
+        self._driven, self._feed = membership.driven, membership.feed
+        self.broadcast, self.on_neighbours = membership.broadcast, membership.on_neighbours
         self.join, self.set_discovered = self._joiner.join, self._joiner.set_discovered
         self.seeds = self._joiner.seeds
         self.next_view = self._views.next_view
         self._view = EMPTY_VIEW
-        # the members that have changed since `_view`; None if any member may have
-        self._changed: dict[NodeId, None] | None = None
         self._cut_off = CutOffNotices(lambda: self.links.send_clients(Envelope(Kind.CORE, "fdn.cut_off")))
         self._malformed = self._unknown_kinds = 0
         # when the load is next checked, and until when views wait for a first neighbour (`_lacks_first_neighbour`)
         self._load_due_at = self._views_wait_until = loop.time()
-        # `_has_linked_neighbour`: a link leads to a neighbour. `_was_overloaded`: the result of the last load check.
-        # `_is_link_report_due`: `_report_links_soon` has scheduled a report.
-        self._refuses_clients = False
-        self._closed = self._has_linked_neighbour = self._is_newcomer = self._was_overloaded = (
-            self._is_link_report_due
-        ) = False
+        self._has_linked_neighbour = self._is_link_report_due = self._is_newcomer = False
+        self._refuses_clients = self._closed = False
 
     # -- life cycle
 
@@ -234,31 +238,31 @@ class ControlPlane:
         self._ack_timeout_s = swim_settings.ack_timeout_s
         me = claim_of(identity)
         node, pump = NodeId(identity.node), self._pump
-        self._own.start(pump.on_other_timer, self._may_defer_beats, self.saves_work, self.is_join_storm)
+        self._own.start(pump.on_other_timer, self._load.may_defer_beats, self.saves_work, self.is_join_storm)
         pump.on_wake = self._on_wake
-        self._swim = swim.Swim(
+        self._swim = self._load.swim = swim.Swim(
             me, swim_settings, self._rng, self._is_overloaded, self.links.is_host_silent, self._is_busy
         )
         sync = records.RecordsSettings.local() if self._settings.pace == "local" else records.RecordsSettings()
-        # `incarnation[0]` is the boot generation, which rises at each restart of the node.
         self._records = records.Records(node, identity.incarnation[0], sync, self._rng, self.saves_work)
-        self._driven = {
-            SWIM: pump.drive(self._swim, self._on_swim, on_late=self._on_late),
-            RECORDS: pump.drive(self._records, self._on_records, self._set_records_slack),
+        self._driven |= {
+            SWIM: pump.drive(self._swim, self._membership.on_swim, on_late=self._on_late),
+            RECORDS: pump.drive(self._records, self._membership.on_records, self._set_records_slack),
         }
         self._joiner.start(self._rng, identity.endpoints)
-        self.routes.start(node, self._settings.relay, self._rng, self._is_cluster_slow)
+        self.routes.start(node, self._settings.relay, self._rng, self._load.is_cluster_slow)
         self._broadcaster = Broadcaster(
-            node, identity.incarnation[0], pump, self.send_core, self._on_broadcast, self._repair
+            node, identity.incarnation[0], pump, self.send_core, self._on_broadcast, self._membership.repair
         )
         # without chunks, which need further turns of the loop: after a batch, a seed is short of processor time
         send_whole = functools.partial(self.send_core, is_whole=True)
-        self._admission = BatchAdmission(self._claims, self._records, send_whole, self._broadcast_on_tree)
+        self._admission = BatchAdmission(self._claims, self._records, send_whole, self._membership.broadcast_on_tree)
         self.overlays = OverlayDriver(
             me=me, settings=self._settings, links=self.links, pump=pump, rng=self._rng, owner=self
         )
+        self._membership.start(self._swim, self._records, self._broadcaster, self._admission, self.overlays)
         self.advisor = AdvisorDriver(
-            self.overlays, pump, self._settings.overlay, self._swim.least_rtt_s, self.fact, self._is_cluster_slow
+            self.overlays, pump, self._settings.overlay, self._swim.least_rtt_s, self.fact, self._load.is_cluster_slow
         )
         self._own.offer(offers, draining=False)
         self._on_wake()
@@ -284,52 +288,6 @@ class ControlPlane:
     def publish_part(self, name: str, data: bytes) -> None:
         """Gossip a part's bytes in this node's record."""
         self._own.set_part(name, data)
-
-    def broadcast(self, protocol: str, body: bytes, wanted_by: Collection[str] | None = None) -> None:
-        """Send a layer's message to at least the members `wanted_by`, or to all members. Delivery is best effort.
-
-        A partial overlay broadcasts to all members along the Plumtree tree. A full mesh sends to each member directly.
-        """
-        if not self._broadcast_on_tree(protocol, body):
-            for node in self._claims if wanted_by is None else wanted_by:
-                self.send_core(NodeId(node), protocol, body)
-
-    def is_join_storm(self) -> bool:
-        """Whether a join storm is in progress: many members have arrived recently, so all members are slow."""
-        return self._swim is not None and self._swim.is_join_storm(self._loop.time())
-
-    def is_starved(self) -> bool:
-        """Whether this machine has lacked processors recently."""
-        return self._swim is not None and self._swim.is_starved(self._loop.time())
-
-    def is_huge(self) -> bool:
-        """Whether the cluster has so many members that their requests at once could swamp one node."""
-        return len(self._claims) > HUGE_MEMBERS
-
-    def _is_starved_now(self) -> bool:
-        """Whether the machine was still overloaded at the last check, or a huge cluster is in a join storm."""
-        return (self._was_overloaded and self.is_starved()) or self._is_huge_join_storm()
-
-    def _is_huge_join_storm(self) -> bool:
-        return len(self._claims) > HUGE_MEMBERS and self.is_join_storm()
-
-    def _is_huge_and_starved(self) -> bool:
-        return len(self._claims) > HUGE_MEMBERS and self.is_starved()
-
-    def saves_work(self) -> bool:
-        """Whether optional background work is reduced, on a starved machine or in a huge cluster's join storm."""
-        return self.is_starved() or self._is_huge_join_storm()
-
-    def _is_seed_slow(self) -> bool:
-        return self.is_starved() or self.is_join_storm()
-
-    def _may_defer_beats(self) -> bool:
-        """Whether heartbeats to an idle user loop may wait for another timer, which saves wake-ups."""
-        return len(self._claims) >= LARGE_MEMBERS or self._is_seed_slow()
-
-    def _is_cluster_slow(self) -> bool:
-        """Whether a peer's silence proves little: this node is joining, is starved, or sees a join storm."""
-        return self._swim is not None and self._swim.is_cluster_slow(self._loop.time())
 
     def is_responsive(self) -> bool:
         """Whether the user's loop is not wedged, which means blocked for `data.stall_max_s`."""
@@ -362,7 +320,7 @@ class ControlPlane:
         # a duplicate process must not announce that the real member leaves
         if self._swim is not None and self.duplicates.conflict is None:
             self._feed(SWIM, swim.LeaveCluster(reason))
-            self._broadcast_claim(self._swim.me)
+            self._membership.broadcast_claim(self._swim.me)
 
     async def close(self, goodbye: str) -> None:
         """Stop everything and release the sockets. Idempotent."""
@@ -523,6 +481,11 @@ class ControlPlane:
             self._feed(SWIM, swim.LinkEvidence(node, swim.EvidenceKind.CLOSED, "another node wants its name"))
         return is_silent
 
+    def on_incarnation(self, incarnation: Incarnation) -> None:
+        """Use this node's raised incarnation in further handshakes."""
+        self._identity = msgspec.structs.replace(self._identity, incarnation=incarnation)
+        self._greeter.set_identity(self._identity)
+
     def on_beat(self) -> None:
         """Record that the user's loop has replied to a heartbeat."""
         self._own.on_beat()
@@ -577,15 +540,7 @@ class ControlPlane:
         if self.overlays is not None and self.links.keeps(node, channel) and self.links.are_open(node):
             self.overlays.on_link(node, is_up=True)
         if channel is Channel.GOSSIP and is_live(self._claims.get(NodeId(node))):
-            self._on_reachable(NodeId(node))
-
-    def _on_reachable(self, peer: NodeId, *, has_records: bool = False) -> None:
-        """Handle a live member that has become reachable. Its link may have opened before it refuted its death."""
-        self.bulk.on_link_up(peer)
-        if self._neighbours is None or peer in self._neighbours:
-            is_paced = self._neighbours is None and self.links.was_paced(peer)
-            # Without `compares`, only our own record is sent, and no anti-entropy round starts.
-            self._feed(RECORDS, records.PeerUp(peer, compares=not (is_paced or has_records)))
+            self._membership.on_reachable(NodeId(node))
 
     def on_link_down(self, node: str, channel: Channel, why: str) -> None:
         if self.overlays is not None:
@@ -605,13 +560,11 @@ class ControlPlane:
             self.requests.on_reply(node, envelope)
 
     def on_links_changed(self) -> None:
-        had_linked_neighbour, self._has_linked_neighbour = (
-            self._has_linked_neighbour,
-            any(map(self.links.leads_to, self._neighbours or ())),
-        )
+        had_linked_neighbour = self._has_linked_neighbour
+        self._has_linked_neighbour = any(map(self.links.leads_to, self._membership.neighbours or ()))
         # while a neighbour is linked, the other links do not affect the view
         if not (had_linked_neighbour and self._has_linked_neighbour):
-            self._changed = None
+            self._membership.changed = None
             self._views.request()
         self._report_links_soon()
 
@@ -631,7 +584,7 @@ class ControlPlane:
             self._is_link_report_due = True
             self._loop.call_later(_LINK_REPORT_DELAY_S, report)
 
-    # -- incoming messages, and the effects of the cores
+    # -- incoming messages, and the steps of the pump
 
     def _on_core(self, sender: NodeId, envelope: Envelope) -> None:
         try:
@@ -712,33 +665,24 @@ class ControlPlane:
                 return True
         return False
 
-    def _feed(self, core: str, message: Any) -> None:
-        """Queue an input for the core of a protocol, if it is running.
-
-        `DrivenCore.feed_now` bypasses the pump's queue.
-        """
-        driven = self._driven.get(core)
-        if driven is not None:
-            driven.feed(message)
-
     def _on_settled(self) -> None:
         """Update the joining state, and publish a view if one is due. The pump calls this when it has no input left."""
         if self._joiner.is_newcomer != self._is_newcomer:
             self._is_newcomer = not self._is_newcomer
             self._greeter.set_feature(NEWCOMER_FEATURE, self._is_newcomer)
             # Only in a huge cluster do views wait for the first neighbour.
-            self._views_wait_until = self._loop.time() + _FIRST_NEIGHBOUR_S * (len(self._claims) > HUGE_MEMBERS)
+            self._views_wait_until = self._loop.time() + _FIRST_NEIGHBOUR_S * self.is_huge()
         if self._swim is not None and self._swim.is_joining:
             self._end_joining()
-        if self._has_updates and self.advisor is not None:
-            self._has_updates = False
+        if self._membership.has_updates and self.advisor is not None:
+            self._membership.has_updates = False
             if self.is_huge():
                 self.links.use_return_paths()
-            if not self._is_huge_and_starved():
+            if not self._load.is_huge_and_starved():
                 self._reports.flush()
             self.advisor.on_update()
         # a seed sends the member list of a huge batch in several parts, and each would cost a view
-        has_preview = self._is_newcomer and len(self._claims) > HUGE_MEMBERS
+        has_preview = self._is_newcomer and self.is_huge()
         if not (has_preview or self._lacks_first_neighbour()):
             self._views.publish_if_due(len(self._claims))
         self._joiner.check_settled()
@@ -765,8 +709,7 @@ class ControlPlane:
             self._load_due_at = now + self._ack_timeout_s
             for callback in self.on_tick:
                 callback()
-            was_overloaded, self._was_overloaded = self._was_overloaded, self._is_overloaded()
-            if was_overloaded and self._was_overloaded:  # a single sample may just catch timers that fire together
+            if self._load.check():
                 self._feed(SWIM, swim.CpuStarved())
 
     def _on_late(self, lag_s: float) -> float:
@@ -778,171 +721,19 @@ class ControlPlane:
         self._driven[SWIM].feed_now(swim.RanLate(lag_s))
         return min(lag_s, _READ_S_MAX)
 
-    def _on_swim(self, effect: swim.Effect) -> None:
-        assert self._admission is not None
-        match effect:
-            case swim.Send(peer, message):
-                if message is not self._encoded[0]:
-                    self._encoded = message, swim.encode(message)
-                is_joiner = peer not in self._claims or self._admission.is_recent(peer, self._loop.time())
-                self.send_core(peer, SWIM, self._encoded[1], is_whole=is_joiner)
-            case swim.JoinersPreviewed(joiners, readers):
-                self._admission.preview(joiners, readers)
-            case swim.JoinersAdmitted():
-                self._on_admitted(effect)
-            case swim.MemberChanged():
-                self._on_member_changed(effect)
-            case swim.Refuted(me, accusation, sender):
-                self._identity = msgspec.structs.replace(self._identity, incarnation=me.incarnation)
-                self._greeter.set_identity(self._identity)
-                self._views.is_stale = True
-                if not effect.is_in_advance:
-                    log_refutation(accusation, sender, me.subject, self.name_of)
-                    if not self.is_join_storm():  # otherwise gossip carries many refutations in one message
-                        self._broadcast_claim(me)
-            case _:
-                assert_never(effect)
-
-    def _on_admitted(self, batch: swim.JoinersAdmitted) -> None:
-        """Apply a batch of joiners that this seed has admitted, and announce the batch to the cluster."""
-        assert self._admission is not None
-        assert self.overlays is not None
-        for change in batch.changes:
-            self._on_member_changed(change, is_batched=True)
-        for held in self._admission.release(batch.joiners):
-            self._driven[RECORDS].feed_now(held)
-        self.overlays.on_admitted(batch.joiners, self._decoded.adapts)
-        self._admission.on_admitted(batch.joiners, self._loop.time())
-        for joiner in batch.joiners:
-            if self.links.is_open(joiner, Channel.GOSSIP):
-                self._on_reachable(joiner, has_records=True)
-
     def _set_records_slack(self) -> None:
         """Let anti-entropy share wake-ups with other timers in a large cluster, unless it has a batch to forward."""
         is_urgent = self._records is None or self._records.has_batch or len(self._claims) < LARGE_MEMBERS
         if driven := self._driven.get(RECORDS):
             driven.slack_s = 0.0 if is_urgent else _RECORDS_SLACK_S
 
-    def _on_records(self, effect: records.RecordsEffect) -> None:
-        match effect:
-            case records.RecordSend(peer, message):
-                self.send_core(peer, RECORDS, records.encode(message))
-            case records.RecordPublished(message):
-                assert self._broadcaster is not None
-                if self.is_join_storm():
-                    self._feed(RECORDS, records.ForwardRecord(NodeId(self.node)))
-                else:
-                    self._broadcaster.broadcast(RECORDS, records.encode(message))
-            case records.RecordChanged(owner):
-                self._note_changed(owner)
-                self._has_updates = True
-            case _:
-                assert_never(effect)
-
-    def _on_member_changed(self, change: swim.MemberChanged, *, is_batched: bool = False) -> None:
-        """Propagate a change of SWIM's member table to the overlay, the other cores, the layers and the facts."""
-        self._note_changed(change.subject)
-        if change.after is None:
-            self._changed = None
-            self._claims.pop(change.subject, None)
-            self._decoded.forget(change.subject)
-        else:
-            self._claims[change.subject] = change.after
-        assert self.overlays is not None
-        is_joining = self._swim is not None and self._swim.is_joining
-        self.overlays.on_member_changed(change, waits=is_joining or is_batched)
-        self._has_updates = True
-        self._joiner.on_member_changed(change)
-        assert self._swim is not None
-        for fact in self._reports.facts_of(change, self._swim.me):
-            self.fact(fact)
-        if is_live(change.after) and not is_live(change.before):
-            alive = records.PeerAlive(change.subject, is_restarted(change))
-            if is_batched:  # the member's record follows within this step
-                self._driven[RECORDS].feed_now(alive)
-            else:
-                self._feed(RECORDS, alive)
-                if self.links.is_open(change.subject, Channel.GOSSIP):
-                    self._on_reachable(change.subject)
-        elif is_live(change.after) and is_restarted(change):  # requests to the former process will get no reply
-            self.on_link_lost(change.subject, "it has restarted")
-        if should_broadcast(change, self._swim.me.subject) and not self._is_left_to_gossip():
-            self._broadcast_claim(change.after)
-        if not is_live(change.after):
-            for layer in self.layers:
-                layer.on_lost(change.subject, "membership has given it up")
-            self.bulk.on_gone(change.subject)
-            self.requests.on_gone(change.subject)
-            self._feed(RECORDS, records.PeerGone(change.subject))
-            self.routes.feed(relay.PeerGone(change.subject))
-            if self._is_starved_now():  # detecting further deaths needs the processors more
-                self._driven[RECORDS].waits_until = self._joiner.driven.waits_until = change.at + _BACKGROUND_DELAY_S
-
-    def _is_left_to_gossip(self) -> bool:
-        """Whether an accusation needs no broadcast. In a large cluster, gossip carries many in one message."""
-        assert self._swim is not None
-        return self._swim.stats().members >= LARGE_MEMBERS
-
     def _send_envelope(self, node: str, envelope: Envelope, channel: Channel) -> bool:
         claim = self._claims.get(NodeId(node))
         endpoint = ""
         # a full mesh always has a kept link, so nothing is dialled
-        if claim is not None and self._neighbours is not None:
+        if claim is not None and self._membership.neighbours is not None:
             endpoint = claim.endpoints.get(channel.value, "")
         return self.links.send(node, channel, envelope, endpoint)
-
-    # -- the overlay, and what is broadcast over it
-
-    def on_neighbours(self) -> None:
-        assert self.overlays is not None
-        assert self._broadcaster is not None
-        former, self._neighbours = self._neighbours, self.overlays.neighbours
-        if former != self._neighbours:
-            # The members that have become neighbours, or have ceased to be. None means that any member may have.
-            moved = None if former is None or self._neighbours is None else sorted(former ^ self._neighbours)
-            if moved is None:
-                self._changed = None
-            elif self._changed is not None:
-                self._changed.update(dict.fromkeys(moved))
-            self._feed(SWIM, swim.Neighbours(self._neighbours))
-            self._feed(RECORDS, records.SetBroadcastMode(self._neighbours is not None))
-            if former is None:  # coming from a full mesh, only the peers of anti-entropy can be affected
-                assert self._records is not None
-                moved = self._records.peers()
-            for node in self._claims if moved is None else filter(self._claims.__contains__, moved):
-                # whether the member was a neighbour, and is one now
-                was, is_one = (peers is None or node in peers for peers in (former, self._neighbours))
-                if was and not is_one:
-                    self._feed(RECORDS, records.PeerDown(node))
-                elif is_one and not was and self.links.is_open(node, Channel.GOSSIP) and is_live(self._claims[node]):
-                    self._feed(RECORDS, records.PeerUp(node))
-            self.on_links_changed()
-        self._views.is_stale = True
-        if self._broadcaster.set_neighbours(self.overlays.broadcast_peers):
-            self._announce_self()
-
-    def _announce_self(self) -> None:
-        """Broadcast this node's claim and record, now that it has its first broadcast peer."""
-        assert self._swim is not None
-        assert self._records is not None
-        assert self._broadcaster is not None
-        if self.is_join_storm():  # the neighbours forward our claim and our record in batches
-            return
-        self._broadcast_claim(self._swim.me)
-        published = self._records.published()
-        if published is not None:
-            self._broadcaster.broadcast(RECORDS, records.encode(published))
-
-    def _broadcast_claim(self, claim: swim.MemberClaim | None) -> None:
-        if claim is not None:
-            self._broadcast_on_tree(SWIM, swim.encode(Gossip((claim,))))
-
-    def _broadcast_on_tree(self, protocol: str, body: bytes) -> bool:
-        """Broadcast along the Plumtree tree. Return False in a full mesh, which has no tree."""
-        if self._neighbours is None or self._broadcaster is None:
-            return False
-        self._broadcaster.broadcast(protocol, body)
-        return True
 
     def _on_broadcast(self, root: NodeId, protocol: str, body: msgspec.Raw) -> None:
         try:
@@ -955,14 +746,6 @@ class ControlPlane:
         except RemoteProtocolError as error:
             self._on_malformed(root, error)
 
-    def _repair(self, peer: NodeId) -> None:
-        """Start anti-entropy with a neighbour that holds a missed broadcast.
-
-        Most broadcasts are records. Gossip repairs any other loss.
-        """
-        if self._neighbours is not None and peer in self._neighbours:
-            self._feed(RECORDS, records.PeerUp(peer))
-
     def name_of(self, node: str) -> str:
         """Return a member's name, or the id itself if the node is unknown."""
         if node == self._identity.node:
@@ -972,13 +755,8 @@ class ControlPlane:
     # -- records, views and facts
 
     def _on_route_changed(self, fact: facts.RouteChanged) -> None:
-        self._note_changed(NodeId(fact.node))
+        self._membership.note_changed(NodeId(fact.node))
         self.fact(fact)
-
-    def _note_changed(self, node: NodeId) -> None:
-        self._views.is_stale = True
-        if self._changed is not None:
-            self._changed[node] = None
 
     def _publish_record(self, record: NodeRecord) -> None:
         if self._records is not None:
@@ -989,14 +767,15 @@ class ControlPlane:
 
     def _make_view(self) -> View:
         assert self._swim is not None
-        changed, self._changed = self._changed, dict.fromkeys(sorted(self._neighbours or ()))  # their round trips vary
+        changed = self._membership.changed
+        self._membership.changed = dict.fromkeys(sorted(self._membership.neighbours or ()))  # their round trips vary
         self._view = make_view(
             self._swim.me,
             self._claims.values(),
             records=self._decoded,
             rtt_s=self._swim.rtt_s,
             is_linked=self.links.leads_to,
-            neighbours=self._neighbours,
+            neighbours=self._membership.neighbours,
             broadcast_peers=frozenset() if self.overlays is None else self.overlays.broadcast_peers,
             routes={} if self.routes.core is None else self.routes.core.routes(),
             former=self._view,

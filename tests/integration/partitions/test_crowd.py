@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import fdn
+from fdn.runtime.control.cluster_load import ClusterLoad
 from fdn.runtime.control.control_plane import ControlPlane
 from fdn.services.partitions.part import PartitionsPart
 from fdn.testing import Cluster, virtual
@@ -35,7 +36,7 @@ async def test_only_the_consensus_leader_requests_stores_and_only_from_state_nod
 
 @virtual
 async def test_a_joiner_shows_a_huge_cluster_only_once_it_is_reachable(monkeypatch):
-    monkeypatch.setattr("fdn.runtime.control.control_plane.HUGE_MEMBERS", 3)
+    monkeypatch.setattr("fdn.runtime.control.cluster_load.HUGE_MEMBERS", 3)
     views, publish = [], ControlPlane._publish_view
     async with Cluster(6, topology="hyparview") as cluster:
         monkeypatch.setattr(ControlPlane, "_publish_view", lambda self: publish(self) or views.append(self.last_view))
@@ -47,7 +48,7 @@ async def test_a_joiner_shows_a_huge_cluster_only_once_it_is_reachable(monkeypat
 
 @virtual
 async def test_a_small_cluster_on_a_starved_machine_repeats_a_lost_request_in_time(monkeypatch):
-    monkeypatch.setattr(ControlPlane, "is_starved", lambda self: True)
+    monkeypatch.setattr(ClusterLoad, "is_starved", lambda self: True)
     async with Cluster(1, app=app) as cluster:
         await (await cluster[0].submit(double, 1)).result()
         with monkeypatch.context() as lossy:

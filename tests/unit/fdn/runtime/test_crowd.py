@@ -8,6 +8,7 @@ import random
 import pytest
 
 from fdn.errors import Unreachable
+from fdn.runtime.control.cluster_load import ClusterLoad
 from fdn.runtime.control.control_bulk import BULK_FEATURE
 from fdn.runtime.control.control_plane import ControlPlane
 from fdn.runtime.membership.batch_admission import SWIM
@@ -131,7 +132,7 @@ async def test_a_large_message_reaches_a_member_whose_link_has_closed():
 async def test_a_starved_joiner_outlasts_its_time_limit_once_its_seed_has_replied(monkeypatch, is_starved):
     take_in, loop = ControlPlane._dispatch, asyncio.get_running_loop()
     heard_from = loop.time() + 5
-    monkeypatch.setattr(ControlPlane, "is_starved", lambda _: is_starved)
+    monkeypatch.setattr(ClusterLoad, "is_starved", lambda _: is_starved)
     monkeypatch.setattr(ControlPlane, "_dispatch", lambda *given: loop.call_at(heard_from, take_in, *copied(*given)))
 
     def copied(plane, sender, protocol, body):

@@ -65,7 +65,7 @@ async def test_a_reply_after_the_requesters_bye_takes_a_link():
 
 @virtual
 async def test_only_a_huge_cluster_offers_return_paths(monkeypatch):
-    monkeypatch.setattr("fdn.runtime.control.control_plane.HUGE_MEMBERS", 1)
+    monkeypatch.setattr("fdn.runtime.control.cluster_load.HUGE_MEMBERS", 1)
     async with Cluster(2) as cluster:
         assert not cluster[0]._control.links._returns.is_on
         await cluster.start()
@@ -74,7 +74,7 @@ async def test_only_a_huge_cluster_offers_return_paths(monkeypatch):
 
 @virtual
 async def test_the_replies_of_a_huge_clusters_leader_cause_no_probes(monkeypatch):
-    monkeypatch.setattr("fdn.runtime.control.control_plane.HUGE_MEMBERS", 1)
+    monkeypatch.setattr("fdn.runtime.control.cluster_load.HUGE_MEMBERS", 1)
     async with ends_of_a_chain() as (cluster, requester, leader):
         await leader.kv.put("found", "1")
         await cluster.advance(10)
