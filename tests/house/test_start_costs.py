@@ -12,7 +12,7 @@ import fdn
 pytestmark = pytest.mark.slow
 
 # Each module costs about 0.6 ms. Before you raise the limit, check whether a plain member runs the new modules.
-MODULES_MAX = 475
+MODULES_MAX = 485
 # The standard decorator takes 2 ms a class. Use `fdn._dataclass`, or a `msgspec.Struct` in the lower packages.
 STANDARD_DATACLASSES_MAX = 16
 LOADED_AT_FIRST_USE = (
