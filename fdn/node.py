@@ -540,8 +540,7 @@ class Node(
         finally:
             if self._state == "stopped":
                 for subscription in subscriptions:
-                    subscription._discard(subscription._queue.items, "the program has ended")
-                    subscription._queue.clear()
+                    subscription._drop_waiting("the program has ended")
             elif self._stopping is not None and self._stopping.done():  # the loop's end has cancelled a part of it
                 await self._stop_at_once()
 

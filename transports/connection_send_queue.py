@@ -1,6 +1,6 @@
 """The coalescing send queue of a connection, shared by every transport.
 
-This module chooses each message's queue and form: a run of casts, a place in a batch, separate attachment frames, or a
+This module chooses each message's queue and form: a run, a place in a batch, separate attachment frames, or a
 chunked transfer. The base class in `fdn.transports.send_queue_drain` describes the states, and drains the queues.
 
 `send` needs credit. `send_exempt` needs none, and its messages go first, also while other messages wait for credit. The
@@ -9,7 +9,7 @@ two never share a batch, so the first envelope of a batch shows the receiver whe
 Terms:
 
 - Envelopes collect in the *open* batch, which is *sealed* when it is full. A *pass* is one iteration of the event loop.
-- A *run* is one envelope with several casts to one address.
+- A *run* is one envelope with several casts or events to one address. It has their kind until it leaves.
 - A *parcel* is a body whose large parts travel as separate frames, its *attachments*. An attachment is *borrowed* if
   its sender may change it once the send has returned. A *handle* replaces an attachment that lies in shared memory.
 - A *transfer* is a large message that leaves in chunks; `_bulk` is set while one is open. A *follower* is a small
@@ -37,7 +37,7 @@ from fdn.transports.priority_queue import RankedQueue
 from fdn.transports.send_order import HeldMessage, OnExpired, OrderedMessage, SendOrder, SendRank, order_keys
 from fdn.transports.send_queue_drain import QueuedBatch, SendQueueDrain
 from fdn.transports.shm.handles import as_handles, handle_weight
-from fdn.transports.transport import ATTACHMENTS, CHUNKS, RUNS, SENT
+from fdn.transports.transport import ATTACHMENTS, CHUNKS, RUN_FEATURES, SENT
 from fdn.transports.wire.batch_trace import BATCH_TRACE
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.runs import RUN_BYTES_MAX
@@ -49,8 +49,6 @@ logger = logging.getLogger("transports.outbox")
 # The estimated bytes of an envelope without its body: array, kind, id, deadline and a usual address. Only the queue's
 # limits use the estimate. Credit counts the bytes really sent.
 _ENVELOPE_BYTES = 48
-_CAST = int(Kind.CAST)
-_RUN = int(Kind.RUN)
 
 # Payloads up to this size are copied into a shared batch, which may grow to `_JOINED_TIMES` the usual size. A separate
 # frame for each would cost both ends as much as all its bytes.
@@ -82,7 +80,7 @@ class SendQueue(SendQueueDrain):
       They omit the open batch and the transfers. `_count` raises them, and the base class lowers them when a batch
       leaves. Code that removes a follower lowers them itself.
     - The open run is the last envelope of the open batch. Call `_end_run` before appending to that batch, or later
-      casts would overtake the new envelope.
+      messages would overtake the new envelope.
     """
 
     def send(self, envelope: Envelope, deadline_at: float = 0.0, on_expired: OnExpired | None = None) -> None:
@@ -110,15 +108,15 @@ class SendQueue(SendQueueDrain):
             # the argument is `may_be_lone`: only a message with a deadline, such as a call, may leave alone
             self._begin_pass(bool(deadline_at))
 
-    def send_cast(self, to: str, body: Any) -> OpenRun:
-        """See `Connection.send_cast`.
+    def send_plain(self, kind: int, to: str, body: Any) -> OpenRun:
+        """See `Connection.send_plain`.
 
         Raises:
             OversizedEnvelope: The body does not fit into one frame.
         """
         run = self._run
         # `add` returns False if the body does not fit into the run; `CLOSED_RUN` stands for "no open run"
-        if to is run.to and run.add(body):
+        if to == run.to and run.add(body):
             return run
         batch = self._open
         if (
@@ -132,7 +130,7 @@ class SendQueue(SendQueueDrain):
             # an inlined `_join`
             if size < batch.joined_bytes_max and self._batch_bytes_max <= len(body) <= _JOINED_BYTES_MAX:
                 # an envelope is (kind, to, id, deadline_ms, meta, body)
-                batch.envelopes.append(Envelope(_CAST, to, 0, 0, None, body))
+                batch.envelopes.append(Envelope(kind, to, 0, 0, None, body))
                 batch.size = size
                 return CLOSED_RUN
         if run is not CLOSED_RUN:
@@ -142,10 +140,10 @@ class SendQueue(SendQueueDrain):
         batch = self._open
         free_bytes = self._slow_path_bytes - batch.size - _ENVELOPE_BYTES
         run = OpenRun(to, free_bytes, self._batch_messages_max)
-        if not self._peer_accepts.runs or not run.add(body):
-            self.send(Envelope(_CAST, to, 0, 0, None, body))
+        if kind not in self._peer_accepts.run_kinds or not run.add(body):
+            self.send(Envelope(kind, to, 0, 0, None, body))
             return CLOSED_RUN
-        envelope = Envelope(_RUN, to, 0, 0, None, run.bodies)
+        envelope = Envelope(kind, to, 0, 0, None, run.bodies)
         batch.envelopes.append(envelope)
         batch.runs.append(envelope)
         batch.size += _ENVELOPE_BYTES
@@ -222,7 +220,8 @@ class SendQueue(SendQueueDrain):
         self._peer_accepts.chunks = self._peer_accepts.attachments and CHUNKS in features
         self._peer_accepts.clock_stamps = SENT in features
         self._peer_accepts.batch_traces = BATCH_TRACE in features
-        self._peer_accepts.runs = RUNS in features and self._batch_bytes_max < RUN_BYTES_MAX
+        if self._batch_bytes_max < RUN_BYTES_MAX:
+            self._peer_accepts.run_kinds = tuple(kind for kind, it in RUN_FEATURES.items() if it in features)
 
     def withdraw(self, kinds: Collection[int], message_id: int) -> None:
         """See `Connection.withdraw`."""

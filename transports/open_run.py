@@ -1,4 +1,4 @@
-"""A run that is still being filled: CASTs to one address that will leave as one envelope.
+"""A run that is still being filled: CASTs or EVENTs to one address that will leave as one envelope.
 
 `fdn.transports.wire.runs` has the format. A frequent sender appends to the run directly, which is cheaper than going
 through the connection. The budget for a whole cast is a third of a microsecond.
@@ -22,7 +22,7 @@ class OpenRun:
         messages_max: The number of bodies that the run may hold.
 
     Attributes:
-        bodies: The bodies of the casts.
+        bodies: The bodies of the messages.
         free_bytes: The estimated bytes that are still free.
         messages_max: The limit on bodies, which a sender may lower.
     """

@@ -53,7 +53,6 @@ __all__ = ("QueuedBatch", "SendQueueDrain")
 logger = logging.getLogger("transports.outbox")
 
 _CALL = int(Kind.CALL)
-_CAST = int(Kind.CAST)
 _RUN = int(Kind.RUN)
 _SENT = int(Kind.SENT)
 _EXPIRED = "its deadline has passed in the send queue"
@@ -76,7 +75,7 @@ class QueuedBatch:
 
     def __init__(self) -> None:
         self.envelopes: list[Envelope] = []
-        self.runs: list[Envelope] = []  # the RUN envelopes among them, which may hold several messages each
+        self.runs: list[Envelope] = []  # the runs among them, whose body is a list of one or more bodies
         self.size = 0  # estimated bytes
         self.attachments: Sequence[Buffer] = ()  # set only for a batch of one envelope
         self.joined_bytes_max = 0  # the raised size limit of a batch with payloads larger than a usual batch; else 0
@@ -95,10 +94,11 @@ class QueuedBatch:
 class _PeerFeatures:
     """The optional forms of messages that the peer has announced in its handshake."""
 
-    __slots__ = ("attachments", "batch_traces", "chunks", "clock_stamps", "runs")
+    __slots__ = ("attachments", "batch_traces", "chunks", "clock_stamps", "run_kinds")
 
     def __init__(self) -> None:
-        self.attachments = self.chunks = self.runs = self.clock_stamps = False
+        self.attachments = self.chunks = self.clock_stamps = False
+        self.run_kinds: tuple[int, ...] = ()  # the kinds of messages that may travel in runs
         self.batch_traces = False  # a batch's trace context in its clock stamp
 
 
@@ -130,7 +130,7 @@ class SendQueueDrain(abc.ABC):
     It is a base class of `SendQueue` and not a member, so that sending a message touches only one object.
 
     *Credit* is the budget of messages and bytes that the peer has granted. A *ranked* message has a priority or a
-    `latest` name. A *run* is one envelope with several casts. A *transfer* is a message that leaves in chunks, and a
+    `latest` name. A *run* is one envelope with several messages. A *transfer* is a message that leaves in chunks, and a
     *follower* is a small message that waits behind one. A *lone* message leaves at once, without scheduling the end of
     the pass.
 
@@ -216,7 +216,7 @@ class SendQueueDrain(abc.ABC):
         self._ranked: RankedQueue | None = None  # made when first used
         self._sealed: deque[QueuedBatch] = deque()
         self._open = QueuedBatch()
-        self._run = CLOSED_RUN  # the CASTs in the last envelope of the open batch; that batch's `size` omits them
+        self._run = CLOSED_RUN  # the bodies in the last envelope of the open batch; that batch's `size` omits them
         self._messages_queued = self._bytes_queued = 0  # without the open batch and the transfers
         self._batches_sealed = self._sealed_departed = 0  # totals, by which a transfer or a sender waits for a batch
 
@@ -618,10 +618,11 @@ class SendQueueDrain(abc.ABC):
             return
         in_runs = 0
         for run in batch.runs:
-            # a run of one message leaves as a plain cast
+            # a run of one message leaves as that message
             if len(run.body) == 1:
-                run.kind, run.body = _CAST, run.body[0]
+                run.body = run.body[0]
             else:
+                run.kind = _RUN
                 in_runs += len(run.body) - 1
         unstamped, trace = envelopes, None
         if self._peer_accepts.clock_stamps and needs_credit and batch.timed and not batch.attachments:

@@ -18,14 +18,16 @@ from fdn.transports.detours import StagingBudget
 from fdn.transports.open_run import OpenRun
 from fdn.transports.send_order import PeerReceivers
 from fdn.transports.shm.handles import Lender
-from fdn.transports.wire.envelope import Envelope
+from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = (
     "ATTACHMENTS",
     "CHUNKS",
     "DETOURS",
     "DRAINS",
+    "MEMBER_EVENT_RUNS",
     "RUNS",
+    "RUN_FEATURES",
     "SENT",
     "SHARED_MEMORY",
     "WIDE_STRIPES",
@@ -47,6 +49,8 @@ SHARED_MEMORY: Final = "shared_memory"
 CHUNKS: Final = "chunks"  # feature: large messages in chunks
 SENT: Final = "sent"  # feature: each batch carries its time of sending
 RUNS: Final = "runs"  # feature: similar CASTs in one envelope
+MEMBER_EVENT_RUNS: Final = "member_event_runs"  # feature: similar EVENTs of a member in one envelope
+RUN_FEATURES: Final = {int(Kind.CAST): RUNS, int(Kind.EVENT): MEMBER_EVENT_RUNS}
 DETOURS: Final = "detours"  # feature: staged or striped messages
 WIDE_STRIPES: Final = "wide_stripes"  # feature: stripes on which chunks cost half of their size in credit
 DRAINS: Final = "drains"  # in a HELLO: the dialler drains a connection before it changes the route
@@ -274,11 +278,12 @@ class Connection(Protocol):
             on_expired: Called with the envelope if it expires in the queue. The expiry is also counted.
         """
 
-    def send_cast(self, to: str, body: Any) -> OpenRun:
-        """Queue a CAST that has only an address and a body. Consecutive casts to one address leave as one envelope.
+    def send_plain(self, kind: int, to: str, body: Any) -> OpenRun:
+        """Queue a message that has only an address and a body. Consecutive ones to one address leave as one envelope.
 
         Args:
-            to: The address. It is compared by identity.
+            kind: CAST or EVENT. A connection belongs to one channel, and so carries only one of the two.
+            to: The address.
             body: As in an `Envelope`.
 
         Returns:

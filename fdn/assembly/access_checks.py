@@ -23,7 +23,7 @@ def install_access_checks(
     handlers[Kind.RUN] = by_channel(
         # `by_channel` picks its first handler for the `data` channel, and its second for `events`.
         guard.wrap("call", kernel.dispatcher.on_run),
-        guard.wrap("publish", clients.events.on_run),
+        guard.wrap("publish", kernel.events.on_run),
     )
     clients.late_subscribers.subscribe = by_channel(
         guard.wrap("serve", clients.services.on_subscribe),

@@ -275,7 +275,7 @@ class Assembly:
         self._build_events(node_identity)
         routes = LazyRoutes(self._clients, self._acked)
         routes.route_acked_delivery(self._data, self._dispatcher, self._events)
-        routes.route_clients(self._data, self._dispatcher)
+        routes.route_clients(self._data, self._dispatcher, self._events)
         self._build_registry(node_identity)
         self._attach_parts(node_identity)
         if self._access is not None:

@@ -36,7 +36,7 @@ class LazyRoutes:
         data.handlers[Kind.ACK] = self._on_ack
         data.handlers[Kind.HANDLED] = self._on_handled
 
-    def route_clients(self, data: DataPlane, dispatcher: Dispatcher) -> None:
+    def route_clients(self, data: DataPlane, dispatcher: Dispatcher, events: "Events") -> None:
         """Route the sessions and frames of clients to `ClientGateways`. The first of them builds it."""
         clients = self._clients.get
 
@@ -49,7 +49,7 @@ class LazyRoutes:
         data.delay_welcomes(before_welcome)
         data.on_client_session_opened = lambda session: clients().fence.session_opened(session)
         data.on_client_session_closed = lambda session: clients().session_closed(session)
-        data.handlers[Kind.RUN] = by_channel(dispatcher.on_run, lambda *frame: clients().events.on_run(*frame))
+        data.handlers[Kind.RUN] = by_channel(dispatcher.on_run, events.on_run)
         data.handlers[Kind.SUBSCRIBE] = lambda *frame: clients().late_subscribers.on_subscribe(*frame)
         data.handlers[Kind.UNSUBSCRIBE] = lambda *frame: clients().late_subscribers.on_unsubscribe(*frame)
         data.protocols[CLIENT_MOVED] = lambda *frame: clients().handover.on_notice(*frame)

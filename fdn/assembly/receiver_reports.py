@@ -53,8 +53,8 @@ class ReceiverReports:
         self._graph = WaitGraph(loop)
         self._graph.own_handlers = self._own_handlers
         self._graph.on_refreshed = self._on_refreshed
-        caller.allowances.graph = publisher.allowances.graph = publisher.local_waits.graph = self._graph
-        publisher.local_waits.is_stuck = holdups.is_stuck
+        caller.allowances.graph = publisher.allowances.graph = publisher.local.waits.graph = self._graph
+        publisher.local.waits.is_stuck = holdups.is_stuck
         data.flows.report_on = self._report_on
         data.flows.waits_for_client = self._waits_for_client
         data.protocols[REPORTS] = by_channel(caller.allowances.on_reports, publisher.allowances.on_reports)
@@ -79,7 +79,7 @@ class ReceiverReports:
             self._graph.on_client_waits(origin.peer, handler, receiver)
 
     def _on_refreshed(self, has_changed: bool) -> None:
-        self._publisher.local_waits.hold_outsiders(self._events.subscriptions())
+        self._publisher.local.waits.hold_outsiders(self._events.subscriptions())
         if has_changed:
             self._flows.report_soon()
 
@@ -97,7 +97,7 @@ class ReceiverReports:
     def _report_on(self, receiver: ReceiverKey, level: int) -> Report:
         if receiver.channel is Channel.DATA:
             return self._of_instances(receiver.name) if receiver.is_gateway else self._of_service(receiver.name, level)
-        report = self._publisher.local_waits.report
+        report = self._publisher.local.waits.report
         if not receiver.is_gateway:
             reports = [report(it, level) for it in self._events.named(receiver.name) if it.full or it.pending]
         else:

@@ -235,7 +235,7 @@ class Caller(PendingCalls):
             # An envelope's fields are kind, to, id, deadline_ms, meta and body. A cast has the id 0.
             connection.send(Envelope(_CAST, route.to, 0, 0, inherited_meta(scope), body), expiry_of(scope))
         else:
-            run = connection.send_cast(route.to, body)
+            run = connection.send_plain(_CAST, route.to, body)
             # Only a route with one node may keep appending: with several, each cast must be balanced.
             if run.free_bytes and route.only:
                 self._run, self._run_route, self._run_counted = run, route, len(run.bodies)
@@ -568,7 +568,7 @@ class Caller(PendingCalls):
         for body in rest:
             connection = connections.get(route.only or route.next())
             if connection is not None and scope is None:
-                run = connection.send_cast(to, body)
+                run = connection.send_plain(_CAST, to, body)
                 if route.only and len(bodies) > 1:
                     run.fill(rest, longest)
             else:

@@ -6,10 +6,13 @@ suspends. A failed handler ends neither the loop nor the subscription.
 An event is *reported* when the subscription acknowledges it as handled. The next `_read` reports the previous event,
 also if the handler has failed in all its retries. With `concurrency` above 1, each run reports its own event instead,
 through `_defer_report`.
+
+Each event begins in a clean context. As on a node, queued events form a *series*, which shares one coroutine and one
+copied context until a handler changes that context.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
@@ -117,14 +120,13 @@ class EventReader(Generic[_Event]):
         own_subscription_var.set(self)
         self._runner = self._current_runner()
         enter({})  # drops the trace and the deadline of the code that has subscribed
-        handle = self._handle if self._runs is None else self._runs.begin
         take = self._fast_reader()
         try:
             try:
                 while (event := await self._read()) is not None:
-                    await handle(event)
-                    while (event := take()) is not None:
-                        await handle(event)
+                    while event is not None:
+                        await (self._handle(event, take) if self._runs is None else self._runs.begin(event))
+                        event = take()
             except Error as error:
                 self._log.error("the subscription to %s has ended: %s", self.pattern, error)
             if self._runs is not None:
@@ -153,40 +155,52 @@ class EventReader(Generic[_Event]):
     def _on_loop_ended(self) -> None:
         self._ended.set()
 
-    async def _handle(self, event: _Event) -> None:
-        """Run the handler until it returns, or has used up its retries. Its context is a copy of the loop's."""
-        self._begun += 1
-        backoffs = None
-        run = copy_context().run
-        if meta := self._meta_of(event):
-            run(enter, meta)
+    async def _handle(self, event: _Event, take: Callable[[], _Event | None] | None = None) -> None:
+        """Handle an event, and the rest of its series from `take`, in a copy of the loop's context."""
+        context = copy_context()
+        series = self._run_series(event, take, context)
+        try:
+            # Run the first step by hand. `SteppedCoroutine` runs the remaining steps in the same context.
+            waits_for = context.run(series.send, None)
+        except StopIteration:
+            return
+        await SteppedCoroutine(series, context.run, waits_for)
+
+    async def _run_series(self, event: _Event, take: Callable[[], _Event | None] | None, context: Context) -> None:
+        """Run the handler for each event, until it returns or has used up its retries."""
+        before, handler, meta_of, may_suspend = context.copy(), self._handler, self._meta_of, not self._BLOCKS
         while True:
-            try:
-                result = run(self._handler, event)
-                if result is None or self._BLOCKS:
-                    return
-                if type(result) is not CoroutineType:
-                    if not isinstance(result, Awaitable):
-                        return
-                    result = resolved(result)
+            self._begun += 1
+            if meta := meta_of(event):
+                enter(meta)
+            backoffs = None
+            while True:
                 try:
-                    # Run the first step by hand. `SteppedCoroutine` runs the remaining steps in the same context.
-                    waits_for = run(result.send, None)
-                except StopIteration:
+                    result = handler(event)
+                    if may_suspend and (
+                        type(result) is CoroutineType or (result is not None and isinstance(result, Awaitable))
+                    ):
+                        await result
+                    break
+                except BaseException as error:  # `sys.exit()` would end the loop, and the subscription with it
+                    if self._ends_task(error):
+                        self._on_unhandled([event])
+                        raise
+                    # An iterator with one delay for each retry, created at the first failure.
+                    backoffs = backoffs or retry_delays(self._retries)
+                    if (backoff_s := next(backoffs, None)) is None:
+                        self._log_failure(error)
+                        break
+                await self._sleep(backoff_s)
+                event = self._retried(event)
+            try:
+                if meta or before != context:
                     return
-                await SteppedCoroutine(result, run, waits_for)
+            except Exception:  # an incomparable value, so a variable has changed
                 return
-            except BaseException as error:  # `sys.exit()` would end the loop, and the subscription with it
-                if self._ends_task(error):
-                    self._on_unhandled([event])
-                    raise
-                # An iterator with one delay for each retry, created at the first failure.
-                backoffs = backoffs or retry_delays(self._retries)
-                if (backoff_s := next(backoffs, None)) is None:
-                    run(self._log_failure, error)
-                    return
-            await self._sleep(backoff_s)
-            event = self._retried(event)
+            if take is None or (following := take()) is None:
+                return
+            event = following
 
     def _log_failure(self, error: BaseException) -> None:
         from fdn.values.exception_reports import log_failure

@@ -202,8 +202,20 @@ class SharedInbox(Inbox):
 
 
 def _own_copy(event: ClientEvent) -> ClientEvent:
-    """Return an event that its reader may change. A loop copies the payload, which may be too deep for recursion."""
-    root = [event.payload]
+    """Return an event that its reader may change."""
+    subject, payload, origin, missed, headers, redelivered = event
+    if type(payload) not in _IMMUTABLE:
+        payload = _deep_copy(payload)
+    # For speed, `tuple.__new__` bypasses the named tuple's constructor.
+    own = tuple.__new__(ClientEvent, (subject, payload, origin, missed, {**headers}, redelivered))
+    if attributes := event.__dict__:
+        own.__dict__.update(attributes)
+    return own
+
+
+def _deep_copy(payload: Any) -> Any:
+    """Copy a payload in a loop, because it may be too deep for recursion."""
+    root = [payload]
     containers: list[Any] = [root]
     for container in containers:
         for key, value in container.items() if type(container) is dict else enumerate(container):
@@ -212,4 +224,4 @@ def _own_copy(event: ClientEvent) -> ClientEvent:
                 containers.append(container[key])
             elif type(value) not in _IMMUTABLE:
                 container[key] = copy.deepcopy(value)
-    return event._copy_with(payload=root[0], headers={**event.headers})
+    return root[0]

@@ -11,7 +11,7 @@ a limited grace period.
 - One event in an EVENT envelope. Only this form carries a receipt number, a series or a count of dropped events.
 - Consecutive queued events in one RUN envelope (a *run*), if the client has that feature. They share their subject,
   origin and headers, and have no other meta.
-- A run that a client has published, past the queue (`pass_on`). It must not overtake anything, so no event may be
+- A run of a client or a member, past the queue (`pass_on`). It must not overtake anything, so no event may be
   queued or waiting, and no drop unreported.
 
 Each way must report its bytes and events to `window.on_sent`.
@@ -19,7 +19,7 @@ Each way must report its bytes and events to `window.on_sent`.
 
 import asyncio
 import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import msgspec
@@ -30,6 +30,7 @@ from fdn.errors import BadRequest, Error, Overloaded, Unreachable, to_wire
 from fdn.events.client_queue import ClientEventQueue
 from fdn.events.client_receipts import ClientReceipts
 from fdn.events.delivery.wire_format import HANDLED
+from fdn.events.event_runs import CLIENT_RUN_BYTES_MAX, SharedRun
 from fdn.events.pubsub import Events
 from fdn.events.queue import Delivery, Gap, OverflowPolicy
 from fdn.events.subscriptions import Subscription, meta_to_forward
@@ -52,7 +53,6 @@ __all__ = ("ClientSubscriptions", "SubscribeBody")
 _RUN: Final = int(Kind.RUN)  # looking up an enum member costs as much as making an envelope
 _HEADERS: Final = int(MetaKey.HEADERS)
 _STAMP: Final = int(MetaKey.STAMP)
-_RUN_BYTES_MAX: Final = 16 * 1024  # the limit of every batch to a client, because `answers_hwm` batches may be queued
 _LATEST_WINDOW_BYTES: Final = 256 * 1024  # small, because no event can be replaced on its way to a blocked client
 _STALL_GRACE_S: Final = 2.0  # how long publishers wait for a client that takes no event
 _BURST_GRACE_S: Final = 30.0  # how long publishers wait for a client that takes events but does not catch up
@@ -232,7 +232,7 @@ class ClientSubscriptions:
         if envelope.to == "drain":
             self._drain(key)
         else:
-            self._subscriptions[key]._forward_run = None  # nothing may follow the reply to the client's next ping
+            self._subscriptions[key]._take_run = None  # nothing may follow the reply to the client's next ping
             self._forwarding[key].cancel()
 
     def on_handled(self, session: Session, envelope: Envelope) -> None:
@@ -326,24 +326,24 @@ class ClientSubscriptions:
         window = self._windows[session, number]
         grace = _SlowClientGrace(queue, window, self._loop)
 
-        def pass_on(subject: str, bodies: Sequence[msgspec.Raw], shared: dict[int, Any] | None) -> bool:
-            """Send a run directly to the client, past the empty queue. Return False if the events must be queued."""
-            if len(bodies) == 1 or queue.items or missed or is_waiting or (shared and not takes_headers):
-                return False
-            if (size := sum(map(len, bodies))) > _RUN_BYTES_MAX or window.is_closed:
-                return False
-            if is_unreadable and any(map(is_unreadable, bodies)):
-                return False
-            meta = {int(MetaKey.ORIGIN): self._node, **(shared or {})}
-            if not outlet.try_send(Envelope(_RUN, subject, number, 0, meta, encode(bodies))):
-                return False
-            # Count the events without timing them.
-            meters[subject].untimed += len(bodies)
-            window.on_sent(size, len(bodies))
-            return True
+        def pass_on(run: SharedRun, ticket: Ticket) -> int:
+            """Send a run directly to the client, past the empty queue. Return the number of sent events."""
+            if queue.items or missed or is_waiting or (run.meta and not takes_headers):
+                return 0
+            if is_unreadable and any(map(is_unreadable, run.bodies)):
+                return 0
+            sent, meta = 0, {int(MetaKey.ORIGIN): run.origin, **(run.meta or {})}
+            for part in run.client_parts:
+                if window.is_closed or (size := part.size) > CLIENT_RUN_BYTES_MAX:
+                    break
+                if not outlet.try_send(Envelope(_RUN, run.subject, number, 0, meta, part.packed)):
+                    break
+                window.on_sent(size, part.count)
+                sent += part.count
+            meters[run.subject].untimed += sent
+            return sent
 
-        # `fdn.events.publisher.Publisher.try_forward` calls it with a run that a client has published.
-        subscription._forward_run = pass_on if takes_runs and not subscription._is_latest else None
+        subscription._take_run = pass_on if takes_runs and self._events.observer is None else None
         async for event in subscription:
             if isinstance(event, Gap):
                 missed += event.count
@@ -365,7 +365,7 @@ class ClientSubscriptions:
             if missed:
                 meta[int(MetaKey.MISSED)] = missed
             envelope = Envelope(Kind.EVENT, event.subject, number, 0, meta, event.payload)
-            bytes_left, count = _RUN_BYTES_MAX - len(event.payload), 1
+            bytes_left, count = CLIENT_RUN_BYTES_MAX - len(event.payload), 1
             shared = {_HEADERS: meta[_HEADERS]} if takes_headers and _HEADERS in meta else None
             # An event can start a run only if its meta is just the origin, plus the shared headers.
             may_run = takes_runs and len(meta) == (2 if shared else 1) and type(event.payload) is msgspec.Raw

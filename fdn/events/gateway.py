@@ -35,6 +35,7 @@ from fdn.events.client_runs import ID_REUSED_ACK, ClientRuns
 from fdn.events.client_subscriptions import ClientSubscriptions
 from fdn.events.delivery.guarantees import DeliveryGuarantees
 from fdn.events.delivery.wire_format import read_message_id
+from fdn.events.event_runs import SharedRun
 from fdn.events.flows import ClientSender
 from fdn.events.pubsub import Events
 from fdn.messages.observers import observed
@@ -48,7 +49,7 @@ from fdn.scopes.background import start_task
 from fdn.scopes.context import forwarded_scope, one_way_scope, scope_var, unpack_headers
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
-from fdn.transports.wire.runs import bodies_of, split_run
+from fdn.transports.wire.runs import run_length, split_run
 
 if TYPE_CHECKING:
     from fdn.events.delivery.acked_delivery import AckedDelivery
@@ -105,14 +106,14 @@ class EventGateway:
     # -- publishing
 
     def on_run(self, origin: Origin, run: Envelope, ticket: Ticket) -> None:
-        """Handle a RUN of events. A run without credit is split, so that each event counts towards the limit."""
+        """Handle a client's RUN. A run without credit is split, so that each event counts towards the limit."""
         headers = run.meta and unpack_headers(run.meta.get(_HEADERS))
         meta = {_HEADERS: headers} if headers else None
-        if origin.is_client and not isinstance(ticket, NoTicket):
+        if not isinstance(ticket, NoTicket):
             self.publish(origin, Envelope(_RUN, run.to, meta=meta, body=run.body), ticket)
         else:
             for event in split_run(run, Kind.EVENT, meta):
-                self._events.on_event(origin, event, ticket)
+                self.publish(origin, event, ticket)
 
     def publish(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Handle a client's EVENT or RUN: forward it at once if possible, or else put it into the intake queue."""
@@ -192,8 +193,11 @@ class EventGateway:
             return False
         if self._no_options is not None or self._events.observer is not None or self._is_behind(session, envelope.to):
             return False
-        bodies = bodies_of(envelope) if envelope.kind == _RUN else [envelope.body]
-        return self._events.publisher.try_forward(envelope.to, bodies, meta)
+        if envelope.kind == _RUN:
+            run = SharedRun(envelope.to, self._node, meta, run_length(envelope), envelope.body)
+        else:
+            run = SharedRun(envelope.to, self._node, meta, 1, None, (envelope.body,))
+        return self._events.publisher.try_forward(run)
 
     async def _begin_storing(self, session: Session, envelope: Envelope, ticket: Ticket) -> bool:
         """Publish a stream's event in a task, so that many share one sync. Returns False for an ordinary event."""

@@ -6,16 +6,16 @@ handler runs on worker tasks, one event at a time unless `concurrency` is higher
 
 Waiting events stay in the subscription's bounded queue, where the overflow policy applies to them. The workers' own
 queue gets one empty `_EventJob` for each event, and a worker fills it from the subscription's queue when it starts the
-job.
+job. A run of events gets one entry there instead: see `fdn.events.handler_runs`.
 
 An event that has left the queue is running, is held back behind its key, or waits as a filled job for a worker.
-`_unfinished` counts these events, and `busy` and `drain` rely on it. `_take` adds 1, and exactly one of these subtracts
-it:
+`_unfinished` counts these events, and `busy` and `drain` rely on it. `_take` or `_job_of_run` adds 1, and exactly one
+of these subtracts it:
 
 - `_end`, after the handler's run.
 - `_begin`, if no handler runs: the event is revoked, expired or invalid.
 - `_take_in_order`, if the event has no valid key, or replaces a held event of its series.
-- `_drop_taken`, when the subscription closes.
+- `_drop_waiting`, when the subscription closes.
 
 With `_order`, the first two must go through `_finish`, which frees the key for its next event.
 """
@@ -23,6 +23,7 @@ With `_order`, the first two must go through `_finish`, which frees the key for 
 import asyncio
 import contextvars
 import functools
+import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from typing import Any, ClassVar
 
@@ -30,6 +31,7 @@ import msgspec
 
 from fdn.errors import ConfigError
 from fdn.events.handler_options import OrderedBy, check_concurrency, field_of, own_subscription_var
+from fdn.events.handler_runs import HandlerRuns
 from fdn.events.key_order import KeyOrder
 from fdn.events.queue import Delivery, Gap, OverflowPolicy, missed_of
 from fdn.events.subscriptions import Subscription, wake
@@ -47,7 +49,7 @@ from fdn.runtime.data.data_plane import Ticket
 from fdn.scopes.background import start_task
 from fdn.scopes.context import Context, Scope, scope_var
 from fdn.scopes.process_exits import from_signal
-from fdn.transports.wire.envelope import Envelope
+from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.warnings.kinds import Warn
 
 __all__ = ("HandledSubscription", "OrderedBy", "key_function")
@@ -185,7 +187,17 @@ class HandledSubscription(Subscription[Any]):
         self._idle_waiters: list[asyncio.Future[None]] = []
         self._queue.on_more = self._on_more
         if self._is_inline:
-            self.deliver = self._run_inline
+            self.deliver = self._usual_deliver = self._run_inline
+        self._runs: HandlerRuns | None = None
+        # Runs wait outside the queue's items, where no policy could drop them. Calling an `async def` cannot raise.
+        may_queue_runs = policy is OverflowPolicy.WAIT and inspect.iscoroutinefunction(self._function)
+        is_plain = self._fast_decode is not None and observer is None and self._order is None
+        if is_plain and (self._is_inline or may_queue_runs):
+            self._runs = HandlerRuns(self._function, self._signature, self._meters, self._queue, self._workers)
+            self._runs.make_job = self._job_of_run
+            self._runs.on_failed = self._fail
+            self._runs.on_exhausted = self._on_progress
+            self._take_run = self._runs.run_inline if self._is_inline else self._runs.put
 
     def __aiter__(self) -> "HandledSubscription":
         raise TypeError(f"the events of {self.pattern!r} go to its handler; subscribe without one to iterate over them")
@@ -202,9 +214,14 @@ class HandledSubscription(Subscription[Any]):
 
     async def close(self) -> None:
         """End the subscription as `Subscription.close` does, and let running handlers finish. Idempotent."""
-        self._discard(self._drop_taken(), "the subscription was closed")
         await super().close()
-        self._close_when_idle()
+        self._on_progress()
+
+    def end(self) -> None:
+        """See `Subscription.end`."""
+        super().end()
+        if self._runs is not None:
+            self._runs.stop_inline()
 
     async def drain(self) -> None:
         """Unsubscribe, wait until the events that have arrived are handled, and close."""
@@ -220,8 +237,7 @@ class HandledSubscription(Subscription[Any]):
 
     async def cancel(self) -> None:
         """Cancel the running handlers and wait for them to end, because the node stops. Queued events are dropped."""
-        self._discard([*self._queue.items, *self._drop_taken()], "the node has stopped")
-        self._queue.clear()
+        self._drop_waiting("the node has stopped")
         await self._workers.close()
         if self._closing is not None:
             await self._closing
@@ -238,19 +254,29 @@ class HandledSubscription(Subscription[Any]):
         holdup = self._workers.holdup()
         return holdup._replace(waiting=self.pending) if holdup is not None and self.pending else None
 
+    def _on_progress(self) -> None:
+        """Note that events have ended. If they were the last, wake the waiters, and close a closed subscription."""
+        if self._closed:
+            # Deferred, because the calling worker must first see that it has no more work. Also, an event of a run
+            # counts as unfinished only once its handler suspends.
+            self._loop.call_soon(self._close_when_idle)
+        self._on_idle()
+
     def _on_idle(self) -> None:
         if self._idle_waiters and not self.busy:
             wake(self._idle_waiters)
 
-    def _drop_taken(self) -> list[Delivery]:
-        """Drop and return the events that were taken from the queue and have not begun."""
-        dropped = []
+    def _drop_waiting(self, reason: str) -> None:
+        """Drop and count all events that have not begun."""
+        in_runs = sum(run.left for run in self._workers.runs())
+        dropped = list(self._queue.items)
         for job in (*self._workers.stop_accepting(), *(() if self._order is None else self._order.clear())):
             if job.delivery is not None:
                 self._unfinished -= 1
                 job.delivery.give_back()
                 dropped.append(job.delivery)
-        return dropped
+        self._discard(dropped, reason, in_runs)
+        self._queue.clear()
 
     def _close_when_idle(self) -> None:
         # Not awaited by `close`: a handler may well close its own subscription.
@@ -316,7 +342,7 @@ class HandledSubscription(Subscription[Any]):
         """Queue one empty job for each waiting event that has none yet."""
         if self._order is not None and self._order.full:
             return  # the next worker to finish calls this again
-        while self._empty_jobs < self._queue.count:  # the job of a dropped event serves a later event
+        while self._empty_jobs < len(self._queue.items):  # the job of a dropped event serves a later event
             self._empty_jobs += 1
             self._workers.put(_EventJob())
 
@@ -364,6 +390,11 @@ class HandledSubscription(Subscription[Any]):
             self._on_idle()
         return coroutine
 
+    def _job_of_run(self, subject: str, origin: str, began: float) -> _EventJob:
+        """Return the job for an event of a run, whose handler has suspended or failed."""
+        self._unfinished += 1
+        return _EventJob(delivery=Delivery(Envelope(Kind.EVENT, subject), origin), began=began)
+
     def _take(self, job: _EventJob) -> bool:
         """Move the next event from the queue into a job. Return False if the queue is empty."""
         item = self._queue.take()
@@ -409,7 +440,7 @@ class HandledSubscription(Subscription[Any]):
             return
         following = self._order.done(job.key)
         if following is not None:
-            self._workers.put(following)  # `_drop_taken` clears `_order`, so no job is put after `stop_accepting`
+            self._workers.put(following)  # `_drop_waiting` clears `_order`, so no job is put after `stop_accepting`
         self._on_more()
 
     def _retried(self, job: _EventJob, delivery: Delivery, scope: Scope) -> Coroutine[Any, Any, Any]:
@@ -458,11 +489,8 @@ class HandledSubscription(Subscription[Any]):
             self._unfinished -= 1
         else:
             self._finish(job)
-        if self._closed:
-            # Deferred, because the calling worker must first see that it has no more work.
-            self._loop.call_soon(self._close_when_idle)
-        if self._idle_waiters:
-            self._on_idle()
+        if self._closed or self._idle_waiters:
+            self._on_progress()
 
     # -- the handler's arguments
 

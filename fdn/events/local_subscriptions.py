@@ -9,8 +9,7 @@ import itertools
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from msgspec import Raw
-
+from fdn.events.event_runs import SharedRun
 from fdn.events.subscriptions import Subscription
 from fdn.messages.offers import Interest
 from fdn.messages.subject_matching import PatternTrie
@@ -39,14 +38,14 @@ class LocalQueueGroup:
         """Return whether every member's queue has space for `count` events with `size` bytes in total."""
         return all(member._takes(count, size) for member in self._members)
 
-    def distribute(self, bodies: Sequence[Raw]) -> list[tuple[Subscription[Any], Sequence[Raw]]]:
+    def distribute(self, run: SharedRun) -> list[tuple[Subscription[Any], SharedRun]]:
         """Split events among the members by round robin, and return each member with its share."""
-        count = len(self._members)
+        count, bodies = len(self._members), run.bodies
         # Read one whole cycle, then advance the rotation as if each event had been assigned singly.
         order = [self._next() for _ in range(count)]
         for _ in range(len(bodies) % count):
             self._next()
-        return [(member, bodies[place::count]) for place, member in enumerate(order[: len(bodies)])]
+        return [(member, run.with_bodies(bodies[place::count])) for place, member in enumerate(order[: len(bodies)])]
 
     def next(self) -> Subscription[Any]:
         """Return the next member whose queue has free space, or simply the next member if all are full."""

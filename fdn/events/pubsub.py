@@ -2,7 +2,7 @@
 
 Delivery is at most once, and goes only to the nodes that subscribe to the subject. The publisher sends one envelope to
 each node with *plain* subscribers, which are in no queue group, and to one node of each queue group. That node passes
-the event to its own subscriptions.
+the event to its own subscriptions. Consecutive events for plain subscribers travel as one run: `fdn.events.event_runs`.
 
 An envelope without the meta `groups` is for the plain subscribers. Otherwise `groups` names the queue groups for which
 this node was picked, and the empty name stands for the plain subscribers. In a sparse overlay, an event for many nodes
@@ -23,13 +23,15 @@ import msgspec
 from fdn._dataclass import dataclass
 from fdn.errors import ConfigError, Error, Overloaded
 from fdn.events.broadcast_trees import EventTrees, EventTreesStats, TreeEvent
+from fdn.events.event_runs import SharedRun
 from fdn.events.handler_options import check_concurrency
 from fdn.events.handler_subscriptions import HandledSubscription, OrderedBy
 from fdn.events.interests import MISSED_EVENTS, Interests
 from fdn.events.local_subscriptions import LocalSubscriptions, SubjectSubscriptions
 from fdn.events.predecessor import Predecessor
-from fdn.events.publisher import PLAIN_GROUP, Publisher
+from fdn.events.publisher import Publisher
 from fdn.events.queue import Delivery
+from fdn.events.send_targets import PLAIN_GROUP
 from fdn.events.silent_members import SilentMembers
 from fdn.events.stream_gate import StreamGate
 from fdn.events.subscriptions import Subscription, policy_of
@@ -50,6 +52,7 @@ from fdn.scopes.background import cancel, start_task
 from fdn.scopes.context import DEADLINE_S_MAX, scope_var
 from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+from fdn.transports.wire.runs import run_length
 
 __all__ = ("ClientEvents", "Events", "EventsStats")
 
@@ -63,6 +66,8 @@ class ClientEvents(Protocol):
     """The receiver of clients' events, which are for the whole cluster and not only for this node."""
 
     def publish(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None: ...
+
+    def on_run(self, origin: Origin, run: Envelope, ticket: Ticket) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -283,14 +288,32 @@ class Events:
         else:
             targets = self._targets_of_groups(local, envelope.meta[_GROUPS])
         if not targets:
-            self._n_unwanted += 1
-            if self._closed or _GROUPS in (envelope.meta or ()):  # no other member of the group gets the event
-                self.recorder.drops.report("event", envelope.to, "the subscription has ended")
-            elif self.predecessor.has_subscribed(envelope.to):
-                self.recorder.drops.report("event", envelope.to, "the subscription has ended with a restart")
+            self._count_unwanted(envelope.to, 1, is_for_group=_GROUPS in (envelope.meta or ()))
         for subscription in targets:
             deliver = subscription.deliver  # CPython calls a local faster than a function that is an attribute
             deliver(delivery, ticket)
+
+    def on_run(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        """Handle a RUN of events. That of a member has no meta, and is for the plain subscribers."""
+        if origin.is_client:
+            if self.for_clients is not None:
+                self.for_clients.on_run(origin, envelope, ticket)
+            return
+        run = SharedRun(envelope.to, origin.peer, None, run_length(envelope), envelope.body)
+        self._n_received += run.count
+        targets = self._local.of(envelope.to).plain
+        if not targets:
+            self._count_unwanted(envelope.to, run.count, is_for_group=False)
+        for subscription in targets:
+            subscription._deliver_run(run, ticket)
+
+    def _count_unwanted(self, subject: str, count: int, *, is_for_group: bool) -> None:
+        """Count received events that match no subscription, and report those that a subscriber has lost."""
+        self._n_unwanted += count
+        if self._closed or is_for_group:  # no other member of the group gets the event
+            self.recorder.drops.report("event", subject, "the subscription has ended", count)
+        elif self.predecessor.has_subscribed(subject):
+            self.recorder.drops.report("event", subject, "the subscription has ended with a restart", count)
 
     def _on_tree_event(self, publisher: str, event: TreeEvent) -> None:
         """Deliver an event from a broadcast tree. A tree brings every event, whether or not this node subscribes."""
@@ -409,13 +432,15 @@ class Events:
     def stats(self) -> EventsStats:
         dropped, failed, expired = self._local.counts()
         publisher = self.publisher
-        broadcast, saved = publisher.savings.totals(publisher.published, publisher.sent + publisher.unreachable)
+        broadcast, saved = publisher.general.savings.totals(
+            publisher.published, publisher.sent + publisher.general.unreachable
+        )
         return EventsStats(
             broadcast=broadcast,
             saved=saved,
             published=self.publisher.published,
             sent=self.publisher.sent,
-            unreachable=self.publisher.unreachable,
+            unreachable=self.publisher.general.unreachable,
             received=self._n_received,
             unwanted=self._n_unwanted,
             malformed=self._n_malformed,

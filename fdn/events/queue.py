@@ -6,7 +6,7 @@
   their place.
 
 A `Ticket` is a reference count on that flow-control credit, and `NoTicket` marks an event without credit. A *run* is a
-sequence of events that a reader forwards in one envelope.
+sequence of events in one envelope. A handler's runs wait at its workers, and only count towards this queue's limits.
 
 An event with `latest=` replaces the waiting event of its series, and so needs no space: see `fdn.messages.conflation`.
 
@@ -15,8 +15,10 @@ Pure: the queue has no clock and no task, and notifies its reader through a call
 
 import collections
 import enum
-from collections.abc import Callable, Mapping
-from typing import Any, Final
+import itertools
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -26,11 +28,12 @@ from fdn.runtime.data.data_plane import NoTicket, Ticket
 from fdn.transports.wire.envelope import Envelope, MetaKey
 from fdn.values.progress import EXHAUSTED, NORMAL, OVERFULL
 
-__all__ = ("Delivery", "Dropped", "EventQueue", "Gap", "OverflowPolicy", "missed_of")
+__all__ = ("COPIED_BYTES_MAX", "Delivery", "Dropped", "EventQueue", "Gap", "OverflowPolicy", "missed_of")
 
+T = TypeVar("T")
 
 # A body is a view into its received batch. Small bodies are copied, or each could keep 64 KiB alive.
-_COPIED_BYTES_MAX: Final = 16 * 1024
+COPIED_BYTES_MAX: Final = 16 * 1024
 # The reserve for the handlers of a cycle, beyond the queue's limits. It equals that of a flow.
 _RESERVE_EVENTS: Final = 16 * 12_288
 _RESERVE_BYTES: Final = 192 * 1024 * 1024
@@ -127,7 +130,7 @@ class EventQueue:
 
     Attributes:
         items: The queued events in order, with markers where events were dropped.
-        count: The number of queued events, including those that hold their credit.
+        count: The number of queued events, including those that hold their credit, and those of a handler's runs.
         size: The payload bytes of the queued events.
         full: Whether a new event would have to wait or be dropped.
         dropped: Events dropped so far.
@@ -242,7 +245,7 @@ class EventQueue:
             return
         body = delivery.envelope.body
         size = len(body)
-        if size <= _COPIED_BYTES_MAX:
+        if size <= COPIED_BYTES_MAX:
             delivery.envelope.body = body.copy()
         self.items.append(delivery)
         self.count = count = self.count + 1
@@ -267,6 +270,29 @@ class EventQueue:
             return item
         assert type(item) is Dropped
         return Gap(item.count)
+
+    def add_run(self, count: int, bytes_each: int, ticket: Ticket) -> bool:
+        """Count a run as `put` counts its events under the policy `wait`. Return False if `put` might drop one."""
+        free = min(self._events_max - self.count, math.ceil((self._bytes_max - self.size) / bytes_each))
+        excess = count if self.full else max(0, count - free)
+        if excess:
+            if isinstance(ticket, NoTicket):
+                return False
+            ticket.held += excess
+            self._held.extend(itertools.repeat(ticket, excess))
+        self.count += count
+        self.size += count * bytes_each
+        self.full = self.full or count >= free
+        return True
+
+    def take_each(self, events: Iterable[T], bytes_each: int) -> Iterator[T]:
+        """Yield the events of a run that `add_run` has counted, and free the space of each."""
+        for event in events:
+            self.count -= 1
+            self.size -= bytes_each
+            if self.full:
+                self._on_taken_while_full()
+            yield event
 
     def take_run(
         self,
@@ -315,7 +341,7 @@ class EventQueue:
     def _replace(self, place: Delivery, newer: Delivery) -> None:
         """Overwrite the queued event `place` with a newer event of its series, keeping its position in the queue."""
         body = newer.envelope.body
-        if len(body) <= _COPIED_BYTES_MAX:
+        if len(body) <= COPIED_BYTES_MAX:
             newer.envelope.body = body.copy()
         self.size += len(body) - len(place.envelope.body)
         self.full = self.full or self.size >= self._bytes_max

@@ -22,12 +22,13 @@ import logging
 import sys
 import types
 import weakref
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
 from fdn.errors import BadRequest, ConfigError
+from fdn.events.event_runs import SharedRun
 from fdn.events.latest_queue import LatestQueue, SubjectSeries
 from fdn.events.queue import Delivery, Dropped, EventQueue, Gap, OverflowPolicy, missed_of
 from fdn.handlers.worker_tasks import yield_to_loop
@@ -215,8 +216,8 @@ class Subscription(Generic[I_co]):
         # An attribute, so that `fdn.sync.node_streams` can replace it. `fdn.events.pubsub.Events.holdups` calls it.
         self._find_holdup: Callable[[], Holdup | None] = self._holdup
         self._unhandled: dict[asyncio.Task[Any] | None, Receipt] = {}  # the receipt of each reading task's last event
-        # Set by a forwarding reader. It may send a client's run of events past the queue, and returns whether it did.
-        self._forward_run: Callable[[str, Sequence[msgspec.Raw], dict[int, Any] | None], bool] | None = None
+        # Set by a handler or a forwarding reader. It takes the first events of a run at once, and returns their number.
+        self._take_run: Callable[[SharedRun, Ticket], int] | None = None
         self._observer = observer
         self.deliver: Callable[[Delivery, Ticket], None]
         self._is_latest = latest
@@ -233,9 +234,20 @@ class Subscription(Generic[I_co]):
         queue.on_superseded = self._count_superseded
         queue.on_overrun = functools.partial(self._drops.report, "event", self.pattern, _OVERRUN)
         self._takes = queue.takes
-        self.deliver = queue.put if self._observer is None else self._put_observed
+        self.deliver = self._usual_deliver = queue.put if self._observer is None else self._put_observed
         if self._is_latest:
             self.deliver = SubjectSeries(self.deliver).deliver
+
+    def _deliver_run(self, run: SharedRun, ticket: Ticket) -> None:
+        """Accept a run at once if possible, or else event by event."""
+        taken = 0
+        # Code that has replaced `deliver` must see each event.
+        if self._take_run is not None and run.count > 1 and self.deliver is self._usual_deliver:
+            taken = self._take_run(run, ticket)
+        if taken < run.count:
+            for delivery in run.deliveries[taken:]:
+                deliver = self.deliver  # CPython calls a local faster than a function that is an attribute
+                deliver(delivery, ticket)
 
     def __repr__(self) -> str:
         return f"<subscription {self.pattern!r} queue={self.queue!r} pending={self.pending}>"
@@ -412,12 +424,16 @@ class Subscription(Generic[I_co]):
             self.mark_handled()
         for reader in tuple(self._unhandled):
             self._unhandled.pop(reader).give_back()
-        self._discard(self._queue.items, "the subscription was closed")
+        self._drop_waiting("the subscription was closed")
+
+    def _drop_waiting(self, reason: str) -> None:
+        """Drop and count the events that wait to be read."""
+        self._discard(self._queue.items, reason)
         self._queue.clear()
 
-    def _discard(self, unread: Iterable[object], reason: str) -> None:
+    def _discard(self, unread: Iterable[object], reason: str, in_runs: int = 0) -> None:
         """Count events that no reader will get. An at-least-once event of a group goes to another member instead."""
-        count = sum(type(it) is Delivery and (it.receipt is None or not self.queue) for it in unread)
+        count = in_runs + sum(type(it) is Delivery and (it.receipt is None or not self.queue) for it in unread)
         if self._warns_of_discards:
             self._drops.report("event", self.pattern, reason, count)
         elif count:

@@ -151,11 +151,11 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
         unread = self._take_fetched()
         self._node._do_unless_stopped(lambda: self._close(unread))
 
-    async def _handle(self, event: Event[T] | Gap) -> None:
+    async def _handle(self, event: Event[T] | Gap, take: Callable[[], Event[T] | Gap | None] | None = None) -> None:
         thread = threading.get_ident()
         self._running[thread] = not isinstance(event, Gap) and not (self.queue and self._receipts)
         try:
-            await super()._handle(event)
+            await super()._handle(event, take)
         finally:
             self._running.pop(thread, None)
 
@@ -168,9 +168,7 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
     def _on_node_stopped(self) -> None:
         """On the loop, drop and count the events that no thread has finished."""
         self._was_closed = True
-        queue = self._subscription._queue
-        self._subscription._discard(queue.items, _STOPPED)
-        queue.clear()
+        self._subscription._drop_waiting(_STOPPED)
         self._count_unread(self._take_fetched(), _STOPPED)
         if own_subscription_var.get() is not self:  # otherwise the handler waits for this stop, and then goes on
             self._count_unread(sum(self._running.copy().values()), _STOPPED)

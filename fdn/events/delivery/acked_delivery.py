@@ -196,7 +196,7 @@ class AckedDelivery:
             on_overdue=self.intake.on_gone,
         )
         self._receipts = self.intake.receipts
-        events.publisher.on_refused = self._count_refused
+        events.publisher.local.on_refused = self._count_refused
         self._local: LocalDelivery = LocalDelivery(here, self._receiver, self._receipts, dispatcher, events, loop)
         self._space_waiters: list[asyncio.Future[None]] = []
         self._drain_waiters: list[asyncio.Future[None]] = []
@@ -257,7 +257,7 @@ class AckedDelivery:
             node = (
                 node_of_key(guarantees.key, group.nodes)
                 if guarantees.key
-                else self._events.publisher.pick(group, subject)
+                else self._events.publisher.general.pick(group, subject)
             )
             if node == self._node:
                 groups_here.append(group)
@@ -272,7 +272,7 @@ class AckedDelivery:
                     ends_at = allowances.extend(ends_at, node, subject)
         self._submit(message, copies, guarantees.label, self._kept_copies(route, message) if route.absent else ())
         # for the statistics of saved sends
-        self._events.publisher.savings.on_other_event(len(copies))
+        self._events.publisher.general.savings.on_other_event(len(copies))
         self._sends += 1
         if self._sends >= self._sends_per_pass_max:
             self._sends = 0
@@ -283,7 +283,7 @@ class AckedDelivery:
         groups_here = [group for group in groups_here if self._local.is_new(message, group.name)]
         if plain_here:
             # To the plain subscribers (True), and to no queue group.
-            await self._events.publisher.send_local(_event(message), True, (), message.deadline_at)
+            await self._events.publisher.local.send_acknowledged(_event(message), True, (), message.deadline_at)
         passed_on = [await self._deliver_to_local_group(message, group, guarantees) for group in groups_here]
         if guarantees.confirm:
             for each in (message, *filter(None, passed_on)):
@@ -723,7 +723,7 @@ class AckedDelivery:
         """
         publisher = self._events.publisher
         for _ in range(self._receivers_max):
-            if await publisher.send_local(
+            if await publisher.local.send_acknowledged(
                 _event(message), False, (group,), message.deadline_at, self._receipts.issue_local
             ):
                 return None

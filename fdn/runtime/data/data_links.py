@@ -544,7 +544,7 @@ class DataLinks:
     def report_dropped(self, envelope: Envelope, reason: str) -> None:
         """Report a lost cast or event. The sender of a message with an id retransmits it, or times out by itself."""
         if not envelope.id and envelope.kind in (Kind.CAST, Kind.RUN, Kind.EVENT):
-            count = len(envelope.body) if type(envelope.body) is list else 1  # an unsent RUN holds a list of messages
+            count = len(envelope.body) if type(envelope.body) is list else 1  # an unsent run holds a list of messages
             self.on_dropped("event" if envelope.kind == Kind.EVENT else "cast", envelope.to, reason, count)
 
     def on_link_refused(self, link: Link, refused: Refused) -> None:

@@ -40,7 +40,7 @@ from fdn.transports.transport import (
     CHUNKS,
     DETOURS,
     DRAINS,
-    RUNS,
+    RUN_FEATURES,
     SENT,
     WIDE_STRIPES,
     Batch,
@@ -66,7 +66,19 @@ _TRANSIT_SHARE = 1 / 32  # a margin, as a share of the message's delay: a long d
 _OVERLOAD_SHARE = 1 / 8  # the margin for `_OVERLOAD_S` after an expired message: a busy node replies slowly too
 _OVERLOAD_S = 1.0
 # optional in the protocol
-DATA_FEATURES = (ATTACHMENTS, CHUNKS, ZLIB, SENT, RUNS, DRAINS, DETOURS, WIDE_STRIPES, FLOWS, BATCH_TRACE, PROGRESS)
+DATA_FEATURES = (
+    ATTACHMENTS,
+    CHUNKS,
+    ZLIB,
+    SENT,
+    *RUN_FEATURES.values(),
+    DRAINS,
+    DETOURS,
+    WIDE_STRIPES,
+    FLOWS,
+    BATCH_TRACE,
+    PROGRESS,
+)
 # The reason reported for the messages that `drop_overtaken` drops.
 OVERTAKEN = "the client has moved to another node, where its newer messages would overtake"
 _MOVED = "moved"  # the code in the BYE of a client that has switched to another node

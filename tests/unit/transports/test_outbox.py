@@ -522,12 +522,12 @@ async def test_casts_to_one_address_leave_as_one_envelope_and_nothing_overtakes_
     wire = RunsWire()
     one, other = "log.write", "log.flush"
     for number in range(4):
-        wire.send_cast(one, packed(number))
+        wire.send_plain(Kind.CAST, one, packed(number))
     wire.send(Envelope(Kind.CALL, one, 7, body=packed(4)))
     for number in (5, 6):
-        wire.send_cast(one, packed(number))
-    wire.send_cast(other, None)
-    wire.send_cast(one, packed(7))
+        wire.send_plain(Kind.CAST, one, packed(number))
+    wire.send_plain(Kind.CAST, other, None)
+    wire.send_plain(Kind.CAST, one, packed(7))
     assert wire.counters().queued_messages == 8
     await turn()
     assert wire.messages == [
@@ -549,14 +549,14 @@ async def test_each_message_of_a_run_counts_for_credit_and_for_the_bounds():
     wire.grant(5, 1 << 20)
     to = "log.write"
     for number in range(12):
-        wire.send_cast(to, packed(number))
+        wire.send_plain(Kind.CAST, to, packed(number))
     assert wire.full
     assert [body for frame in wire.messages for _, _, body in frame] == [0, [1, 2, 3, 4]]
     wire.grant(100, 1 << 20)
     await turn()
     assert [body for frame in wire.messages for _, _, body in frame] == [0, [1, 2, 3, 4], [5, 6, 7, 8], [9, 10, 11]]
     assert not wire.full
-    wire.send_cast(to, None)
+    wire.send_plain(Kind.CAST, to, None)
     wire.close()
     assert wire.counters().dropped == 1
 
@@ -567,7 +567,7 @@ async def test_a_peer_that_takes_no_runs_gets_casts():
     wire.open()
     to = "log.write"
     for number in range(3):
-        wire.send_cast(to, packed(number))
+        wire.send_plain(Kind.CAST, to, packed(number))
     await turn()
     assert wire.kinds == [[Kind.CAST], [Kind.CAST] * 2]
 
@@ -577,7 +577,7 @@ async def test_a_run_ends_with_its_batch_and_large_bodies_are_in_none():
     wire = RunsWire(Limits(batch_bytes_max=4096))
     to = "log.write"
     for size in (1, 3000, 3000, 5000, 1):
-        wire.send_cast(to, bytes(size))
+        wire.send_plain(Kind.CAST, to, bytes(size))
     await turn()
     sizes = [(kind, len(body)) for frame in wire.messages for kind, _, body in frame]
     assert sizes == [(Kind.CAST, size) for size in (1, 3000, 3000, 5000, 1)]

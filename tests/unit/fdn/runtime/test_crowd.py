@@ -80,7 +80,7 @@ async def test_a_cluster_that_outgrew_the_mesh_keeps_its_guarantees_for_events()
         for count, node in enumerate(cluster.nodes, 1):
             await node.subscribe("news")
             assert [await it.publish("news", count) for it in cluster.nodes] == [count] * 8
-        assert {it._events.publisher._direct_max for it in cluster.nodes} == {100}
+        assert {it._events.publisher.general.direct_max for it in cluster.nodes} == {100}
 
 
 @virtual

@@ -1,0 +1,199 @@
+"""The general path of an at-most-once event: it picks the members of queue groups, and waits for slow receivers.
+
+`GeneralPath` makes one `SendTarget` for each receiving node. It serves the targets with capacity at once, and waits for the
+others concurrently. A client's event never waits here. It enters a *flow*, its client's ordered queue to one receiver.
+"""
+
+import asyncio
+import functools
+import sys
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from fdn.calls.flow_queues import FlowKeys, WaitingMessage
+from fdn.errors import Error, Unreachable, may_have_run
+from fdn.events.broadcast_trees import EventTrees
+from fdn.events.flows import ClientSender, EventFlows
+from fdn.events.interests import QueueGroup, SubjectRoute
+from fdn.events.local_receivers import LocalReceivers
+from fdn.events.remote_receivers import RemoteReceivers
+from fdn.events.savings import TrafficSavings
+from fdn.events.send_targets import SendTarget
+from fdn.runtime.data.send_options import Key, SendOptions, node_of_key
+from fdn.runtime.data.unsent import WaitingSenders
+from fdn.scopes.context import DEADLINE_S_MAX, Scope, set_scope
+from fdn.transports.channel import Channel
+from fdn.transports.transport import Connection
+from fdn.transports.wire.envelope import Envelope
+
+if TYPE_CHECKING:
+    from fdn.events.handshake_backlogs import HandshakeBacklogs
+
+__all__ = ("GeneralPath",)
+
+
+class GeneralPath:
+    """Sends one event to all its receivers. All methods belong to the data plane's loop.
+
+    Args:
+        node: This node's id.
+        trees: Broadcasts the events that have too many receivers for direct links.
+        get_backlogs: Returns the component that holds the events for blocked members.
+
+    Attributes:
+        direct_max: An event for more nodes than this is broadcast along the trees.
+        unreachable: How often a subscribing node could not be reached.
+        savings: Compares the envelopes with those of a broadcast.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        local: LocalReceivers,
+        remote: RemoteReceivers,
+        trees: EventTrees,
+        flows: EventFlows,
+        senders: WaitingSenders,
+        get_backlogs: "Callable[[], HandshakeBacklogs]",
+        loop: asyncio.AbstractEventLoop,
+    ) -> None:
+        self._node = node
+        self._local = local
+        self._remote = remote
+        self._trees = trees
+        self._flows = flows
+        self._senders = senders
+        self._get_backlogs = get_backlogs
+        self._loop = loop
+        self.direct_max = sys.maxsize
+        self.unreachable = 0
+        self.savings = TrafficSavings()
+
+    async def send(
+        self,
+        route: SubjectRoute,
+        event: Envelope,
+        deadline_at: float,
+        options: SendOptions | None = None,
+        client: ClientSender | None = None,
+    ) -> int:
+        """Send to the receivers that have capacity, then to the rest concurrently, so that a slow one delays no other.
+
+        Returns:
+            The number of nodes reached. For a `client`, a node counts once the event is queued in its flow.
+        """
+        reached: set[str] = set()
+        if len(route.nodes) > self.direct_max and await self._trees.broadcast(event, deadline_at):
+            self.savings.on_spread()
+            reached.update(route.nodes)
+            # The trees serve the plain subscribers on other nodes. This node's subscribers and the queue groups remain.
+            route = SubjectRoute((self._node,) if self._node in reached else (), route.groups)
+        later: list[SendTarget] = []
+        plainly = not route.groups and options is None
+        for target in map(SendTarget, route.nodes) if plainly else self._send_targets(route, event.to, options):
+            if target.node == self._node:
+                waiting = self._local.try_send(target, event, deadline_at, client)
+                later += waiting
+                # This node counts as reached unless all its subscriptions must wait.
+                if not waiting or len(waiting) < len(target.here):
+                    reached.add(target.node)
+            elif self._remote.try_send(target, event, deadline_at, client):
+                reached.add(target.node)
+            else:
+                later.append(target)
+        if later and client is not None:
+            for target in later:
+                send = functools.partial(self._send_queued, target, deadline_at)
+                client.queues.put(
+                    client.session, WaitingMessage(self._flow_of(target, event), event, client.ticket, send)
+                )
+                reached.add(target.node)
+            return len(reached)
+        if len(later) == 1:
+            try:
+                await self._send_with_failover(later[0], {later[0].node}, reached, event, deadline_at)
+            except Error as error:
+                if reached:
+                    # Some receivers have the event, so this marks the error as not retryable.
+                    may_have_run(error)
+                raise
+        elif later:
+            tried = {target.node for target in later}
+            work = (self._send_with_failover(target, tried, reached, event, deadline_at) for target in later)
+            failures = [each for each in await asyncio.gather(*work, return_exceptions=True) if each is not None]
+            if failures:
+                raise may_have_run(failures[0]) if reached else failures[0]
+        return len(reached)
+
+    def pick(self, group: QueueGroup, subject: str) -> str:
+        """Return the next node of a queue group, skipping full and unreachable nodes unless all are so."""
+        node = first = group.next()
+        for _ in group.nodes:
+            is_here = node == self._node
+            if self._local.may_take(group.name, subject) if is_here else self._remote.may_take(node, subject):
+                return node
+            node = group.next()
+        return first
+
+    def _flow_of(self, target: SendTarget, event: Envelope) -> FlowKeys:
+        if target.here:
+            return self._flows.to_subscription(target.here[0])
+        return self._flows.to_node(target.node, event.to)
+
+    async def _send_queued(self, target: SendTarget, deadline_at: float, message: WaitingMessage) -> None:
+        """Send a client's event from its flow. The client's call has returned, so only an expiry limits the wait."""
+        event = message.envelope
+        if target.here and not target.here[0]._blocks(event, self._node, target.is_acknowledged):
+            self._local.deliver(target.here, target, event, deadline_at)
+        elif target.here or not self._remote.try_send(target, event, deadline_at, None):
+            set_scope(Scope(deadline_at=deadline_at or self._loop.time() + DEADLINE_S_MAX))
+            await self._send_with_failover(target, {target.node}, set(), event, deadline_at)
+
+    async def _send_with_failover(
+        self, target: SendTarget, tried: set[str], reached: set[str], event: Envelope, deadline_at: float
+    ) -> None:
+        """Wait for a target's link or capacity, and send. If a group's node is unreachable, try another member."""
+        remaining = [target]
+        while remaining:
+            target = remaining.pop()
+            receivers = self._local if target.node == self._node else self._remote
+            try:
+                with self._senders.waiting(Channel.EVENTS, (target.node,), event.to):
+                    await receivers.wait_and_send(target, event, deadline_at)
+                reached.add(target.node)
+            except Unreachable as error:
+                self.unreachable += 1
+                stranded = []
+                for group in target.groups:
+                    other = group.next_but(tried)
+                    if other is None:
+                        stranded.append(group)
+                    else:
+                        tried.add(other)
+                        remaining.append(SendTarget(other, False, (group,), target.options))
+                # No other node can stand in for a node's plain subscribers.
+                if target.plain or stranded:
+                    rest = SendTarget(target.node, target.plain, stranded, target.options)
+                    send = functools.partial(self._send_held, rest, deadline_at)
+                    if self._get_backlogs().hold_or_drop(rest.node, event, rest.group_names(), send, error):
+                        reached.add(rest.node)
+
+    def _send_held(self, target: SendTarget, deadline_at: float, connection: Connection, event: Envelope) -> None:
+        self._remote.send(connection, target, event, deadline_at)
+
+    def _send_targets(self, route: SubjectRoute, subject: str, options: SendOptions | None) -> list[SendTarget]:
+        """Pick a node for each queue group, and return one target for each receiving node."""
+        picked: dict[str, list[QueueGroup]] = {}
+        key = None if options is None else options.key
+        for group in route.groups:
+            node = self.pick(group, subject) if key is None else self._pick_by_key(group, key)
+            picked.setdefault(node, []).append(group)
+        return [
+            SendTarget(node, node in route.nodes, picked.get(node, ()), options)
+            for node in dict.fromkeys((*route.nodes, *picked))
+        ]
+
+    def _pick_by_key(self, group: QueueGroup, key: Key) -> str:
+        """Return the node of a key, even if it is full, to keep the order. Pick another only if it is unreachable."""
+        node = node_of_key(key, group.nodes)
+        return group.next() if self._remote.is_failing(node) else node

@@ -1,0 +1,147 @@
+"""Delivers this node's events to its own subscriptions, and waits for those that are full."""
+
+import asyncio
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from fdn.events.flows import ClientSender, EventFlows
+from fdn.events.interests import QueueGroup
+from fdn.events.local_subscriptions import LocalSubscriptions
+from fdn.events.local_waits import LocalWaits
+from fdn.events.queue import Delivery
+from fdn.events.send_targets import IssueReceipt, SendTarget, too_slow
+from fdn.events.subscriptions import Subscription
+from fdn.messages.drop_log import DropLog
+from fdn.messages.payloads import prepare_local_delivery
+from fdn.messages.send_deadline import AtMostOnceDeadline, SoftDeadline, send_deadline
+from fdn.runtime.data.data_plane import NoTicket
+from fdn.runtime.data.unsent import WaitingSenders
+from fdn.transports.channel import Channel
+from fdn.transports.wire.envelope import Envelope, Kind
+
+__all__ = ("LocalReceivers",)
+
+_NO_TICKET: Final = NoTicket()
+_EVENT: Final = int(Kind.EVENT)  # looking up an enum member costs as much as making an envelope
+
+
+class LocalReceivers:
+    """The receivers of an event on its publisher's node. All methods belong to the data plane's loop.
+
+    Args:
+        node: This node's id.
+        here: The subscriptions of this node.
+        timeout_s: How long a publisher waits for a subscription without progress.
+
+    Attributes:
+        waits: Makes publishers wait for the full subscriptions.
+        on_refused: Called for each at-least-once event of this node that a client of this node had no space for.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        here: LocalSubscriptions,
+        flows: EventFlows,
+        senders: WaitingSenders,
+        drops: DropLog,
+        timeout_s: float,
+        loop: asyncio.AbstractEventLoop,
+    ) -> None:
+        self._node = node
+        self._here = here
+        self._flows = flows
+        self._senders = senders
+        self._drops = drops
+        self._timeout_s = timeout_s
+        self._loop = loop
+        self.waits = LocalWaits(loop)
+        self.on_refused: Callable[[], None] = lambda: None
+
+    def may_take(self, group: str, subject: str) -> bool:
+        """Return whether a member of a queue group can take an event now."""
+        local_group = self._here.of(subject).groups.get(group)
+        # None: the group has closed since the route was built
+        return local_group is not None and local_group.has_space
+
+    async def send_acknowledged(
+        self,
+        event: Envelope,
+        plain: bool,
+        groups: Sequence[QueueGroup],
+        deadline_at: float,
+        issue: IssueReceipt | None = None,
+    ) -> bool:
+        """Deliver an at-least-once event to subscriptions on this node, and wait while they are full.
+
+        Args:
+            plain: Whether the subscriptions without a queue group get the event.
+            groups: The queue groups of which one local member gets the event.
+            issue: Makes the receipt of an at-least-once event for one group.
+
+        Returns:
+            False if no subscription matches, or all have closed during the wait.
+
+        Raises:
+            DeadlineExceeded: A subscription stayed full until the deadline.
+        """
+        target = SendTarget(self._node, plain, groups)
+        target.issue = issue
+        target.is_acknowledged = True
+        for waiting in self.try_send(target, event, deadline_at, None):
+            with self._senders.waiting(Channel.EVENTS, (self._node,), event.to):
+                await self.wait_and_send(waiting, event, deadline_at)
+        return any(not subscription.closed for subscription in target.here)
+
+    def try_send(
+        self, target: SendTarget, event: Envelope, deadline_at: float, client: ClientSender | None
+    ) -> list[SendTarget]:
+        """Deliver an event to the local subscriptions that have space. Return a target for each one that must wait."""
+        target.here = self._subscriptions_of(event.to, target)
+        ready, waiting = [], []
+        for subscription in target.here:
+            if subscription._blocks(event, self._node, target.is_acknowledged) or (
+                client and client.queues.must_wait(client.session, self._flows.to_subscription(subscription))
+            ):
+                waiting.append(target.only_for(subscription))
+            else:
+                ready.append(subscription)
+        if ready:
+            self.deliver(ready, target, event, deadline_at)
+        return waiting
+
+    async def wait_and_send(self, target: SendTarget, event: Envelope, deadline_at: float) -> None:
+        """Wait until each subscription of a target can take the event, and deliver it."""
+        kind = SoftDeadline if target.is_acknowledged else AtMostOnceDeadline
+        ends_at = send_deadline(self._loop.time(), self._timeout_s, kind)
+        # `here` is empty after a failover from another member of the group
+        for subscription in target.here or self._subscriptions_of(event.to, target):
+            blocks = functools.partial(subscription._blocks, event, self._node, target.is_acknowledged)
+            try:
+                await self.waits.wait(subscription, event.to, blocks, ends_at)
+            except TimeoutError:
+                raise too_slow("a subscription on this node took nothing in", target, event) from None
+            self.deliver((subscription,), target, event, deadline_at)
+
+    def _subscriptions_of(self, subject: str, target: SendTarget) -> Sequence[Subscription[Any]]:
+        local = self._here.of(subject)
+        groups = [group for group in target.groups if group.name in local.groups]
+        return (*(local.plain if target.plain else ()), *(local.groups[group.name].next() for group in groups))
+
+    def deliver(
+        self, subscriptions: Sequence[Subscription[Any]], target: SendTarget, event: Envelope, deadline_at: float
+    ) -> None:
+        """Deliver an event to local subscriptions, in the form that it would have after crossing the network."""
+        envelope = Envelope(_EVENT, event.to, 0, 0, target.meta(event.meta), event.body)
+        prepare_local_delivery(envelope)
+        delivery = Delivery(envelope, self._node, deadline_at, None, target.is_acknowledged)
+        # A target with `issue` is for one queue group, so it has only one subscription.
+        if target.issue is not None and subscriptions and not subscriptions[0].closed:
+            delivery.receipt = target.issue(envelope, subscriptions[0].queue, deadline_at)
+        for subscription in subscriptions:
+            subscription.deliver(delivery, _NO_TICKET)
+        if delivery.is_refused:
+            delivery.handled()
+            self._drops.report("event", event.to, "a client makes no progress, and its queue is at its limit")
+            self.on_refused()

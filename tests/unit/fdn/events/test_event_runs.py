@@ -1,0 +1,203 @@
+"""A burst of events travels and waits as runs, and each of its events behaves like a single event."""
+
+import asyncio
+import contextvars
+import itertools
+import random
+
+import msgspec
+import pytest
+
+from fdn.events.event_runs import CLIENT_RUN_BYTES_MAX, SharedRun
+from fdn.events.pubsub import Events
+from fdn.events.queue import OverflowPolicy
+from fdn.testing import Cluster, virtual
+from fdn.transports.connection_send_queue import SendQueue
+from fdn.transports.transport import MEMBER_EVENT_RUNS
+from fdn.transports.wire.runs import run_length
+from tests.unit.fdn.events.test_handlers import NO_TICKET, Counting, deliver, handled
+from tests.unit.fdn.harness import until
+
+tenant: contextvars.ContextVar[int | None] = contextvars.ContextVar("tenant", default=None)
+
+
+def run_of(payloads) -> SharedRun:
+    return SharedRun("orders.eu", "n2-id", None, len(payloads), msgspec.Raw(msgspec.msgpack.encode(list(payloads))))
+
+
+@pytest.fixture
+def in_member_runs(monkeypatch) -> list[int]:
+    """The lengths of the runs that nodes have received from members."""
+    lengths, on_run = [], Events.on_run
+
+    def count(self, origin, envelope, ticket):
+        if not origin.is_client:
+            lengths.append(run_length(envelope))
+        on_run(self, origin, envelope, ticket)
+
+    monkeypatch.setattr(Events, "on_run", count)
+    return lengths
+
+
+@pytest.mark.parametrize("is_negotiated", [True, False])
+@pytest.mark.parametrize("from_client", [True, False])
+@virtual
+async def test_every_kind_of_subscriber_gets_a_burst_in_order(from_client, is_negotiated, in_member_runs, monkeypatch):
+    if not is_negotiated:
+        enable = SendQueue.enable_features
+        monkeypatch.setattr(SendQueue, "enable_features", lambda self, it: enable(self, {*it} - {MEMBER_EVENT_RUNS}))
+    # The subject changes within the burst, and one payload exceeds a client's run.
+    burst = [(f"a.{number // 400}", bytes(20_000) if number == 77 else b"%100d" % number) for number in range(1000)]
+    async with Cluster(3) as cluster, cluster.client(0) as sender, cluster.client(1) as client:
+        seen = [[] for _ in range(6)]
+
+        async def awaited(payload: bytes) -> None:
+            seen[0].append(payload)
+
+        async def suspending(payload: bytes) -> None:
+            await asyncio.sleep(0)
+            seen[1].append(payload)
+
+        await cluster[1].subscribe("a.*", awaited)
+        await cluster[1].subscribe("a.*", suspending)
+        await cluster[2].subscribe("a.*", lambda payload: seen[2].append(payload))
+        await cluster[2].subscribe("a.*", lambda payload: seen[3].append(payload), policy="drop_oldest")
+        for own in seen[4:]:
+            await client.subscribe("a.*", lambda event, own=own: own.append(event.payload))
+        iterator = await cluster[2].subscribe("a.*")
+        publisher = sender if from_client else cluster[0]
+        # A node keeps a client's events single until it has the route, and the links are open.
+        ready = [await node.subscribe("ready") for node in cluster.nodes[1:]]
+        await cluster[0].publish("ready")
+        for it in ready:
+            await it.next(5)
+        for subject in dict(burst):
+            cluster[0]._events.publisher.route(subject)
+        for subject, payload in burst:
+            await publisher.publish(subject, payload)
+        assert [(event.subject, event.payload) for event in [await iterator.next(5) for _ in burst]] == burst
+        await until(lambda: all(len(it) == len(burst) for it in seen))
+        assert seen == [[payload for _, payload in burst]] * len(seen)
+        stats = [(await node.stats()).events for node in cluster]
+        assert (stats[0].published, stats[0].sent) == (1 + len(burst), 2 + 2 * len(burst))
+        assert [it.received for it in stats] == [0, 1 + len(burst), 1 + len(burst)]
+        assert sum(in_member_runs) > len(burst) if is_negotiated else not in_member_runs
+
+
+@pytest.mark.parametrize("kind", ["def", "async def", "suspending"])
+@pytest.mark.parametrize("on_client", [True, False])
+@virtual
+async def test_each_event_of_a_run_begins_in_a_clean_context(on_client, kind):
+    seen = []
+
+    def plain(event) -> None:
+        seen.append(tenant.get())
+        if len(seen) % 3 == 0:
+            tenant.set(len(seen))
+
+    async def awaited(event) -> None:
+        if kind == "suspending" and len(seen) % 2:
+            await asyncio.sleep(0)
+        plain(event)
+
+    async with Cluster(2) as cluster, cluster.client(1) as client:
+        await (client if on_client else cluster[1]).subscribe("a", plain if kind == "def" else awaited)
+        for number in range(100):
+            await cluster[0].publish("a", number)
+        await until(lambda: len(seen) == 100)
+        assert seen == [None] * 100
+
+
+@pytest.mark.parametrize("is_async", [True, False])
+@pytest.mark.parametrize("payloads", [[1, 0, 2, 3], [1, "invalid", 2, 3]])
+@virtual
+async def test_a_failing_event_costs_no_other_event_of_its_run(payloads, is_async):
+    seen = []
+
+    def plain(number: int) -> None:
+        seen.append(number // number * number)
+
+    async def awaited(number: int) -> None:
+        plain(number)
+
+    subscription = handled(awaited if is_async else plain)
+    subscription._deliver_run(run_of(payloads), NO_TICKET)
+    await subscription.wait_idle()
+    assert (seen, subscription.failed) == ([1, 2, 3], 1)
+    assert subscription._meters["orders.eu"].read().count == 4
+    await subscription.cancel()
+
+
+@pytest.mark.parametrize("policy", list(OverflowPolicy))
+@pytest.mark.parametrize("seed", range(5))
+@virtual
+async def test_a_queue_treats_a_run_as_it_treats_single_events(seed, policy):
+    async def observe(in_runs: bool) -> list[object]:
+        rng, numbers, ticket, permits, states = random.Random(seed), itertools.count(), Counting(), asyncio.Queue(), []
+
+        async def handle(number: int) -> None:
+            await permits.get()
+            states.append(number)
+
+        subscription = handled(handle, policy, events_max=10)
+        for _ in range(40):
+            payloads, credit = [next(numbers) for _ in range(rng.randint(1, 8))], rng.choice([ticket, NO_TICKET])
+            if in_runs:
+                subscription._deliver_run(run_of(payloads), credit)
+            else:
+                for payload in payloads:
+                    deliver(subscription, payload, ticket=credit)
+            for _ in range(rng.randint(0, 8)):
+                permits.put_nowait(None)
+            await asyncio.sleep(1)
+            states.append((subscription.pending, subscription.full, subscription.dropped, ticket.held))
+        await subscription.cancel()
+        assert ticket.held == 0
+        return states
+
+    assert await observe(in_runs=True) == await observe(in_runs=False)
+
+
+@virtual
+async def test_the_events_of_a_run_use_the_concurrency():
+    begun, release = [], asyncio.Event()
+
+    async def handle(number: int) -> None:
+        begun.append(number)
+        await release.wait()
+
+    subscription = handled(handle, concurrency=4)
+    subscription._deliver_run(run_of(range(10)), NO_TICKET)
+    await asyncio.sleep(1)
+    assert (begun, subscription.pending) == ([0, 1, 2, 3], 6)
+    release.set()
+    await subscription.drain()
+    assert begun == [*range(10)]
+
+
+@pytest.mark.parametrize(("ending", "handled_count"), [("close", 4), ("drain", 10)])
+@virtual
+async def test_a_handler_ends_its_subscription_within_a_run(ending, handled_count, caplog):
+    finished = []
+
+    async def handle(number: int) -> None:
+        if number == 3:
+            await getattr(subscription, ending)()
+            await asyncio.sleep(1)
+        finished.append(number)
+
+    tasks = asyncio.all_tasks()
+    subscription = handled(handle)
+    subscription._deliver_run(run_of(range(10)), NO_TICKET)
+    await asyncio.sleep(60)
+    assert finished == [*range(handled_count)]
+    assert ("dropped 6 event(s)" in caplog.text) == (ending == "close")
+    assert asyncio.all_tasks() == tasks
+
+
+def test_all_clients_share_the_encoded_parts_of_a_run():
+    small, large = run_of([bytes(100)] * 100), run_of([b"%100d" % number for number in range(500)])
+    assert [part.packed for part in small.client_parts] == [small.packed]
+    assert [body for part in large.client_parts for body in part.bodies] == large.bodies
+    assert all(part.size <= CLIENT_RUN_BYTES_MAX for part in large.client_parts)
+    assert large.client_parts[0].packed is large.client_parts[0].packed
