@@ -7,7 +7,7 @@ import logging
 import pytest
 
 import fdn
-from fdn.client import connection
+from fdn.client import client_link, handshake
 from fdn.settings import DataSettings
 from fdn.testing import Cluster, until, virtual
 
@@ -46,7 +46,8 @@ async def sender_at(cluster, kind, monkeypatch):
         yield cluster[0]
         return
     if kind == "released client":
-        monkeypatch.setattr(connection, "_FLOWS", "unknown")
+        for module in (client_link, handshake):
+            monkeypatch.setattr(module, "FLOWS", "unknown")
     async with cluster.client(0) as client:
         yield client
 
