@@ -1,7 +1,7 @@
 """The general path of an at-most-once event: it picks the members of queue groups, and waits for slow receivers.
 
-`GeneralPath` makes one `SendTarget` for each receiving node. It serves the targets with capacity at once, and waits for the
-others concurrently. A client's event never waits here. It enters a *flow*, its client's ordered queue to one receiver.
+`GeneralPath` makes one `SendTarget` for each receiving node. It serves the targets with capacity at once, and waits for
+the others concurrently. A client's event never waits here. It enters a *flow*, its ordered queue to one receiver.
 """
 
 import asyncio
