@@ -65,7 +65,7 @@ STAYING: Final = {
         "services/config/upkeep:end_drift_repairs",
         "services/config/upkeep:seal_new_secrets",
         "services/log/catalog:propose_forever",
-        "services/log/part:_run",
+        "services/log/catalog_follower:run",
         "services/partitions/tenant_host:_resume",
         "services/partitions/controller:create",
         "services/partitions/controller:run",
