@@ -70,7 +70,6 @@ ROLES: Final[Mapping[str, str]] = {
     "service-instance": "fdn.bench.service_nodes:instance",
     "shared-receiver": "fdn.bench.shared_nodes:receiver",
     "shared-sender": "fdn.bench.shared_nodes:sender",
-    "soak-host": "fdn.bench.scale_nodes:host",
     "stream-client": "fdn.bench.stream_nodes:client",
     "stream-server": "fdn.bench.stream_nodes:server",
 }

@@ -11,10 +11,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from fdn.bench.scale import SoakPlan, soak
 from fdn.errors import Error
 from tools.runs import MEASURED, Misses, RunParser, Targets, at_least, report
 from tools.soaks import SOAKS
+from tools.soaks.scale import SoakPlan, soak
 
 __all__ = ("run", "table", "verdict")
 

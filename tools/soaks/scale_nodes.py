@@ -4,13 +4,15 @@ All times come from the monotonic clock, which the processes of a machine share.
 """
 
 import asyncio
+import json
 import os
 import resource
+import sys
 import time
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from fdn.bench.worker import serve_commands_async
+from fdn.bench.worker import run_loop, serve_commands_async
 from fdn.hosting.processes.leash import die_with
 from fdn.node import Node
 
@@ -113,3 +115,7 @@ class _Nodes:
 
 def _nothing() -> None:
     """A handler without work: only its announcement matters."""
+
+
+if __name__ == "__main__":  # `BenchProcess` passes a role, and the arguments as JSON
+    run_loop(lambda: host(**json.loads(sys.argv[2])))

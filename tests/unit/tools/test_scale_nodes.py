@@ -1,8 +1,8 @@
-from fdn.bench.worker import BenchProcess
+from tools.soaks.scale import start_host
 
 
 def test_nodes_of_one_process_see_each_other_and_receive_updates():
-    with BenchProcess("soak-host", settings={}) as host:
+    with start_host({}) as host:
         first = host.request("start", 120.0, binds={"n0": "tcp://127.0.0.1:0"}, join=[])
         host.request("start", 120.0, binds={"n1": "tcp://127.0.0.1:0"}, join=[first["endpoint"]])
         assert host.request("see", 120.0, count=2, within_s=30.0)["missing"] == []

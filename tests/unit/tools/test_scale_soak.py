@@ -1,7 +1,7 @@
 import pytest
 
-from fdn.bench.scale import SoakPlan, processes_needed, soak
 from fdn.errors import ConfigError
+from tools.soaks.scale import SoakPlan, processes_needed, soak
 
 
 def test_a_small_cluster_is_measured_paused_and_killed_in_part():

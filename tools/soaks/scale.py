@@ -10,6 +10,7 @@ import dataclasses
 import math
 import resource
 import signal
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -21,7 +22,7 @@ from fdn.bench.round_statistics import percentile
 from fdn.bench.worker import BenchProcess
 from fdn.errors import ConfigError
 
-__all__ = ("SoakPlan", "processes_needed", "soak")
+__all__ = ("SoakPlan", "processes_needed", "soak", "start_host")
 
 _FILES_PER_LINK: Final = 6  # measured: the sockets of a dialled connection and of its monitor, and the peer's end
 _FILES_PER_NODE: Final = 80  # listeners, contexts, and the client side of a few calls
@@ -83,6 +84,11 @@ def processes_needed(plan: SoakPlan, files_max: int) -> int:
     return math.ceil(plan.nodes / fit)
 
 
+def start_host(settings: Mapping[str, Any]) -> BenchProcess:
+    """Start a process of `tools.soaks.scale_nodes`. `settings` apply to each of its nodes."""
+    return BenchProcess("soak-host", (sys.executable, "-m", "tools.soaks.scale_nodes"), settings=settings)
+
+
 def soak(plan: SoakPlan) -> dict[str, Any]:
     """Start the cluster, measure it, inject the faults, and stop it.
 
@@ -104,7 +110,7 @@ def soak(plan: SoakPlan) -> dict[str, Any]:
         settings["preset"] = plan.preset
         settings["join_timeout_s"] = plan.timeout_s
         plan.say(f"starting {processes} processes")
-        hosts = [stack.enter_context(BenchProcess("soak-host", settings=settings)) for _ in range(processes)]
+        hosts = [stack.enter_context(start_host(settings)) for _ in range(processes)]
         result = _Run(plan, hosts, folder).measure()
         for host in hosts:
             # An orderly stop of all nodes takes longer than the measurement, and shows nothing.
