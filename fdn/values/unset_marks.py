@@ -119,7 +119,8 @@ def without_marks(packed: bytes) -> bytes:
         return packed
     import msgpack
 
-    parts, done = [], 0
+    parts: list[bytes] = []
+    done = 0
     try:
         for start, end in _marked_keys(packed):
             parts += packed[done:start], msgpack.packb(packed[start + _MARK_BYTES : end].decode())

@@ -188,7 +188,7 @@ def _ratios(result: dict[str, Any]) -> dict[str, float]:
     return ratios
 
 
-def _compared(runs: dict[str, list[dict[str, Any]]]) -> dict[str, Any]:
+def _compared(runs: dict[str, list[Any]]) -> dict[str, Any]:
     """Return both medians of each ratio, and the ratio in each round."""
     compared = {}
     for name, (own, peer, *path) in _RATIOS.items():

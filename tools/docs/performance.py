@@ -164,7 +164,10 @@ def _nats(results: Results) -> list[str]:
 
 def _consensus(results: Results) -> list[str]:
     measured = {"a write": results["messages"]["kv"], "a lock": results["messages"]["lock"]}
-    rows = ([name, f"{it['p50_ms']:.1f}", f"{it['etcd']['p50_ms']:.1f}"] for name, it in measured.items())
+    rows = (
+        [name, f"{it['p50_ms']:.1f}", f"{it['etcd']['p50_ms']:.1f}" if it["etcd"] else "-"]
+        for name, it in measured.items()
+    )
     return _table(("p50, ms", "fdn", "etcd"), rows)
 
 

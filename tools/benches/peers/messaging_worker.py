@@ -108,8 +108,9 @@ async def _send(sender: _SendMethods) -> None:
     casts = functools.partial(loads.one_way, sender.cast, "count")
     events = functools.partial(loads.one_way, sender.publish, "ticks")
     fanout = functools.partial(fanned.one_way, sender.publish, "news")
-    commands = {"calls": loads.calls, "casts": casts, "events": events, "fanout": fanout, "lone": loads.lone}
-    await serve_on_loop({}, commands)
+    await serve_on_loop(
+        {}, {"calls": loads.calls, "casts": casts, "events": events, "fanout": fanout, "lone": loads.lone}
+    )
 
 
 @contextlib.asynccontextmanager
