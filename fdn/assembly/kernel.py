@@ -157,4 +157,4 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
         started.
         """
         me = self.view().members.get(self.identity.node)
-        return self.identity.generation if me is None else me.incarnation[0]
+        return self.identity.generation if me is None else me.generation

@@ -116,8 +116,8 @@ async def writer(endpoint: str, join: str, voters: int) -> None:
 
 
 def _is_leader(member: Any) -> bool:
-    """Return whether a member is alive, and leads Raft. `standing` is the member's Raft status, or None."""
-    return member.status == "alive" and member.standing is not None and member.standing.role == "leader"
+    """Return whether a member is alive, and leads Raft."""
+    return member.status == "alive" and member.raft_status is not None and member.raft_status.role == "leader"
 
 
 def gap_after(acked_at: list[float], since: float) -> dict[str, Any]:

@@ -42,8 +42,9 @@ async def wait_for_voters(node: Node, voters: int) -> None:
     """Return when this node sees the given number of live voters, one of them the leader."""
     async with asyncio.timeout(_FORMATION_TIMEOUT_S):
         while True:
-            # `standing` is a member's Raft status, or None.
-            roles = [it.standing.role for it in node.members() if it.standing is not None and it.status == "alive"]
+            roles = [
+                it.raft_status.role for it in node.members() if it.raft_status is not None and it.status == "alive"
+            ]
             if roles.count("leader") == 1 and roles.count("voter") == voters - 1:
                 return
             await asyncio.sleep(_POLL_S)

@@ -403,7 +403,7 @@ class Demonstration:
 
     def _generation(self, node: LocalNode) -> int:
         """Return a node's boot generation, which grows with each restart; 0 if the driver does not know the node."""
-        return next((member.incarnation[0] for member in self._driver.members() if member.node == node.id), 0)
+        return next((member.generation for member in self._driver.members() if member.node == node.id), 0)
 
     def _print_above_bar(self, text: str) -> None:
         """Print a line during the indexing, after erasing the progress bar."""

@@ -119,8 +119,8 @@ class AuthorizedSetReplicator:
             raise BadRequest("this set would exclude this node", hint=f"push through another node, or {hint}")
         members = self._members()
         alive = {node: it for node, it in members.items() if it.status == "alive"}
-        # `standing` is a member's Raft status. Without a leader, every member that keeps state counts as a voter.
-        leaders = [it.standing for it in alive.values() if it.standing and it.standing.role == "leader"]
+        # Without a leader, every member that keeps state counts as a voter.
+        leaders = [it.raft_status for it in alive.values() if it.raft_status and it.raft_status.role == "leader"]
         future_voters = [node for node, it in alive.items() if not it.is_stateless]
         voters = max(leaders, key=lambda it: it.term).voters if leaders else future_voters
         # The number of living voters that would still have a valid node key.

@@ -119,7 +119,7 @@ def instance_of(member: Member, offer: Offer) -> Instance:
         ready=offer.ready and member.state in (NodeState.SERVING, NodeState.STALLED),
         status=member.status,
         external=offer.external,
-        revision=(member.incarnation[0], offer.revision),
+        revision=(member.generation, offer.revision),
         note=trouble or offer.note,
         beyond=offer.beyond,
         idempotent=frozenset([f"{offer.name}.{one}" if offer.methods else one for one in offer.idempotent]),

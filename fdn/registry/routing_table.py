@@ -303,8 +303,7 @@ class RegistryDirectory:
 
 def _member_status(member: Member) -> tuple[object, ...]:
     """Return the fields of a member that its instances depend on."""
-    # `incarnation[0]` is the boot generation, which rises when the member restarts.
-    return member.status, member.state, member.name, member.incarnation[0]
+    return member.status, member.state, member.name, member.generation
 
 
 def _targets_touched(change: Change) -> set[str]:

@@ -640,8 +640,7 @@ class Nemesis:
         nodes = [node for node in self.cluster.nodes if self.cluster.is_up(node.name) and node._state == "running"]
         members = [member for node in nodes for member in node.members()]
         alive = {it.node for it in members if it.status in ("alive", "suspect")}
-        # `standing` is the Raft status that a member announces
-        voters = {voter for it in members if it.reachable and it.standing for voter in it.standing.voters}
+        voters = {voter for it in members if it.reachable and it.raft_status for voter in it.raft_status.voters}
         return len(voters) >= _REPLICAS_MIN and alive | voters <= {node.id for node in nodes}
 
 

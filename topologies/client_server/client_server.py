@@ -156,7 +156,7 @@ class ClientServer:
             self._forget(peer, "forgotten" if after is None else f"{after.status.value}: {after.reason}")
             return
         # an incarnation is (boot generation, counter)
-        has_restarted = before is not None and before.incarnation[0] < after.incarnation[0]
+        has_restarted = before is not None and before.generation < after.generation
         was_server = peer in self._servers
         is_server = self._settings.server_tag in after.tags
         if has_restarted or was_server != is_server:

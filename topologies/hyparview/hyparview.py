@@ -387,7 +387,7 @@ class HyParView:
         elif change.before is None or not was_live or change.before.incarnation < after.incarnation:  # not a suspicion
             self._on_member_alive(Peer(node, after.incarnation, after.endpoints), is_back=not was_live)
             # the same process was held dead, so a partition may have healed
-            if change.before is not None and not was_live and change.before.incarnation[0] == after.incarnation[0]:
+            if change.before is not None and not was_live and change.before.generation == after.generation:
                 self._mix_after_partition()
 
     def _mix_after_partition(self) -> None:
@@ -403,7 +403,7 @@ class HyParView:
         why = "forgotten" if claim is None else f"{claim.status.value}: {claim.reason}"
         self._roster.mark_gone(node, None if claim is None else claim.incarnation)
         neighbor = self._active.get(node)
-        if neighbor is not None and claim is not None and neighbor.peer.incarnation[0] > claim.incarnation[0]:
+        if neighbor is not None and claim is not None and neighbor.peer.generation > claim.generation:
             return  # it has restarted, and its new incarnation is already our neighbour
         self._passive.discard(node)
         self._requests.pop(node, None)
@@ -419,7 +419,7 @@ class HyParView:
         node = peer.node
         self._roster.mark_alive(peer)
         neighbor = self._active.get(node)
-        if neighbor is not None and neighbor.peer.incarnation[0] < peer.incarnation[0]:
+        if neighbor is not None and neighbor.peer.generation < peer.generation:
             self._lose(node, "it has restarted")
             neighbor = None
         if node in self._relations.pinned:

@@ -47,6 +47,11 @@ class Peer(msgspec.Struct, frozen=True, array_like=True):
     incarnation: Incarnation = (0, 0)
     endpoints: Mapping[str, str] = {}  # channel name to endpoint
 
+    @property
+    def generation(self) -> int:
+        """The boot generation, which rises at each restart of the peer."""
+        return self.incarnation[0]
+
 
 class Priority(enum.IntEnum):
     """The urgency of a `Neighbor` request."""

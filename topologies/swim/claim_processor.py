@@ -268,14 +268,14 @@ class ClaimProcessor:
             return
         if self._membership.live_count == 1 and (before is None or before.status not in LIVE):
             self._exchange.schedule(now)
-        if before is not None and after.incarnation[0] > before.incarnation[0]:
+        if before is not None and after.generation > before.generation:
             self._exchange.forget(peer)
         if is_neighbour or self._state.neighbours is None:
             self._prober.watch(peer, now)
         if is_neighbour:
             self._gossiper.queue.set_neighbours(self._prober.watched)
         # the same process is still live after an accusation
-        if before is not None and before.status is not Status.ALIVE and before.incarnation[0] == after.incarnation[0]:
+        if before is not None and before.status is not Status.ALIVE and before.generation == after.generation:
             if not before.reason.startswith(CUT_OFF):  # such a member was unreachable, and not slow
                 self._prober.on_refuted(peer)
             self._doubted_until[peer] = now + _DOUBTED_INTERVALS * self._settings.probe_interval_s
@@ -330,4 +330,4 @@ def _is_incarnation_jump(claim: MemberClaim, held: MemberClaim | None) -> bool:
     generation, counter = claim.incarnation
     if held is None:  # it may have refuted many false claims before this node learned of it
         return counter > COUNTER_FIRST_MAX
-    return counter - (held.incarnation[1] if held.incarnation[0] == generation else 0) > COUNTER_JUMP_MAX
+    return counter - (held.incarnation[1] if held.generation == generation else 0) > COUNTER_JUMP_MAX

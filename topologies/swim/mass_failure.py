@@ -54,7 +54,7 @@ class MassFailureDetector:
                 self.active_until = now + _MASS_FAILURE_INTERVALS * self._interval_s
         if after.status is Status.DEAD and after.reason.startswith(REFUSED):
             self._proven[change.subject] = now, after
-        elif was_proven and after.status is Status.ALIVE and after.incarnation[0] == before.incarnation[0]:
+        elif was_proven and after.status is Status.ALIVE and after.generation == before.generation:
             self._proven.clear()  # a firewall has refused the connections, and the other verdicts may be wrong too
 
     def is_late(self, now: float) -> bool:

@@ -85,6 +85,11 @@ class MemberClaim(msgspec.Struct, frozen=True, array_like=True, gc=False):
     reason: str = ""
     age_s: float = 0.0
 
+    @property
+    def generation(self) -> int:
+        """The boot generation, which rises at each restart of the subject."""
+        return self.incarnation[0]
+
 
 class Ping(msgspec.Struct, frozen=True, array_like=True, tag="Ping"):
     """A direct probe. SWIM section 3.1."""

@@ -501,7 +501,7 @@ class Swim:
             self._state.has_left
             or validation_error(claim, held)
             # only a new or restarted process waits
-            or (held is not None and held.incarnation[0] >= claim.incarnation[0])
+            or (held is not None and held.generation >= claim.generation)
         ):
             return False
         if not self._admission.defer(claim, now, is_large=self._membership.live_count >= BATCHING_MEMBERS_MIN):

@@ -70,6 +70,11 @@ class Identity(msgspec.Struct, frozen=True, omit_defaults=True):
         if not 0 < len(self.node.encode()) <= _ID_BYTES_MAX or not (self.node + self.name).isprintable():
             raise ValueError(f"a node id has 1 to {_ID_BYTES_MAX} octets, and ids and names no control characters")
 
+    @property
+    def generation(self) -> int:
+        """The boot generation, which rises at each restart of the node."""
+        return self.incarnation[0]
+
 
 class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
     """First frame on every connection.

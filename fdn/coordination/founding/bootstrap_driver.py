@@ -2,7 +2,7 @@
 
 To *bootstrap* is to create the cluster's Raft group. A *seed* is a node whose `join` names only itself. A *joiner* is a
 process on this host whose `join` names this node. A *rival* is a node of another Raft group, which this node has met.
-To *back* a candidacy is to vote for its node as the bootstrapper. `Member.standing` is a member's gossiped Raft status.
+To *back* a candidacy is to vote for its node as the bootstrapper.
 """
 
 import asyncio
@@ -143,7 +143,9 @@ class BootstrapDriver:
         return {
             it.name
             for it in self._members.values()
-            if it.status == "alive" and it.standing is not None and it.standing.cluster_id == self._identity.cluster_id
+            if it.status == "alive"
+            and it.raft_status is not None
+            and it.raft_status.cluster_id == self._identity.cluster_id
         }
 
     async def _resolve_join(self) -> None:

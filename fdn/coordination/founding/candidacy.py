@@ -36,13 +36,12 @@ class BootstrapElectorate:
     """
 
     def __init__(self, me: Member, members: Mapping[str, Member], seeds: Mapping[str, str] | None) -> None:
-        # `standing` is a member's gossiped Raft status. Its field `backs` is the candidacy that the member backs.
-        assert me.standing is not None
+        assert me.raft_status is not None
         self._me = me
-        self._count = me.standing.expect
+        self._count = me.raft_status.expect
         self._members = members
         self._live = {node: it for node, it in members.items() if it.status in _LIVE_STATUSES}
-        statuses = {node: it.standing for node, it in self._live.items() if it.standing is not None}
+        statuses = {node: it.raft_status for node, it in self._live.items() if it.raft_status is not None}
         # The Raft status of each live member that has the same `expect` as this node, by node id.
         self._electors = {
             node: raft_status for node, raft_status in statuses.items() if raft_status.expect == self._count
@@ -128,7 +127,7 @@ class BootstrapElectorate:
         """Return whether a candidate has certainly withdrawn. An unreachable candidate may have bootstrapped."""
         member = self._members.get(_candidate_of(candidacy))
         if member is not None and member.status in _LIVE_STATUSES:
-            return member.standing is not None and member.standing.backs != candidacy
+            return member.raft_status is not None and member.raft_status.backs != candidacy
         name = _candidate_of(candidacy).rpartition("-")[0]
         is_replaced = any(it.name == name for it in self._live.values())  # it has restarted without its data
         return is_replaced or (member is not None and member.status == "left")

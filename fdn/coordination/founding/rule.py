@@ -94,7 +94,7 @@ class BootstrapRule:
     def observe(self, members: Mapping[str, Member]) -> None:
         """Remember which members have reported their cluster id to this process, or that they have none."""
         self._met = {
-            node for node, it in members.items() if node in self._met or (it.reachable and it.standing is not None)
+            node for node, it in members.items() if node in self._met or (it.reachable and it.raft_status is not None)
         }
 
     def decide(
@@ -125,8 +125,8 @@ class BootstrapRule:
         if self._expect:
             return self._decide_by_election(members, backs, seeds, now)
         live = [it for it in members.values() if it.status in ("alive", "suspect")]
-        # `standing` is a member's gossiped Raft status. `founds` means that the member may bootstrap alone.
-        eligible = [it for it in live if it.standing is not None and it.standing.founds]
+        # `founds` means that the member may bootstrap alone.
+        eligible = [it for it in live if it.raft_status is not None and it.raft_status.founds]
         if not eligible:
             return _not_begun(
                 f"no running node may found it alone, and this node {self.obstacle}; start the first node, "
@@ -145,9 +145,9 @@ class BootstrapRule:
                 "and does not answer; resume or end it"
             )
         if self._is_seed:
-            if now - self._started_at < self._wait_s or any(it.standing is None for it in live):
+            if now - self._started_at < self._wait_s or any(it.raft_status is None for it in live):
                 return _not_begun(f"this node waits {self._wait_s:g} s from its start for survivors of a group")
-            if expecting := [it.name for it in live if it.standing is not None and it.standing.expect]:
+            if expecting := [it.name for it in live if it.raft_status is not None and it.raft_status.expect]:
                 return _not_begun(f"the nodes with `expect` found it: {', '.join(sorted(expecting))}")
         return BootstrapDecision("it has not begun: this node is opening its log", voters=(self._me,))
 
@@ -155,14 +155,14 @@ class BootstrapRule:
         self, members: Mapping[str, Member], backs: str, seeds: Mapping[str, str] | None, now: float
     ) -> BootstrapDecision:
         """Decide the next step for a node with `expect=N`."""
-        if self._me not in members or (me := members[self._me]).standing is None:
+        if self._me not in members or (me := members[self._me]).raft_status is None:
             return BootstrapDecision("it has not begun: this node is starting", backs=backs)
         # The inner electorate has all addresses, and decides which of them still count. The outer one has only those.
         electorate = BootstrapElectorate(
             me, members, self._counted_seeds(BootstrapElectorate(me, members, seeds), seeds, now)
         )
         # The node's generation and the time make each new candidacy differ from its earlier ones.
-        backs = electorate.choose_candidacy(backs, f"{self._me}/{me.incarnation[0]}/{now:.6f}")
+        backs = electorate.choose_candidacy(backs, f"{self._me}/{me.generation}/{now:.6f}")
         reason = electorate.obstacle(backs)
         voters = () if reason else electorate.voters()
         return BootstrapDecision(reason or "it has not begun: this node is opening its log", voters, backs=backs)

@@ -207,8 +207,7 @@ class LeaderlessPart(Part):
 
         A node sticks to one member, so that it reads its own writes.
         """
-        # `standing` is a member's gossiped Raft status.
-        if not (eligible := [it for it in self._stateful_members() if it.standing is not None and not it.me]):
+        if not (eligible := [it for it in self._stateful_members() if it.raft_status is not None and not it.me]):
             raise Unreachable(
                 f"node {self._identity.name} is stateless, and no living member holds eventual data",
                 hint="start a node without the setting `stateless`",

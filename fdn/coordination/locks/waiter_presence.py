@@ -162,11 +162,11 @@ class WaiterPresence:
 
     def _runs(self, node: str, generation: int, living: Collection[str]) -> bool:
         member = self._members.get(node)
-        return member is not None and member.status in living and member.incarnation[0] == generation
+        return member is not None and member.status in living and member.generation == generation
 
     def _note_poller(self, number: int, node: str) -> None:
         if (member := self._members.get(node)) is not None:
-            self._pollers.setdefault(number, {})[node] = member.incarnation[0]
+            self._pollers.setdefault(number, {})[node] = member.generation
 
     def _forget_absence(self, number: int) -> None:
         if (session := self._session_of.pop(number, None)) is not None:

@@ -2,8 +2,8 @@
 
 Every log replica tracks health, so that the next leader knows how long a member has been dead. Only the leader decides.
 
-A *visitor* is a short-lived member, such as a script, which normally gets no vote. `Member.standing` is a member's
-gossiped Raft status. Its field `aside` means that the member wants to hold no log.
+A *visitor* is a short-lived member, such as a script, which normally gets no vote. In a member's Raft status,
+`aside` means that the member wants to hold no log.
 """
 
 import asyncio
@@ -180,7 +180,7 @@ def candidates(
     successors = {member.name for member in members.values() if member.status == "alive"}
     found = {}
     for member in members.values():
-        node, raft_status = NodeId(member.node), member.standing
+        node, raft_status = NodeId(member.node), member.raft_status
         if member.status == "left" or (member.status == "dead" and member.name in successors):
             continue
         if raft_status is None and node not in replicas:  # a dead member's Raft status is dropped

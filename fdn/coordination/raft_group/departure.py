@@ -39,8 +39,10 @@ def change_before_stop(me: str, configuration: "Configuration", members: Mapping
     if me not in voters:
         # `outgoing` holds the former voters while a membership change is unfinished.
         return {"remove": me} if me in configuration.outgoing else {}
-    # `standing` is a member's gossiped Raft status: `aside` excludes it from the log, and `visits` marks a script.
-    alive = {node: it.standing for node, it in members.items() if it.status == "alive" and it.standing is not None}
+    # `aside` excludes a member from the log, and `visits` marks a script.
+    alive = {
+        node: it.raft_status for node, it in members.items() if it.status == "alive" and it.raft_status is not None
+    }
     staying = {node for node in alive if node != me and members[node].state is not NodeState.DRAINING}
     if me not in alive:
         return {}

@@ -217,7 +217,7 @@ class Detours:
 
     def _holds_log(self, node: str) -> bool:
         member = self._consensus.members.get(node)
-        return member is not None and member.standing is not None and bool(member.standing.role)
+        return member is not None and member.raft_status is not None and bool(member.raft_status.role)
 
     def _is_peer(self, node: str) -> bool:
         member = self._consensus.members.get(node)

@@ -3,7 +3,7 @@
 It belongs to the kernel. The rest of consensus is the part `fdn.coordination.part`, which a node imports only when it
 first uses consensus.
 
-The Raft status is a `Standing`, which other nodes read as `Member.standing`. A *rival* is a node of another Raft group.
+Other nodes read the Raft status as `Member.raft_status`. A *rival* is a node of another Raft group.
 An upgrade is *confirmed* once no older version needs to read the stores.
 
 Every node adopts the cluster id and the confirmed version from the others' gossip. A status that differs only by those
@@ -268,11 +268,11 @@ class LazyConsensus:
             return False
         adopted = {name: getattr(status, name) for name in _ADOPTED}
         return status == msgspec.structs.replace(self._gossiped, **adopted) and any(
-            it.standing.role
-            and it.standing.cluster_id == status.cluster_id
-            and status.confirmed in ("", it.standing.confirmed)
+            it.raft_status.role
+            and it.raft_status.cluster_id == status.cluster_id
+            and status.confirmed in ("", it.raft_status.confirmed)
             for it in self.members.values()
-            if it.standing is not None and it.status == "alive" and not it.me
+            if it.raft_status is not None and it.status == "alive" and not it.me
         )
 
     # -- control plane callbacks
@@ -304,16 +304,22 @@ class LazyConsensus:
         reporting = [
             it
             for it in view.members.values()
-            if it.standing and (it.standing.cluster_id or it.standing.confirmed or it.version == FIRST_VERSION)
+            if it.raft_status and (it.raft_status.cluster_id or it.raft_status.confirmed or it.version == FIRST_VERSION)
         ]
         for member in reporting:
-            cluster_id = "" if member.standing is None else member.standing.cluster_id
+            cluster_id = "" if member.raft_status is None else member.raft_status.cluster_id
             if cluster_id and cluster_id != self.identity.cluster_id and member.status in ("alive", "suspect"):
                 self._on_cluster_id(member, cluster_id)
-            if member.standing is not None and member.standing.restored_at and cluster_id == self.identity.cluster_id:
-                self.note_restore(member.standing.restored_at)
+            if (
+                member.raft_status is not None
+                and member.raft_status.restored_at
+                and cluster_id == self.identity.cluster_id
+            ):
+                self.note_restore(member.raft_status.restored_at)
         # The first voters are gossiped so that they can elect a leader without the bootstrapper.
-        if self.first_voters and any(it.standing and it.standing.role == "leader" for it in view.members.values()):
+        if self.first_voters and any(
+            it.raft_status and it.raft_status.role == "leader" for it in view.members.values()
+        ):
             # A leader exists, so they are not needed any more.
             self.first_voters = ()
             self.set_raft_status(*self._last_status)
@@ -333,9 +339,9 @@ class LazyConsensus:
 
     def _may_confirm(self, member: Member) -> bool:
         """Return whether a member's gossip counts for the confirmation of an upgrade."""
-        if member.standing is None or member.node in self.foreign or member.status not in ("alive", "suspect"):
+        if member.raft_status is None or member.node in self.foreign or member.status not in ("alive", "suspect"):
             return False
-        if not member.standing.confirmed:
+        if not member.raft_status.confirmed:
             return member.is_outdated
         check_permission = self.restrict(member.node) if self.restrict else None
         # A check returns an error, or None if the action is allowed.
@@ -362,7 +368,7 @@ class LazyConsensus:
         """Adopt a member's cluster id if this node has none. Otherwise record the member as a rival."""
         mine = self.identity.cluster_id
         if not mine:
-            self.first_voters = member.standing.first_voters if member.standing else ()
+            self.first_voters = member.raft_status.first_voters if member.raft_status else ()
             try:
                 self.identity.set_cluster(cluster_id, self.identity.has_log)
             except OSError as error:
@@ -372,4 +378,6 @@ class LazyConsensus:
             self.set_raft_status(*self._last_status)
         else:
             self.foreign.add(member.node)
-            self.bootstrap.on_rival(member.name, cluster_id, member.standing.restored_at if member.standing else 0)
+            self.bootstrap.on_rival(
+                member.name, cluster_id, member.raft_status.restored_at if member.raft_status else 0
+            )

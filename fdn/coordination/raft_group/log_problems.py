@@ -67,6 +67,5 @@ def storage_failed(detail: object) -> str:
 
 def problem_of(member: Member | None, *kinds: str) -> str:
     """Return the first problem of these kinds that a member reports, or ""."""
-    # `standing` is the member's gossiped Raft status.
-    problems = {} if member is None or member.standing is None else member.standing.problems
+    problems = {} if member is None or member.raft_status is None else member.raft_status.problems
     return next((problems[kind] for kind in kinds if kind in problems), "")

@@ -298,7 +298,7 @@ class ConsensusMember:
     def reports_witness(self, node: str) -> bool:
         """Return whether a member reports that it is a witness, which would hold no data."""
         member = self._consensus.members.get(node)
-        return member is not None and member.standing is not None and member.standing.witness
+        return member is not None and member.raft_status is not None and member.raft_status.witness
 
     # -- called by LazyConsensus
 
@@ -362,11 +362,10 @@ class ConsensusMember:
         leader, term = "", 0  # not the last known term: a restore lowers the terms
         read_replicas = []
         for member in self._consensus.members.values():
-            # The member's gossiped Raft status. Its field `copies` means that the member keeps a read replica.
-            raft_status = member.standing
+            raft_status = member.raft_status
             if raft_status is None or member.me or member.status not in ("alive", "suspect"):
                 continue
-            if raft_status.copies:
+            if raft_status.copies:  # it keeps a read replica
                 read_replicas.append(member.node)
             if raft_status.role == "leader" and raft_status.term >= term and member.node not in self._consensus.foreign:
                 leader, term, self._voters = member.node, raft_status.term, raft_status.voters

@@ -386,8 +386,7 @@ class RollbackGuard:
         return not voters
 
     def _running_voters(self) -> list[str]:
-        # `standing` is a member's gossiped Raft status.
-        roles = {it.node: it.standing.role for it in self._consensus.members.values() if it.standing is not None}
+        roles = {it.node: it.raft_status.role for it in self._consensus.members.values() if it.raft_status is not None}
         return [node for node in self._other_replicas() if roles.get(node) in ("leader", "voter")]
 
     def _allow_voting(self) -> None:
@@ -405,7 +404,7 @@ class RollbackGuard:
     def _other_replicas(self, contact: str = "") -> list[str]:
         """Return the other replicas that may be running. An old log may not name them all, so gossip counts too."""
         members = self._consensus.members.values()
-        replicas = {it.node for it in members if it.standing is not None and it.standing.role}
+        replicas = {it.node for it in members if it.raft_status is not None and it.raft_status.role}
         gone = {it.node for it in members if it.status in ("dead", "left")}
         return sorted(
             {*replicas, *self._group.configuration.members, contact} - {*gone, *self._consensus.foreign, self._me, ""}

@@ -70,8 +70,8 @@ def next_step(
     eligible = [
         it.node
         for it in eligible_successors(members)
-        # `standing` is the member's gossiped Raft status, and `aside` means that it wants to hold no log.
-        if it.standing and not it.standing.aside and not problem_of(it, STORAGE)
+        # `aside` means that a member wants to hold no log.
+        if it.raft_status and not it.raft_status.aside and not problem_of(it, STORAGE)
     ]
     if not eligible:
         return None
@@ -98,7 +98,9 @@ def safety_of_stop(me: str, voters: Collection[str], members: Mapping[str, Membe
     live = [it for it in others if it is not None and _is_up(it)]
     if 2 * len(live) <= len(voters):
         return StopSafety((f"the majority of consensus, which keeps {len(live)} of {len(voters)} voters",))
-    if not is_volatile(members[me].standing) and all(it is not None and is_volatile(it.standing) for it in others):
+    if not is_volatile(members[me].raft_status) and all(
+        it is not None and is_volatile(it.raft_status) for it in others
+    ):
         return StopSafety(("the last copy of the consensus log on a disk",))
     return StopSafety()
 

@@ -67,7 +67,7 @@ def describe_changes(before: MemberEntries, after: MemberEntries) -> list[str]:
         old = former.get(member["node"])
         if old is None:
             lines.append(f"{member['name']} is {member['status']}, new here")
-        # `incarnation[0]` is the boot generation, so a restart counts as a change.
+        # A restart counts as a change.
         elif (member["status"], member["incarnation"][0]) != (old["status"], old["incarnation"][0]):
             reason = f" ({member['reason']})" if member["reason"] and member["status"] != "alive" else ""
             lines.append(f"{member['name']} is {member['status']}{reason}, was {old['status']}")

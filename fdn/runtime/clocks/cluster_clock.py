@@ -161,9 +161,8 @@ class ClusterClock:
         """Synchronise again if the reference nodes have changed, or one of their clocks has stepped."""
         references = self._references = references_of(view)
         others = [it for it in references if not it.me]
-        seen = [(it.node, it.incarnation[0], it.reachable, view.parts.get(it.node, {}).get(_RECORD)) for it in others]
-        # `standing` is the member's gossiped Raft status: its role, the voters and the cluster id.
-        me = view.members[self._control.node].standing
+        seen = [(it.node, it.generation, it.reachable, view.parts.get(it.node, {}).get(_RECORD)) for it in others]
+        me = view.members[self._control.node].raft_status
         is_only_voter = me is not None and me.role in VOTING and len(me.voters) == 1
         # whether no other current member can hold state
         is_first = all(it.me or it.status == "left" or it.is_stateless for it in view.members.values())

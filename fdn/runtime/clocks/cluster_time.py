@@ -36,15 +36,14 @@ def references_of(view: View) -> list[Member]:
     """Return the live members whose clocks are read: all voters, filled up to three with nodes that hold state."""
     voters, others = [], []
     for member in view.members.values():
-        # `standing` is the member's gossiped Raft status.
-        if (standing := member.standing) is None or member.status not in ("alive", "suspect"):
+        if (raft_status := member.raft_status) is None or member.status not in ("alive", "suspect"):
             continue
-        if standing.role in VOTING:
+        if raft_status.role in VOTING:
             voters.append(member)
         # `aside`: the node is configured to hold no Raft log. `few_links`: the overlay is partial.
-        elif not (standing.stateless or standing.aside or view.few_links):
+        elif not (raft_status.stateless or raft_status.aside or view.few_links):
             others.append(member)
-    others.sort(key=lambda it: (not (it.standing and it.standing.role), it.name))
+    others.sort(key=lambda it: (not (it.raft_status and it.raft_status.role), it.name))
     return voters + others[: max(0, _REFERENCES_MIN - len(voters))]
 
 

@@ -244,7 +244,7 @@ class ControlPlane:
             me, swim_settings, self._rng, self._is_overloaded, self.links.is_host_silent, self._is_busy
         )
         sync = records.RecordsSettings.local() if self._settings.pace == "local" else records.RecordsSettings()
-        self._records = records.Records(node, identity.incarnation[0], sync, self._rng, self.saves_work)
+        self._records = records.Records(node, identity.generation, sync, self._rng, self.saves_work)
         self._driven |= {
             SWIM: pump.drive(self._swim, self._membership.on_swim, on_late=self._on_late),
             RECORDS: pump.drive(self._records, self._membership.on_records, self._set_records_slack),
@@ -252,7 +252,7 @@ class ControlPlane:
         self._joiner.start(self._rng, identity.endpoints)
         self.routes.start(node, self._settings.relay, self._rng, self._load.is_cluster_slow)
         self._broadcaster = Broadcaster(
-            node, identity.incarnation[0], pump, self.send_core, self._on_broadcast, self._membership.repair
+            node, identity.generation, pump, self.send_core, self._on_broadcast, self._membership.repair
         )
         # without chunks, which need further turns of the loop: after a batch, a seed is short of processor time
         send_whole = functools.partial(self.send_core, is_whole=True)
@@ -278,12 +278,12 @@ class ControlPlane:
         """Publish this node's encoded services and subscriptions, and whether it is draining."""
         self._own.offer(offers, draining)
 
-    def set_raft_status(self, standing: Standing, *, gossips: bool = True) -> None:
+    def set_raft_status(self, raft_status: Standing, *, gossips: bool = True) -> None:
         """Publish this node's role in consensus in its handshakes, and, if `gossips`, in its record."""
-        self._greeter.cluster_id = standing.cluster_id
-        self._greeter.restored_at = standing.restored_at
+        self._greeter.cluster_id = raft_status.cluster_id
+        self._greeter.restored_at = raft_status.restored_at
         if gossips:
-            self._own.set_raft_status(standing)
+            self._own.set_raft_status(raft_status)
 
     def publish_part(self, name: str, data: bytes) -> None:
         """Gossip a part's bytes in this node's record."""

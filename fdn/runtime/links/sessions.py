@@ -369,7 +369,7 @@ def _is_same_member(one: Session, other: Session) -> bool:
         not (one.is_client or other.is_client)
         and (one.key == other.key or None in (one.key, other.key))
         # only the boot generation: refutations raise the counter
-        and one.hello.identity.incarnation[0] == other.hello.identity.incarnation[0]
+        and one.hello.identity.generation == other.hello.identity.generation
         and one.hello.identity.endpoints == other.hello.identity.endpoints
     )
 

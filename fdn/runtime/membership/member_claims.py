@@ -46,7 +46,7 @@ def should_broadcast(change: swim.MemberChanged, me: NodeId) -> bool:
 def is_restarted(change: swim.MemberChanged) -> bool:
     """Whether the member's boot generation has changed, so that it is a new process."""
     before, after = change.before, change.after
-    return before is not None and after is not None and before.incarnation[0] != after.incarnation[0]
+    return before is not None and after is not None and before.generation != after.generation
 
 
 def name_refusal(hello: Hello, claims: Iterable[swim.MemberClaim], probe: Callable[[NodeId], bool]) -> Refused | None:

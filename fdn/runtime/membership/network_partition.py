@@ -63,14 +63,16 @@ def has_crashed(member: Member) -> bool:
 
 
 def _is_transient(member: Member, view: View) -> bool:
-    if member.standing is None:  # a dead member's record is dropped
+    if member.raft_status is None:  # a dead member's record is dropped
         return member.node in view.dead_workers or member.node in view.dead_visitors
-    return member.is_stateless or (member.standing.visits and not member.standing.role)
+    return member.is_stateless or (member.raft_status.visits and not member.raft_status.role)
 
 
 def _has_leader_with_majority(reached: list[Member]) -> bool:
     ids = {each.node for each in reached}
-    leaders = (each.standing for each in reached if each.standing is not None and each.standing.role == "leader")
+    leaders = (
+        each.raft_status for each in reached if each.raft_status is not None and each.raft_status.role == "leader"
+    )
     return any(2 * len(ids.intersection(leader.voters)) > len(leader.voters) for leader in leaders)
 
 
@@ -91,5 +93,5 @@ def _is_cut_off(view: View, reached: list[Member], lost: list[Member]) -> bool:
 
 
 def _roles(members: list[Member]) -> list[str]:
-    """Return the roles of the members that take part in consensus. `standing` is a member's Raft status."""
-    return [each.standing.role for each in members if each.standing is not None and each.standing.role]
+    """Return the roles of the members that take part in consensus."""
+    return [each.raft_status.role for each in members if each.raft_status is not None and each.raft_status.role]

@@ -123,9 +123,9 @@ class OwnRecord:
         self._draining = draining
         self.publish()
 
-    def set_raft_status(self, standing: Standing) -> None:
+    def set_raft_status(self, raft_status: Standing) -> None:
         """Publish this node's Raft status."""
-        self._raft_status = standing
+        self._raft_status = raft_status
         self.publish()
 
     def set_part(self, name: str, data: bytes) -> None:
@@ -148,8 +148,8 @@ class OwnRecord:
             # themselves.
             for problems in (dict.fromkeys(self._raft_status.problems, "see its log"), {}):
                 if len(msgspec.msgpack.encode(record)) > RecordsSettings().record_bytes_max:
-                    standing = msgspec.structs.replace(self._raft_status, problems=problems)
-                    record = msgspec.structs.replace(record, standing=standing)
+                    raft_status = msgspec.structs.replace(self._raft_status, problems=problems)
+                    record = msgspec.structs.replace(record, standing=raft_status)
         self._publish(record)
 
     def on_wake(self) -> None:

@@ -165,6 +165,16 @@ class Member(msgspec.Struct, frozen=True, gc=False):
     _columns = ("name", "status", "state", "reachable", "rtt_us", "node_id", "reason")
 
     @property
+    def generation(self) -> int:
+        """The boot generation, which rises at each restart of the member."""
+        return self.incarnation[0]
+
+    @property
+    def raft_status(self) -> Standing | None:
+        """The role in consensus that the member gossips; None while unknown. Alias of `standing`."""
+        return self.standing
+
+    @property
     def is_outdated(self) -> bool:
         """Whether the member runs fdn 0.1.0."""
         return self.version == FIRST_VERSION

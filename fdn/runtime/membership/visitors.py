@@ -11,8 +11,8 @@ tie between two servers.
 In a cluster without disks, only copies outlive a crash. There, two or more visitors that offer services count as
 ordinary members.
 
-A member's `standing` is its gossiped Raft status. There, `visits` marks a visitor, `aside` a node that holds no Raft
-log, and `expect` the number of nodes that bootstrapping waits for. `role` is empty for a node without a log.
+In a member's Raft status, `visits` marks a visitor, `aside` a node that holds no Raft log, and `expect` the number of
+nodes that bootstrapping waits for. `role` is empty for a node without a log.
 """
 
 from collections.abc import Mapping
@@ -28,7 +28,7 @@ _SERVING_MIN = 2  # with one server, these form the smallest group that survives
 def is_visitor(members: Mapping[str, Member], expect: int) -> bool | None:
     """Return whether a joining node without an app and `data_dir` is a visitor, or None while it cannot know."""
     others = [it for it in members.values() if not it.me and it.status != "left"]
-    living = [it.standing for it in others if it.status in _LIVING]
+    living = [it.raft_status for it in others if it.status in _LIVING]
     standings = [it for it in living if it is not None]
     if not living or len(standings) < len(living):
         return None
@@ -37,16 +37,16 @@ def is_visitor(members: Mapping[str, Member], expect: int) -> bool | None:
         return False
     if any(map(_is_server, others)):
         return True
-    has_vote = any(it.me and it.standing and it.standing.role for it in members.values())
+    has_vote = any(it.me and it.raft_status and it.raft_status.role for it in members.values())
     return False if has_vote or len(living) == len(others) else None  # a dead member may be a server
 
 
 def visitors(members: Mapping[str, Member]) -> frozenset[str]:
     """Return the ids of the live visitors. Without a server there are none: they take votes and replicas too."""
-    found = frozenset(node for node, it in members.items() if it.standing and it.standing.visits)
+    found = frozenset(node for node, it in members.items() if it.raft_status and it.raft_status.visits)
     if not found or not any(map(_is_server, members.values())):
         return frozenset()
-    living = {node: it.standing for node, it in members.items() if it.standing and it.status in _LIVING}
+    living = {node: it.raft_status for node, it in members.items() if it.raft_status and it.status in _LIVING}
     serving = {node for node, it in living.items() if it.serves}
     has_disk = any(it.storage == "disk" for it in living.values())
     return found if has_disk or len(serving) < _SERVING_MIN else found - serving
@@ -54,13 +54,18 @@ def visitors(members: Mapping[str, Member]) -> frozenset[str]:
 
 def is_nonvoting_visitor(member: Member, members: Mapping[str, Member]) -> bool:
     """Return whether a member is a server's visitor without a vote, so that its death costs the cluster nothing."""
-    standing = member.standing
-    return standing is not None and standing.visits and not standing.role and any(map(_is_server, members.values()))
+    raft_status = member.raft_status
+    return (
+        raft_status is not None
+        and raft_status.visits
+        and not raft_status.role
+        and any(map(_is_server, members.values()))
+    )
 
 
 def _is_server(member: Member) -> bool:
-    standing = member.standing
-    if standing is None or member.status not in _LIVING or standing.aside or standing.witness:
+    raft_status = member.raft_status
+    if raft_status is None or member.status not in _LIVING or raft_status.aside or raft_status.witness:
         return False
     # A server without a disk loses its state when it stops. So while it drains, the visitors may inherit that state.
-    return standing.storage == "disk" or (standing.has_app and member.state is not NodeState.DRAINING)
+    return raft_status.storage == "disk" or (raft_status.has_app and member.state is not NodeState.DRAINING)

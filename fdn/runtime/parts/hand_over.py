@@ -52,7 +52,7 @@ class StopSafety(msgspec.Struct, frozen=True):
 
 def is_retiring(member: Member) -> bool:
     """Return whether a member is handing its votes and replicas over."""
-    return member.standing is not None and member.standing.retiring
+    return member.raft_status is not None and member.raft_status.retiring
 
 
 def eligible_successors(members: Mapping[str, Member]) -> list[Member]:
@@ -60,21 +60,23 @@ def eligible_successors(members: Mapping[str, Member]) -> list[Member]:
 
     Stored data passes only to members with a `data_dir`.
     """
-    # `standing` is a member's gossiped Raft status. Visitors are scripts that get no vote and no replica.
-    own = next(it.standing for it in members.values() if it.me)
+    # Visitors are scripts that get no vote and no replica.
+    own = next(it.raft_status for it in members.values() if it.me)
     visiting = visitors(members)
     able = [
-        (it.standing.storage != "disk", it.node, it)
+        (it.raft_status.storage != "disk", it.node, it)
         for it in members.values()
         if not it.me and it.status == "alive" and it.state is not NodeState.DRAINING and not it.is_stateless
-        if it.standing is not None and own is not None and not (it.standing.retiring or it.standing.witness)
+        if it.raft_status is not None and own is not None and not (it.raft_status.retiring or it.raft_status.witness)
         if it.node not in visiting
-        if it.standing.cluster_id in ("", own.cluster_id) and it.standing.storage in ("disk", own.storage)
+        if it.raft_status.cluster_id in ("", own.cluster_id) and it.raft_status.storage in ("disk", own.storage)
     ]
     return [member for *_, member in sorted(able)]
 
 
 def no_successor_reason(members: Mapping[str, Member]) -> str:
     """Return the obstacle of a move for which no member qualifies."""
-    is_stored = any(it.me and it.standing is not None and it.standing.storage == "disk" for it in members.values())
+    is_stored = any(
+        it.me and it.raft_status is not None and it.raft_status.storage == "disk" for it in members.values()
+    )
     return f"no other member{' with a data_dir' * is_stored} can take it"

@@ -14,7 +14,9 @@ __all__ = ("adopted_version", "bootstrap_version", "obstacle_to_confirming", "ve
 
 def adopted_version(confirmed: str, members: Iterable[Member]) -> str:
     """Return this node's new confirmed version: the highest among it and trusted `members`, up to its own version."""
-    reported = {FIRST_VERSION if it.is_outdated else it.standing.confirmed for it in members if it.standing is not None}
+    reported = {
+        FIRST_VERSION if it.is_outdated else it.raft_status.confirmed for it in members if it.raft_status is not None
+    }
     return min(max((confirmed, *reported), key=version_key), __version__, key=version_key)
 
 

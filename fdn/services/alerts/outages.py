@@ -318,8 +318,7 @@ def impaired_services(members: Mapping[str, Member], instances: _Instances) -> I
 def consensus_problems(view: View, why_no_leader: str, hold_s: float) -> Iterator[Problem]:
     """Yield the consensus problems that members gossip, and one for a majority that is lost or has no margin."""
     living = {node: each for node, each in view.members.items() if each.status in ("alive", "suspect")}
-    # `standing` is the Raft status that a member gossips
-    statuses = {each.name: each.standing for each in living.values() if each.standing is not None}
+    statuses = {each.name: each.raft_status for each in living.values() if each.raft_status is not None}
     for name, status in statuses.items():
         for kind, problem in status.problems.items():
             yield Problem(

@@ -122,7 +122,7 @@ def _warn_of_name_clash(kernel: "Kernel", mine: _RelayRun, running: list[_RelayR
 
 def _is_running(kernel: "Kernel", run: _RelayRun) -> bool:
     member = kernel.control.last_view.members.get(run.node)
-    return member is not None and member.status in ("alive", "suspect") and member.incarnation[0] <= run.generation
+    return member is not None and member.status in ("alive", "suspect") and member.generation <= run.generation
 
 
 def _decode(value: bytes | None) -> list[_RelayRun]:

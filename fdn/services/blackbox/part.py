@@ -132,8 +132,7 @@ class BlackBoxPart(Part):
             return [box for box in held if query.name in (box.node, box.name)]
         replies, coverage = await gather(self, name, query, list[_Box])
         members = self.kernel.control.last_view.members.values()
-        # `incarnation[0]` is the generation, which tells one start of a node from another
-        running = {(member.node, member.incarnation[0]) for member in members if member.status == "alive"}
+        running = {(member.node, member.generation) for member in members if member.status == "alive"}
         # the newest box of each node id and generation, with the members that hold it
         runs: dict[tuple[str, int], dict[str, Any]] = {}
         copies = [(holder, box) for holder, boxes in replies.items() for box in boxes]

@@ -218,8 +218,7 @@ class ConfigPart(Part):
             Unreachable: There are other members, and none has replied.
         """
         others = [it for it in self._members.values() if not it.me]
-        # `standing` is the Raft status that a member gossips
-        others.sort(key=lambda it: not (it.standing and it.standing.role))
+        others.sort(key=lambda it: not (it.raft_status and it.raft_status.role))
         if not others or self.kernel.access is None:
             return []
         replies, missing = await self._replica.request_members("keys", [it.name for it in others[:_KEY_SOURCES_MAX]])
@@ -343,7 +342,7 @@ class ConfigPart(Part):
     def is_controller(self) -> bool:
         # among the trusted members that run this part: the Raft leader, or else the first by name
         candidates = [it for name, it in self._members.items() if (it.me or self._records[name]) and self.trusts(name)]
-        leaders = [it for it in candidates if it.standing is not None and it.standing.role == "leader"]
+        leaders = [it for it in candidates if it.raft_status is not None and it.raft_status.role == "leader"]
         return any(it.me for it in leaders or sorted(candidates, key=lambda it: it.name)[:1])
 
     async def save(self) -> str:

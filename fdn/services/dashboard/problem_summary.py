@@ -108,8 +108,7 @@ def node_row(member: Member, missing: MissingAnswer | None, marks: ProblemMarks)
     elif missing is not None:
         status, reason = "silent" if missing.reason == "silent" else status, f"it sent no figures: {missing.detail}"
     address = member.endpoints.get("coordination", "").partition("://")[2]
-    # `standing` is the Raft status that a member gossips
-    role = member.standing.role if member.standing is not None and member.status == "alive" else ""
+    role = member.raft_status.role if member.raft_status is not None and member.status == "alive" else ""
     return {
         "level": "gone" if status in ("dead", "left") else "ok",
         "status": status,

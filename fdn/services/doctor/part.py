@@ -39,7 +39,7 @@ class DoctorPart(Part):
     @responds_to(ExamineNode)
     async def _examine(self, request: ExamineNode) -> NodeCheckup:
         kernel = self.kernel
-        raft_status = kernel.control.view().members[kernel.identity.node].standing
+        raft_status = kernel.control.view().members[kernel.identity.node].raft_status
         role = "stateless" if kernel.settings.stateless else raft_status.role if raft_status else ""
         found = await offload(_read_machine, kernel.settings)
         history = self._history() if request.with_history else {}

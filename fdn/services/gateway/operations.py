@@ -337,7 +337,7 @@ class GatewayOperations:
         return self._document
 
     def _members(self) -> set[tuple[str, int]]:
-        return {(it.node, it.incarnation[0]) for it in self._kernel.view().members.values() if it.status == "alive"}
+        return {(it.node, it.generation) for it in self._kernel.view().members.values() if it.status == "alive"}
 
     def _is_stale(self) -> bool:
         is_due = self._retry_at is not None and self._retry_at <= self._kernel.loop.time()

@@ -1,8 +1,7 @@
 """The remedies for nodes and their data: `restart`, `repair` and `replace`.
 
 A *wedged* node has a blocked event loop, but still replies to control requests. A *frozen* node's whole process has
-stopped. An action's `basis` is the id of the target process, as `NODE_ID/GENERATION`. `member.standing` is a member's
-gossiped Raft status: its role, term and voters.
+stopped. An action's `basis` is the id of the target process, as `NODE_ID/GENERATION`.
 """
 
 import asyncio
@@ -172,7 +171,10 @@ class ReplaceRemedy(Remedy):
     KIND = "replace"
 
     async def propose_steps(self, situation: Situation) -> list[HealingStep]:
-        steps, raft_statuses = [], [it.standing for it in situation.members.values() if it.reachable and it.standing]
+        steps, raft_statuses = (
+            [],
+            [it.raft_status for it in situation.members.values() if it.reachable and it.raft_status],
+        )
         for gone in situation.of_kind("node_gone"):
             if (member := situation.members.get(gone.node)) is None or member.status != "dead":
                 continue
@@ -218,7 +220,7 @@ class ReplaceRemedy(Remedy):
 
     def has_helped(self, action: HealingAction, situation: Situation) -> bool:
         has_learner = any(
-            it.reachable and it.standing and it.standing.role == "learner" for it in situation.members.values()
+            it.reachable and it.raft_status and it.raft_status.role == "learner" for it in situation.members.values()
         )
         has_vote = action.basis.rpartition("/")[0] in _voters(situation)
         # `problems[0]` is `node_gone`, and the rest are the under-replication problems (see `propose_steps`).
@@ -335,7 +337,7 @@ def _living(situation: Situation) -> list[str]:
 def _voters(situation: Situation) -> tuple[str, ...]:
     """Return the voters that the reachable member with the highest Raft term reports."""
     raft_statuses = [
-        it.standing for it in situation.members.values() if it.reachable and it.standing and it.standing.voters
+        it.raft_status for it in situation.members.values() if it.reachable and it.raft_status and it.raft_status.voters
     ]
     return max(raft_statuses, key=lambda it: it.term).voters if raft_statuses else ()
 

@@ -300,7 +300,7 @@ class HealingPart(Part):
         return min(
             # Of several members that claim to lead, the one with the highest term wins.
             able,
-            key=lambda it: (-it.standing.term if it.standing and _is_leader(it) else 0, it.name),
+            key=lambda it: (-it.raft_status.term if it.raft_status and _is_leader(it) else 0, it.name),
             default=None,
         )
 
@@ -322,5 +322,4 @@ class HealingPart(Part):
 
 
 def _is_leader(member: Member) -> bool:
-    # `standing` is the member's gossiped Raft status.
-    return member.standing is not None and member.standing.role == "leader"
+    return member.raft_status is not None and member.raft_status.role == "leader"

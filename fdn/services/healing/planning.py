@@ -96,7 +96,7 @@ class Situation(msgspec.Struct, frozen=True, kw_only=True):
 
 def process_of(member: Member | None) -> str:
     """Return an id of a member's current process, which changes with each restart; empty for None."""
-    return "" if member is None else f"{member.node}/{member.incarnation[0]}"
+    return "" if member is None else f"{member.node}/{member.generation}"
 
 
 def plan_of(steps: Iterable[HealingStep], situation: Situation, settings: HealingSettings) -> HealingPlan:

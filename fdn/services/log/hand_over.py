@@ -33,8 +33,9 @@ async def pending_moves(part: "LogsPart[Any]") -> list[PendingMove]:
         metadata.name: await _progress(part, metadata)
         for metadata in [it for it in records if it.moving_to][:_DETAILED_MAX]
     }
-    # `standing` is a member's gossiped Raft status.
-    has_consensus = any(it.standing and it.standing.role == "leader" for it in part.kernel.view().members.values())
+    has_consensus = any(
+        it.raft_status and it.raft_status.role == "leader" for it in part.kernel.view().members.values()
+    )
     consensus_obstacle = "" if has_consensus else "consensus has no leader"
     return [
         PendingMove(

@@ -419,10 +419,9 @@ class LogsPart(Part, Generic[LeaderT]):
     def disk_processes(self) -> set[tuple[str, int]]:
         """Return the running members that may have a store. A list of stores is outdated when they change."""
         return {
-            # `incarnation[0]` is the generation, which changes with each restart.
-            (it.node, it.incarnation[0])
+            (it.node, it.generation)
             for it in self.kernel.view().members.values()
-            if it.status == "alive" and it.standing and it.standing.storage == "disk" and not it.is_stateless
+            if it.status == "alive" and it.raft_status and it.raft_status.storage == "disk" and not it.is_stateless
         }
 
     def is_large_cluster(self) -> bool:

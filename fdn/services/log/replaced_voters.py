@@ -16,7 +16,7 @@ class ReplacedVoters:
 
     def among(self, unfit: Collection[str], view: View) -> set[str]:
         """Take in a view, and return the ids in `unfit` whose nodes are dead and have been replaced as voters."""
-        alive = {node: it.standing for node, it in view.members.items() if it.status == "alive"}
+        alive = {node: it.raft_status for node, it in view.members.items() if it.status == "alive"}
         if leaders := [it for it in alive.values() if it is not None and it.role == "leader"]:
             self._voters = frozenset(max(leaders, key=lambda it: it.term).voters)
         absent = {node: it for node, it in self._last_seen_among.items() if node in unfit and node not in alive}

@@ -116,8 +116,12 @@ class PartitionController:
         """Let the leader of consensus create the partitions. Returns False if no other member leads."""
         kernel = self._part.kernel
         for node, member in kernel.view().members.items():
-            # `standing` is a member's gossiped Raft status.
-            if member.status == "alive" and not member.me and member.standing and member.standing.role == "leader":
+            if (
+                member.status == "alive"
+                and not member.me
+                and member.raft_status
+                and member.raft_status.role == "leader"
+            ):
                 await kernel.host.run(
                     kernel.control.send_request(node, CreatePartitions.NAME, {}, 2 * _REQUEST_TIMEOUT_S)
                 )

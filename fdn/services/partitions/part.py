@@ -4,8 +4,6 @@ A *partition* is one of a fixed number of replicated logs, each with a table of 
 its rows there, as tasks and actors do. It runs on each partition's leader. This part sends requests to the tenants on
 the leaders, and hosts the tenants of the partitions that this node leads. `LogsPart` provides the catalog, the
 replication and the health of the stores.
-
-`member.standing` is a member's gossiped Raft status.
 """
 
 import asyncio
@@ -267,7 +265,7 @@ class PartitionsPart(LogsPart[PartitionLeader]):
     def has_disks(self) -> bool:
         """Return whether a living member can store replicas in a data directory."""
         members = (it for it in self.kernel.view().members.values() if not it.is_stateless)
-        return any(it.standing and it.standing.storage == "disk" and it.status not in _GONE for it in members)
+        return any(it.raft_status and it.raft_status.storage == "disk" and it.status not in _GONE for it in members)
 
     def timeout_reason(self, name: str) -> str:
         if not self.is_created:
@@ -392,7 +390,7 @@ class PartitionsPart(LogsPart[PartitionLeader]):
         self._controller.changed.set()
 
     def _notify_members(self, view: View) -> None:
-        generations = {node: it.incarnation[0] for node, it in view.members.items() if it.status not in _GONE}
+        generations = {node: it.generation for node, it in view.members.items() if it.status not in _GONE}
         self._host.on_members(generations, frozenset(view.members) if self._is_new else None)
 
     async def _await_members(self) -> None:
@@ -466,7 +464,7 @@ def _shows_new_cluster(view: View, settings: Settings) -> bool:
     living = view.raft_statuses()
     if view.is_bootstrapped or settings.expect or any(it.expect for it in living):
         return False
-    if any(it.reachable and it.standing is None for it in view.members.values()):  # its record has not arrived yet
+    if any(it.reachable and it.raft_status is None for it in view.members.values()):  # its record has not arrived yet
         return False
     has_seeds = bool(settings.join or settings.discovery.looks)
     return not has_seeds or len(living) > 1 or any(it.founds for it in living)

@@ -541,16 +541,15 @@ class TasksPart(Part):
         """
         if (member := self.kernel.view().members.get(node)) is None:
             return False
-        # `incarnation[0]` is the boot generation, so `later` counts the restarts. Each needs a stop, and so does a
-        # leave.
-        has_left, later = member.status == "left", member.incarnation[0] - generation
+        # Each restart needs a stop, and so does a leave.
+        has_left, restarts = member.status == "left", member.generation - generation
         events = [it.event for it in self.kernel.journal.recent(["member"], since) if it.subject == member.name]
         stops = sum(it in ("left", "restarts", "restart_ordered") for it in events)
-        return stops >= later + has_left if later > 0 else has_left or stops > 0
+        return stops >= restarts + has_left if restarts > 0 else has_left or stops > 0
 
     def _generation_of(self, node: str) -> int:
         member = self.kernel.view().members.get(node)
-        return 0 if member is None else member.incarnation[0]
+        return 0 if member is None else member.generation
 
     async def _exists(self) -> bool:
         """Return whether the partitions exist, or this node's runners are creating them. The check creates none."""

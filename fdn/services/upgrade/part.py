@@ -36,7 +36,7 @@ class RestartPart(Part):
             except TimeoutError:
                 is_blocked = True
                 risks.append("an unknown part of its streams and tasks, because its event loop does not answer")
-        return RestartOutlook(restarter.method if restarter else "", tuple(risks), is_blocked, me.incarnation[0])
+        return RestartOutlook(restarter.method if restarter else "", tuple(risks), is_blocked, me.generation)
 
     @responds_to(RestartNode)
     async def restart(self, request: RestartNode) -> RestartOutlook:

@@ -167,7 +167,7 @@ class GroupCoordinator:
             raise Overloaded(f"group {self.name} has {len(self._consumers)} consumers (consumers.group_consumers_max)")
         if (consumer := self._consumers.get(pull.consumer)) is None:
             member = self._kernel.view().members.get(pull.consumer.partition("/")[0])
-            consumer = self._consumers[pull.consumer] = _Consumer(generation=member.incarnation[0] if member else 0)
+            consumer = self._consumers[pull.consumer] = _Consumer(generation=member.generation if member else 0)
         runs = self.group.runs_of(pull.consumer, pull.number)  # a retried pull gets the same events
         self._schedule_heartbeat()
         consumer.silent_beats = 0
@@ -247,7 +247,7 @@ class GroupCoordinator:
             # A member that is wrongly declared dead goes on, so its next pull makes it a consumer again.
             # The tuples compare as: the member has a later generation, or it has the same one and is dead or has left.
             is_gone = member is not None and (
-                (member.incarnation[0], member.status in ("dead", "left"))
+                (member.generation, member.status in ("dead", "left"))
                 > (max(int(generation), consumer.generation), False)
             )
             if not is_gone and consumer.silent_beats <= _HEARTBEATS_PER_TIMEOUT:
