@@ -268,7 +268,7 @@ class ChunkScheduler:
     def _admit(self, node: str, slots: int, digest: str) -> None:
         """Make a node usable. An older release of fdn sends no digest."""
         self._slots[node] = slots
-        self._distances[node] = self._digest.distance(CodeDigest(*digest.split()[:3])) if self._digest.code else 0
+        self._distances[node] = self._digest.distance(CodeDigest(*digest.split()[:4])) if self._digest.code else 0
         if self._distances[node]:
             _log.info("node %s has another version of %s; nodes with the caller's come first", node, self._name)
 

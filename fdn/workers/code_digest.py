@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from types import CodeType, FunctionType
 from typing import Any, Final, NamedTuple
 
+from fdn.workers.used_source import used_statements
+
 __all__ = ("CodeDigest", "digest_of")
 
 _PROCESS: Final = os.urandom(8).hex()
@@ -25,18 +27,22 @@ class CodeDigest(NamedTuple):
 
     Attributes:
         code: Covers the code and defaults of the function, and of the functions of its module that it uses.
+        source: Covers the statements of the constants, classes and helper modules that the function uses.
         namespace: Identifies the function's module in this process.
         variables: Covers the global variables that the code reads, if worker processes have copied them. They count
             only within one namespace, as in a notebook, because such values may differ between machines on purpose.
     """
 
     code: str = ""
+    source: str = ""
     namespace: str = ""
     variables: str = ""
 
     def distance(self, other: "CodeDigest") -> int:
-        """Return 0 if `other` is this version, 1 if only its variables are outdated, and 2 for other code."""
+        """Return 0 if `other` is this version, 1 for outdated variables, 2 for other source, and 3 for other code."""
         if other.code != self.code:
+            return 3
+        if other.source != self.source:
             return 2
         return int(other.namespace == self.namespace and other.variables not in ("", self.variables))
 
@@ -65,7 +71,12 @@ def digest_of(function: Any, *, has_variables: bool = False) -> CodeDigest:
         helpers = (inspect.unwrap(it) for it in used if type(it) is FunctionType)
         functions += [it for it in dict.fromkeys(helpers) if type(it) is FunctionType and it not in functions]
     place = [_PROCESS, os.getpid(), id(namespace)]
-    return CodeDigest(_hashed(code), _hashed(place), _hashed(variables) if has_variables else "")
+    return CodeDigest(
+        code=_hashed(code),
+        source=_hashed(used_statements(inner)),
+        namespace=_hashed(place),
+        variables=_hashed(variables) if has_variables else "",
+    )
 
 
 def _blocks(code: CodeType) -> Iterator[CodeType]:

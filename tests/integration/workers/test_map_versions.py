@@ -1,12 +1,14 @@
 """`map` and executors prefer the nodes that have the caller's code."""
 
 import asyncio
+import subprocess
+import sys
 
 import pytest
 
 import fdn
 from fdn.testing import Cluster, virtual
-from fdn.workers.code_digest import digest_of
+from fdn.workers.code_digest import CodeDigest, digest_of
 
 CELL = """
 app = fdn.App("sweep")
@@ -47,3 +49,45 @@ def test_workers_with_an_outdated_copy_of_a_notebooks_variable_come_second():
     assert digest_of(module["score"], has_variables=True).distance(copied) == 0
     module["HOST"] = "after"
     assert digest_of(module["score"], has_variables=True).distance(copied) == 1
+
+
+PROGRAM = """
+import os
+
+import parts
+from settings import OFFSET
+
+FACTOR = 1
+PROCESS = os.getpid()
+UNUSED = 1
+
+class Model:
+    def run(self, x):
+        return x * FACTOR
+
+def score(x):
+    return parts.scaled(Model().run(x)) + OFFSET, PROCESS
+
+if __name__ == "__main__":
+    from fdn.workers.code_digest import digest_of
+    print(*digest_of(score), sep=",")
+"""
+FILES = {
+    "sweep.py": PROGRAM,
+    "parts.py": "from units import scaled",
+    "units.py": "def scaled(x): return x",
+    "settings.py": "OFFSET = 0",
+}
+
+
+def test_a_node_with_another_constant_class_or_helper_module_comes_second(tmp_path):
+    def digest(before="", after=""):
+        for name, text in FILES.items():
+            (tmp_path / name).write_text(text.replace(before, after))
+        output = subprocess.check_output([sys.executable, "-B", tmp_path / "sweep.py"], text=True, timeout=120)
+        return CodeDigest(*output.strip().split(","))
+
+    own = digest()
+    assert own.distance(digest("UNUSED = 1", "UNUSED = 2  # a comment\n")) == 0
+    for edit in ("FACTOR = 1", "x * FACTOR", "(x): return x", "OFFSET = 0"):
+        assert 0 < own.distance(digest(edit, f"{edit} + 1")) < own.distance(CodeDigest()), edit
