@@ -72,6 +72,11 @@ class Authorship(msgspec.Struct, frozen=True, omit_defaults=True):
         """Whether the change lasts only while the nodes' local values differ."""
         return self.why.endswith(DRIFT_REPAIR)
 
+    @property
+    def is_drift_end(self) -> bool:
+        """Whether the change ends a drift repair."""
+        return self.author == HEALER and self.why == DRIFT_ENDED
+
 
 class AssignedValue(msgspec.Struct, frozen=True):
     """A stored value, and the release that set it."""

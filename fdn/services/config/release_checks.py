@@ -10,7 +10,7 @@ from fdn.keys.sealed_secrets import unseal
 from fdn.services.config.model import HEALER, StoredRelease
 from fdn.services.config.replica import masked_text
 
-__all__ = ("has_applied", "refuse_overlap", "refuse_second_rollback")
+__all__ = ("has_applied", "have_one_value", "refuse_overlap", "refuse_second_rollback")
 
 _RECENT_S: Final = 3600.0
 
@@ -41,6 +41,12 @@ def refuse_second_rollback(stable: StoredRelease, author: str, wall: float) -> N
             f"release {stable.number} is a rollback that {by.author} has made within the last hour",
             hint=f"nothing has changed; to undo that rollback, run `fdn config rollback {stable.parent}`",
         )
+
+
+def have_one_value(replies: Iterable[Mapping[str, Any]], path: str) -> bool:
+    """Return whether the nodes' replies to the operation "local" agree on a path that some node declares."""
+    values = [reply[path] for reply in replies if path in reply]
+    return bool(values) and values.count(values[0]) == len(values)
 
 
 def has_applied(release: StoredRelease, rows: Iterable[Mapping[str, Any]], *, is_override: bool) -> bool:

@@ -17,6 +17,8 @@ A rollback undoes what the operator has seen, so it treats the head as follows:
 - Without a number, a release by another writer between two attempts is a `Conflict`. The exception is the healer's
   release directly on top of the one to undo.
 - Without a number, it is also a `Conflict` to undo another author's recent rollback.
+- The end of a drift repair does not count as the thing to undo. A repair returns only while the local values differ,
+  and stays a repair.
 
 Overrides, and edits of `eventual` paths without a majority, bypass the store. They enter this node's `ConfigState`,
 from which the members pull them.
@@ -65,7 +67,7 @@ from fdn.services.config.model import (
     value_at,
 )
 from fdn.services.config.own_settings import at_next_start
-from fdn.services.config.release_checks import has_applied, refuse_overlap, refuse_second_rollback
+from fdn.services.config.release_checks import has_applied, have_one_value, refuse_overlap, refuse_second_rollback
 from fdn.services.config.replica import ConfigReplica, masked_text
 from fdn.services.config.requests import ConfigWrite
 from fdn.values.backoff import Backoff
@@ -195,31 +197,45 @@ class Releaser:
                 head, ended = end_trial(head, False, evidence)
                 if request.release in (None, head.stable.number):
                     return head, ended
-            if request.release is None:
-                refuse_second_rollback(head.stable, request.author, self._port.wall())
-            number = head.stable.parent if request.release is None else request.release
-            changes = await self._changes_back(head.stable, number, request.timeout_s)
+            if (number := request.release) is None:
+                undone = head.stable
+                while undone.by.is_drift_end:
+                    undone = await self.read_release(undone.parent, request.timeout_s)
+                refuse_second_rollback(undone, request.author, self._port.wall())
+                number = undone.parent
+            changes, repairs = await self._changes_back(head.stable, number, request.timeout_s)
             await self._validate(head, changes, validation, is_stored=True)
             why = f"{ROLLBACK_TO}{number}: {request.why}".removesuffix(": ")
             # use the values as the members' current classes have converted them
             changes |= validation.changes(validation.known)
             release = next_release(head, changes, replace(self._authorship(request, validation), why=why))
+            restored = {key: replace(release.values[key], by=by) for key, by in repairs.items()}
+            release = replace(release, values=release.values | restored)
             return replace(head, last=release.number, stable=release), [*ended, release]
 
         return await self._await_sync((await self.update_head(step, request.timeout_s))[1][-1], validation)
 
-    async def _changes_back(self, stable: StoredRelease, number: int, timeout_s: float) -> dict[str, Any]:
-        """Return the changes from the stable release to an earlier one."""
+    async def _changes_back(
+        self, stable: StoredRelease, number: int, timeout_s: float
+    ) -> tuple[dict[str, Any], dict[str, Authorship]]:
+        """Return the changes from the stable release to an earlier one, and the authorship of each restored repair."""
         try:
             target = await self.read_release(number, timeout_s)
         except NotFound:
             if number != stable.parent:
                 raise
             # A restored store can lack the parent of a release that a node has kept.
-            return {it.path: it.before for it in stable.changes if it.before != it.after}
+            return {it.path: it.before for it in stable.changes if it.before != it.after}, {}
         if target.state != "stable":
             raise Conflict(f"release {number} has not passed its trial", hint="name a stable release")
-        return {it.path: it.after for it in changes_between(stable.values, target.values)}
+        values = dict(target.values)
+        changed = [it.path for it in changes_between(stable.values, values) if it.path in values]
+        repairs = {key: values[key].by for key in changed if values[key].by.is_drift_repair}
+        if repairs:
+            replies, _ = await self._replica.request_members("local", unset=tuple(repairs))
+            for key in [it for it in repairs if have_one_value(replies.values(), it)]:
+                del repairs[key], values[key]
+        return {it.path: it.after for it in changes_between(stable.values, values)}, repairs
 
     async def promote(self, request: ConfigWrite) -> dict[str, Any]:
         """Give the release on trial to all nodes."""

@@ -25,6 +25,7 @@ from fdn.services.config.model import (
     next_release,
     path_of,
 )
+from fdn.services.config.release_checks import have_one_value
 from fdn.services.config.releases import HeadUpdate, Releaser
 from fdn.services.config.replica import ConfigReplica
 
@@ -75,8 +76,7 @@ class ConfigUpkeep:
             return {}
         unneeded = {}
         for path, repair in repairs.items():
-            values = [reply[path] for reply in replies.values() if path in reply]
-            if values and values.count(values[0]) == len(values):
+            if have_one_value(replies.values(), path):
                 since = self._agreed_at[path, repair.release] = earlier.get((path, repair.release), now)
                 if len(replies) >= repair.by.reached or now - since >= _ABSENCE_S:
                     unneeded[path] = repair

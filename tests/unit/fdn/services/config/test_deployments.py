@@ -115,6 +115,26 @@ async def test_a_drift_repair_lasts_until_the_local_values_agree(author):
         assert {it.now.batch for it in configs} == {1}
 
 
+@pytest.mark.parametrize("number", [1, None])
+@pytest.mark.parametrize("is_deployed", [True, False])
+@virtual
+async def test_a_rollback_does_not_make_a_drift_repair_last(number, is_deployed):
+    async with started() as (cluster, configs):
+        deploy_batch(cluster[2], 4)
+        await ask(cluster[0], "fix")
+        await configs[0].set(**{"timeout_s": 3} if is_deployed else {"batch": 2})
+        before = configs[0].now
+        if not is_deployed:
+            await configs[0].rollback(number)
+            assert {it.now.batch for it in configs} == {1}
+        deploy_batch(cluster[0], 4)
+        deploy_batch(cluster[1], 4)
+        await until(lambda: {it.now.batch for it in configs} == {4})
+        if is_deployed:
+            await configs[0].rollback(number)
+            assert (configs[0].now.batch, configs[0].now.timeout_s != before.timeout_s) == (4, True)
+
+
 @virtual
 async def test_a_drift_repair_outlasts_a_short_absence_of_the_differing_node():
     async with started() as (cluster, configs):
