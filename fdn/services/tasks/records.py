@@ -374,6 +374,7 @@ class ParentLink(msgspec.Struct, frozen=True, array_like=True):
     id: str
     key: str
     sequence: int
+    undone_name: str = ""  # the child's name if its entry has an undo
 
 
 class WorkflowRow(msgspec.Struct, omit_defaults=True):

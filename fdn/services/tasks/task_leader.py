@@ -449,8 +449,7 @@ class TaskLeader:
                 release_child(queue.store, message)
             case messages.EndChild():
                 self._authorize(sender, "call", f"fdn.task.{name}")
-                if workflows.end_child(message, now):
-                    queue.lifecycle.wake(message.link.id, now)
+                queue.lifecycle.end_child(message, now)
         return None
 
     def _authorize(self, sender: str, act: str, subject: str) -> None:

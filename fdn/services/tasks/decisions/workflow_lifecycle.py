@@ -119,6 +119,15 @@ class WorkflowLifecycle:
         elif record.state in ENDED:
             self._queue.retry(task_id, now)
 
+    def end_child(self, message: messages.EndChild, now: float) -> None:
+        """Pass a child's outcome to its parent, which may have ended or restarted meanwhile."""
+        workflows, task_id = self._store.workflows, message.link.id
+        if workflows.end_child(message, now):
+            self.wake(task_id, now)
+        elif (record := self._store.get(task_id)) is not None:
+            is_idle = record.state in ENDED or workflows.head(task_id).is_suspended
+            workflows.name_dropped_child(message, now, is_idle=is_idle)
+
     def store_workflow_note(self, note: messages.ReportWorkflowNote) -> None:
         """Store a worker's warning or cleanup note about a workflow's code. It may arrive after the workflow's end."""
         if (record := self._store.get(note.id)) is None:

@@ -214,7 +214,7 @@ class WorkflowStore:
                 step.due_at = step.until or (step.due_at and now + step.due_at)
                 self._put(task_id, head, step, now, known)
                 if (child := message.children.get(step.key)) is not None:
-                    link = ParentLink(self._name, task_id, step.key, step.sequence)
+                    link = ParentLink(self._name, task_id, step.key, step.sequence, step.name if step.has_undo else "")
                     self.outbox.append(messages.AddChild(step.name, child, link, is_constrained))
                 if step.kind == "race":
                     self._drop_losers(task_id, head, step.key)
@@ -312,6 +312,18 @@ class WorkflowStore:
         self._put(link.id, head, ended, now, known)
         self.save(link.id, head)
         return True
+
+    def name_dropped_child(self, message: messages.EndChild, now: float, *, is_idle: bool) -> None:
+        """Name an interrupted child with an undo whose entry the parent's end or restart has removed.
+
+        `is_idle` means that no step of the parent can be running. Otherwise its next wait or its end lists the name.
+        """
+        link, head = message.link, self.head(message.link.id)
+        if message.is_interrupted and link.undone_name and link.undone_name not in _dated(head).values():
+            head.unsettled[_dated_key(now, link.undone_name)] = link.undone_name
+            if is_idle:
+                self.review_unsettled(link.id, head, now)
+            self.save(link.id, head)
 
     def stop_children(self, task_id: str, head: WorkflowRow) -> None:
         """Cancel a workflow's unfinished children. Their entries stay, so that the undos can wait for their ends."""

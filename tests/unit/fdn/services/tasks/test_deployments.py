@@ -250,6 +250,34 @@ async def test_an_effect_that_may_remain_is_named(case):
         assert ["charge" in it.reason for it in await cluster[0].problems.ls() if "undo" in it.kind] == [True]
 
 
+@pytest.mark.parametrize("then", ["end", "restart", "wait"])
+@pytest.mark.parametrize("has_undo", [True, False])
+@virtual
+async def test_a_child_with_an_undo_is_named_if_a_lost_race_stops_it(then, has_undo):
+    app = fdn.App()
+
+    @app.task(name="charge")
+    async def child() -> None:
+        await asyncio.sleep(60)
+
+    @app.workflow
+    async def order(then: str, flow: fdn.Flow) -> None:
+        if then:
+            await flow.race(flow.child(child, undo=refund if has_undo else None), flow.sleep(2))
+        if then == "restart":
+            await flow.restart("")
+        if then != "end":
+            await flow.signal("never")
+
+    async with Cluster(1, app=app) as cluster:
+        run = await cluster[0].submit(order, then)
+        await asyncio.sleep(10)
+        assert ["step charge may remain" in it for it in (await run.info()).warnings] == [True] * has_undo
+        assert ["charge" in it.reason for it in await cluster[0].problems.ls() if "undo" in it.kind] == [
+            True
+        ] * has_undo
+
+
 @virtual
 async def test_a_moved_step_after_a_removed_one_causes_no_warning():
     def release(module: str, has_first: bool) -> fdn.App:
