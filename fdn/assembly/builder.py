@@ -435,6 +435,8 @@ class Assembly:
             counts_cpu=not self._inline,
         )
         self._closers += (self._announcer.close, self._own_services.close)
+        post = InlinePlane(self._loop).post
+        self._control.dial_back.on_data_port = functools.partial(post, self._own_services.set_port_closed)
         self._registry = registry = Registry(self._directory, self._own_services, self._check_running)
         self._control.requests.handlers |= registry_handlers(self._control, registry, self._own_services, self._loop)
 

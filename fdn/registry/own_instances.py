@@ -40,10 +40,12 @@ class OwnInstances:
 
     Attributes:
         conditions: The runtime state, by service. A service without an entry is healthy.
+        is_port_closed: Whether members cannot dial this node's data port. Its services are then critical.
     """
 
     def __init__(self) -> None:
         self.conditions: dict[str, InstanceCondition] = {}
+        self.is_port_closed = False
         self._described: dict[str, ServiceDescription] = {}
         self._external: dict[str, Offer] = {}
         # The latest composed offer of each service, with its revision.
@@ -136,16 +138,17 @@ class OwnInstances:
         """Return an offer completed with its service's description, health, readiness and load."""
         description = self._described.get(offer.name, _PLAIN)
         condition = self.conditions.get(offer.name, _HEALTHY)
+        trouble = "members cannot dial its data port" if self.is_port_closed and not offer.external else offer.note
         return msgspec.structs.replace(
             offer,
             labels={**offer.labels, **description.labels},
             weight=description.weight,
             endpoint=description.endpoint,
             # A note in the declared offer overrides the checks, and makes the instance critical.
-            health="critical" if offer.note else condition.check_status.health.value,
+            health="critical" if trouble else condition.check_status.health.value,
             note="the healer has taken it out of service"
             if condition.is_ejected
-            else offer.note or condition.check_status.note,
+            else trouble or condition.check_status.note,
             ready=offer.ready
             and condition.check_status.is_ready
             and not condition.is_held

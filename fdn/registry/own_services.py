@@ -162,6 +162,12 @@ class OwnServices:
         self._own.condition(service).is_ejected = ejected
         self._announce_soon()
 
+    def set_port_closed(self, is_closed: bool) -> None:
+        """Record whether members cannot dial this node's data port, so that they prefer other instances."""
+        if is_closed != self._own.is_port_closed:
+            self._own.is_port_closed = is_closed
+            self._announce_soon()
+
     async def close(self) -> None:
         """Stop all checks."""
         cancel(self._announcing, self._measuring)

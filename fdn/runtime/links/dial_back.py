@@ -57,6 +57,7 @@ class DialBack:
 
     Attributes:
         open_link: Opens the data plane's link to a member on a channel.
+        on_data_port: Gets whether no checker can dial this node's data port, after each round of the check.
     """
 
     def __init__(
@@ -80,6 +81,7 @@ class DialBack:
         self._name_of = name_of
         self._round_trip_s = round_trip_s
         self.open_link: Callable[[str, Channel], object] = lambda node, channel: None
+        self.on_data_port: Callable[[bool], object] = lambda is_closed: None
         self._own_check: asyncio.Task[None] | None = None
         self._checks: dict[str, asyncio.Task[None]] = {}  # by requester
         self._reports: dict[str, tuple[Channel, ...] | None] = {}  # by checker of this round: the closed channels
@@ -154,7 +156,10 @@ class DialBack:
             if not self._finding:
                 _log.warning("%s, which this node advertises; %s", finding, UNDIALLABLE_HINT)
             self._finding = finding
+            self.on_data_port(endpoints[Channel.DATA.value] in closed)
             unanswered = 0
+        if self._finding:
+            self.on_data_port(False)
         self._finding = ""
 
     async def _check(self, node: str) -> None:

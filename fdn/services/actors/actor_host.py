@@ -252,6 +252,7 @@ class ActorHost:
         fit = [
             it for it in nodes if it.score >= 0 and it.version >= version and it.node != without and not it.is_suspect
         ]
+        fit = [it for it in fit if not it.is_undiallable] or fit
         best = max((it.score for it in fit), default=0)
         return [it for it in fit if it.score == best]
 

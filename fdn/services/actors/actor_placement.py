@@ -26,6 +26,7 @@ class ActorNode:
         score: The number of preferences in the class's `match` that the node meets; -1 if it must get no actor.
         is_suspect: Whether the node has stopped answering probes, or a hanging disk has blocked its loop.
         is_last_resort: Whether the node is the local one, is draining, and fits the class's `match`.
+        is_undiallable: Whether members cannot dial the node's data port. It then gets actors only as a fallback.
     """
 
     node: str
@@ -35,6 +36,7 @@ class ActorNode:
     score: int = 0
     is_suspect: bool = False
     is_last_resort: bool = False
+    is_undiallable: bool = False
 
 
 def home_of(name: str, nodes: Collection[ActorNode]) -> str:

@@ -267,7 +267,9 @@ class ActorsPart(Part):
                     version = int(it.version) if it.version.isdecimal() else 0
                     is_suspect = it.status != "alive" or it.node in self._stuck
                     is_last_resort = score >= 0 and self.kernel.directory.is_last_resort(it)
-                    facts = version, it.weight, score if it.ready else -1, is_suspect, is_last_resort
+                    # An actor class has no checks. Without a stall, it is critical only if nobody can dial its node.
+                    is_undiallable = it.health == "critical" and members[it.node].state == "serving"
+                    facts = version, it.weight, score if it.ready else -1, is_suspect, is_last_resort, is_undiallable
                     nodes[it.node] = ActorNode(it.node, it.node_name, *facts)
             self._nodes[declared.name] = index.revision, nodes
         return nodes

@@ -6,6 +6,7 @@ import contextlib
 import pytest
 
 import fdn
+from fdn.runtime.links.dial_back import DialBack
 from fdn.testing import Cluster, virtual
 from fdn.transports.memory import MemoryTransport
 from tests.unit.fdn.services.streams.test_disk_faults import part
@@ -127,3 +128,39 @@ async def test_a_lease_that_is_granted_late_is_renewed_in_time():
         async with cluster[1].lock("lock", ttl=3) as hold:
             await cluster.advance(5)
             assert hold.state == fdn.LeaseState.SAFE
+
+
+@virtual
+async def test_a_worker_whose_data_port_is_closed_gets_no_calls_and_no_actors_until_it_opens(monkeypatch):
+    app = fdn.App("shop")
+
+    @app.service("where")
+    async def where(node: fdn.Node) -> str:
+        return node.name
+
+    @app.actor("cart")
+    class Cart:
+        async def where(self, node: fdn.Node) -> str:
+            return node.name
+
+    async def places(keys):
+        with fdn.deadline(1):
+            services = {await cluster[0].call("where") for _ in keys}
+            return services, {await cluster[0].actor(Cart, key).where() for key in keys}
+
+    dial, build = MemoryTransport.dial, DialBack.__init__
+    monkeypatch.setattr(DialBack, "__init__", lambda *args, **kwargs: build(*args, **kwargs | {"is_remote": True}))
+
+    def dial_closed_port(self, channel, endpoint, *more):
+        return dial(self, channel, endpoint.replace("memory://w.data", "memory://closed.data"), *more)
+
+    async with Cluster(2, app=app) as cluster:
+        with monkeypatch.context() as patch:
+            patch.setattr(MemoryTransport, "dial", dial_closed_port)
+            await cluster.start("w", app, stateless=True)
+            await cluster.advance(10)
+            assert {it.node_name: it.is_well for it in cluster[0].registry.instances("where")}["w"] is False
+            assert ["w" in it for it in await places(range(30))] == [False, False]
+        await cluster.advance(30)
+        assert "w" in (await places(range(30, 60)))[1]
+        assert all(it.is_well for it in cluster[0].registry.instances("where"))
