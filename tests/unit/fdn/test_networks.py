@@ -111,7 +111,7 @@ async def test_a_worker_that_gets_no_replies_reports_its_own_view_and_no_outage(
         await cluster[0].streams.create("s", ["s"])
         worker = await cluster.start("w", stateless=True)
         await worker.publish("s", 0)
-        part(worker)._on_message = lambda sender, message: None
+        part(worker)._messenger._on_message = lambda sender, message: None
         with contextlib.suppress(fdn.DeadlineExceeded), fdn.deadline(10):
             await worker.publish("s", 1)
         [problem] = part(worker).problems()
