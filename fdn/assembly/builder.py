@@ -442,7 +442,7 @@ class Assembly:
 
     def _attach_parts(self, node_identity: NodeIdentity) -> None:
         """Give the parts their `Kernel`, and register their request handlers with the control plane."""
-        from fdn.assembly.client_list import client_list_handlers
+        from fdn.assembly.client_list import CLIENTS_REQUEST, ClientLists
         from fdn.assembly.kernel import Kernel
         from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
         from fdn.events.receiver_counts import receiver_count_handlers
@@ -490,6 +490,7 @@ class Assembly:
             data=self._data,
             caller=self._caller,
             streams=self._streams,
+            client_lists=ClientLists(self._control, self._host, self._loop, self._clients_serving),
             dispatcher=self._dispatcher,
             events=self._events,
             directory=self._directory,
@@ -505,7 +506,7 @@ class Assembly:
         self._events.gate.attach(self._control, self._host, self._data_greeter, parts.begin_loading)
         self._control.requests.handlers |= self._consensus.request_handlers() | parts.request_handlers()
         self._control.requests.handlers |= receiver_count_handlers(self._events, self._directory, self._loop)
-        self._control.requests.handlers |= client_list_handlers(self._clients, self._loop)
+        self._control.requests.handlers[CLIENTS_REQUEST] = self._kernel.client_lists.on_request
         self._control.requests.find_handler = parts.find_handler
         self._closers += [*parts.closers(), lambda: self._host.call(self._consensus.close)]
 
@@ -515,6 +516,9 @@ class Assembly:
         self._clock.start(self._control, self._loop.time if self._inline else _boottime)
         self._consensus.start()
         self._control.layers.append(self._parts)
+
+    def _clients_serving(self, name: str) -> list[str]:
+        return [] if self._clients.built is None else self._clients.built.services.clients_of(name)
 
     def _is_ready(self) -> bool:
         return self._state == "running" and not self._draining

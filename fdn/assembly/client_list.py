@@ -1,28 +1,74 @@
-"""The request `fdn.node.clients`: the ids of the clients that serve a name at this node. `call_all` sends it."""
+"""Both ends of the request `fdn.node.clients`: the ids of the clients that serve a name at a node, for `call_all`."""
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+import weakref
+from collections.abc import Callable
+from typing import Any, Final
 
-from fdn.assembly.lazy import Lazy
 from fdn.errors import BadRequest
-from fdn.messages.preferred_client import CLIENTS_REQUEST
+from fdn.runtime.control.control_plane import ControlPlane
 from fdn.runtime.loops.loop_call import run_there
+from fdn.runtime.loops.plane_thread import PlaneHost
 
-if TYPE_CHECKING:
-    from fdn.assembly.client_gateways import ClientGateways
+__all__ = ("CLIENTS_REQUEST", "ClientLists")
 
-__all__ = ("client_list_handlers",)
+CLIENTS_REQUEST: Final = "fdn.node.clients"
 
 
-def client_list_handlers(gateways: "Lazy[ClientGateways]", loop: asyncio.AbstractEventLoop) -> dict[str, Any]:
-    """Return the request's handler by name, for the control plane. `loop` is the loop of the data plane."""
+class _Listing:
+    """The requests for one name at one node. They are numbered from 1, and run one at a time."""
 
-    async def clients_of(name: str) -> list[str]:
-        return [] if gateways.built is None else gateways.built.services.clients_of(name)
+    def __init__(self) -> None:
+        self.turn = asyncio.Lock()
+        self.last_sent = self.last_replied = 0
+        self.clients: list[str] = []
 
-    async def reply(request: Any) -> list[str]:
+
+class ClientLists:
+    """Lists the serving clients of any member. A burst of callers shares its requests, which spares the control plane.
+
+    Args:
+        own_clients: Returns the ids of this node's clients that serve a name. It runs on the user's loop.
+    """
+
+    def __init__(
+        self,
+        control: ControlPlane,
+        host: PlaneHost,
+        loop: asyncio.AbstractEventLoop,
+        own_clients: Callable[[str], list[str]],
+    ) -> None:
+        self._control = control
+        self._host = host
+        self._loop = loop
+        self._own_clients = own_clients
+        self._listings: weakref.WeakValueDictionary[tuple[str, str], _Listing] = weakref.WeakValueDictionary()
+
+    async def on_request(self, request: Any) -> list[str]:
+        """Serve the request, on the control plane's loop."""
         if not isinstance(request, dict) or not isinstance(name := request.get("service"), str):
             raise BadRequest("expected the name of a service", hint="send a map with the key service")
-        return await run_there(loop, clients_of(name))
 
-    return {CLIENTS_REQUEST: reply}
+        async def own_clients() -> list[str]:
+            return self._own_clients(name)
+
+        return await run_there(self._loop, own_clients())
+
+    async def get(self, node: str, name: str, timeout_s: float) -> list[str]:
+        """Return a node's list, from a request that was sent after this call began. Call it on the user's loop.
+
+        Raises:
+            TimeoutError: No reply came in time.
+            Error: The node is unreachable, or has refused the request.
+        """
+        if node == self._control.node:
+            return self._own_clients(name)
+        listing = self._listings.setdefault((node, name), _Listing())
+        sent_before = listing.last_sent
+        async with asyncio.timeout(timeout_s), listing.turn:
+            if listing.last_replied <= sent_before:
+                listing.last_sent += 1
+                request = self._control.requests.request_retryable(node, CLIENTS_REQUEST, {"service": name}, timeout_s)
+                listing.clients = await self._host.run(request)
+                listing.last_replied = listing.last_sent
+            return listing.clients

@@ -12,7 +12,7 @@ from typing import Any, Final, NoReturn, TypeAlias
 from fdn.assembly.kernel import Kernel
 from fdn.errors import BadRequest, DeadlineExceeded, Error, NotFound
 from fdn.handlers.dispatch import no_longer_served
-from fdn.messages.preferred_client import CLIENTS_REQUEST, NAMED_CLIENT
+from fdn.messages.preferred_client import NAMED_CLIENT
 from fdn.registry.instance import Instance
 from fdn.registry.match_expressions import parse_match
 from fdn.runtime.membership.view import NodeState, version_key
@@ -54,8 +54,8 @@ class FanOut:
             Unreachable: All instances stop.
             BadRequest: The target names a node, or the match is invalid.
         """
-        if "@" in self._target:
-            raise BadRequest(f"call_all of {self._target!r} names a node", hint="omit @NODE, or use call")
+        if not isinstance(self._target, str) or "@" in self._target:
+            raise BadRequest(f"call_all of {self._target!r:.200}", hint="expected a target without @NODE")
         if not self._instances():
             self._raise_not_found()
         try:
@@ -115,18 +115,14 @@ class FanOut:
         member = kernel.view().members.get(instance.node)
         if instance.methods or member is None or version_key(member.version) < _LISTS_CLIENTS_SINCE:
             return []
-        request, left_s = {"service": self._target}, self._left_s()
         try:
-            clients: list[str] = await kernel.host.run(
-                kernel.control.send_request(instance.node, CLIENTS_REQUEST, request, left_s)
-            )
-        except DeadlineExceeded:
+            return await kernel.client_lists.get(instance.node, self._target, self._left_s())
+        except TimeoutError:
             raise DeadlineExceeded(
                 f"node {instance.node_name} has not listed its instances of {self._target} in time",
                 hint="nothing was sent to them; the node may be blocked or cut off: see `fdn members`",
                 node=instance.node,
             ) from None
-        return clients
 
     async def _call_one(self, instance: Instance, client: str) -> None:
         try:
@@ -153,7 +149,8 @@ class FanOut:
 
     def _has_stopped(self, instance: Instance, error: Error) -> bool:
         """Return whether a call has certainly not begun, because its instance has stopped in order."""
-        return error.retryable and (bool(error.facts.get("unserved")) or self._is_leaving(instance))
+        is_withdrawn = bool(error.facts.get("unserved") and error.facts.get("not_begun"))
+        return is_withdrawn or (error.retryable and self._is_leaving(instance))
 
     def _left_s(self) -> float:
         return max(self._ends_at - self._kernel.loop.time(), _TIMEOUT_S_MIN)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
 
 import msgspec
 
+from fdn.assembly.client_list import ClientLists
 from fdn.blobs.blob_store import NodeBlobStore
 from fdn.calls.caller import Caller
 from fdn.calls.stream_calls import StreamCaller
@@ -139,6 +140,7 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     data: DataPlane
     caller: Caller
     streams: StreamCaller
+    client_lists: ClientLists
     dispatcher: Dispatcher
     events: Events
     directory: RegistryDirectory

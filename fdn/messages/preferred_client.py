@@ -2,9 +2,8 @@
 
 from typing import Final
 
-__all__ = ("CLIENTS_REQUEST", "EVERY_INSTANCE", "NAMED_CLIENT", "PREFERRED_CLIENT")
+__all__ = ("EVERY_INSTANCE", "NAMED_CLIENT", "PREFERRED_CLIENT")
 
 PREFERRED_CLIENT: Final = "fdn-client"  # a header: the id of the client that a call with a request stream prefers
 NAMED_CLIENT: Final = "fdn-instance"  # a header: the id of the only client that may get a call
-CLIENTS_REQUEST: Final = "fdn.node.clients"
 EVERY_INSTANCE: Final = "@*"  # the end of the target of a client's `call_all`

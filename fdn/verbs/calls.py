@@ -245,12 +245,12 @@ class NodeCallMethods(Assembly):
         async def call(pinned: str, left_s: float) -> T:
             # interceptors must see the payload; without them, all calls share one encoding
             sent = payload if self._interceptors else body
-            return await self.call(pinned, sent, returns=returns, timeout=left_s, headers=headers)
+            return await self.call(pinned, sent, returns=returns, timeout=left_s)
 
         async def report(name: str, result: T | Error) -> None:
             results[name] = result
 
-        await FanOut(self._kernel, target, match, timeout_s, call, report).run()
+        await with_headers(headers or {}, FanOut(self._kernel, target, match, timeout_s, call, report).run)
         return dict(sorted(results.items()))
 
     def stream(

@@ -26,3 +26,27 @@ def test_the_command_line_takes_headers_and_match(capsys):
         assert run([*words, "zone=us"]) == 0
         assert json.loads(capsys.readouterr().out) == ["us", {"a": "b"}]
         assert run([*words, "zone=eu"]) != 0
+
+
+def test_the_command_line_prints_each_instances_reply_or_error(capsys):
+    def refuse():
+        raise fdn.Conflict("planted")
+
+    with (
+        fdn.sync.Node(bind="tcp://127.0.0.1:0", name="us") as node,
+        fdn.sync.Client(node.endpoint, timeout=20) as good,
+        fdn.sync.Client(node.endpoint, timeout=20) as bad,
+    ):
+        words = f"request --all --timeout 20s -j {node.endpoint} work".split()
+        assert run(words) == fdn.NotFound.code
+        good.serve("work", lambda: [1, 2])
+        assert run(words) == 0
+        reply = {"instance": good.id, "reply": [1, 2]}
+        assert json.loads(capsys.readouterr().out) == reply
+        bad.serve("work", refuse)
+        assert run(words) == fdn.Conflict.code
+        printed = capsys.readouterr()
+        error = {"instance": bad.id, "error": {"code": "conflict", "message": "planted"}}
+        assert [*map(json.loads, printed.out.splitlines())] == sorted([reply, error], key=lambda it: it["instance"])
+        assert "1 of 2 instance(s) failed" in printed.err
+        assert run([*words, "--key", "k"]) == 2

@@ -54,6 +54,8 @@ async def case_call_all_returns_each_instances_reply_or_error(api, scene):
         (fdn.NotFound, "shapes.point", 1, {"match": "zone=n9"}),
         (fdn.BadRequest, "shapes.point", 1, {"match": "zone=="}),
         (fdn.BadRequest, "shapes.point@n1", 1, {}),
+        (fdn.BadRequest, 5, 1, {}),
+        (fdn.BadRequest, "shapes.point", 1, {"headers": {"a": 1}}),
         (fdn.BadRequest, "shapes.point", object(), {}),
     ]:
         with pytest.raises(error):

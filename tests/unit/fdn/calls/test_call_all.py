@@ -11,6 +11,7 @@ import fdn
 from fdn.assembly import fan_out
 from fdn.scopes.context import current_scope
 from fdn.testing import Cluster, virtual
+from tests.unit.fdn.keys.test_every_request import guest_of_a_node
 
 pytestmark = pytest.mark.timeout(120)
 on_node_and_client = pytest.mark.parametrize("is_client", [False, True])
@@ -179,3 +180,65 @@ async def test_an_enclosing_deadline_limits_the_calls(is_client):
         with fdn.deadline(1):
             results = await (client if is_client else cluster[0]).call_all("work", timeout=100)
         assert (kinds(results), loop.time() - began < 1.5) == ({"n1": fdn.DeadlineExceeded}, True)
+
+
+@virtual
+async def test_the_permission_to_call_is_enough_and_is_needed(tmp_path):
+    async with guest_of_a_node(tmp_path, "call work", "serve work") as (node, client):
+        ran = []
+        node.serve("secret", lambda: ran.append(True))
+        await client.serve("work", lambda: "done")
+        assert await client.call_all("work") == await node.call_all("work") == {client.id: "done"}
+        with pytest.raises(fdn.Denied):
+            await client.call_all("secret")
+        with pytest.raises(fdn.Denied):
+            await client.call("fdn.node.clients", {"service": "secret"}, channel="coordination")
+        assert not ran
+
+
+@virtual
+async def test_a_node_reaches_the_members_that_are_not_its_neighbours():
+    async with Cluster(12, topology="hyparview") as cluster:
+        for index in range(12):
+            cluster[index].serve("work", lambda index=index: index)
+        await asyncio.sleep(30)
+        assert len(cluster[0].neighbours()) < 11
+        assert await cluster[0].call_all("work") == {f"n{index + 1}": index for index in range(12)}
+
+
+@on_node_and_client
+@virtual
+async def test_a_client_that_drains_has_a_reply_or_is_left_out(is_client):
+    async def call(number):
+        await asyncio.sleep(number * 0.001)
+        return await (staying if is_client else cluster[1]).call_all("work")
+
+    cluster = Cluster(2)
+    cluster.use_latencies()
+    async with cluster, serving(cluster, [0, 1], lambda _: lambda: "done") as (leaving, staying):
+        calls = asyncio.gather(*map(call, range(100)))
+        await asyncio.sleep(0.02)
+        await leaving.drain()
+        outcomes = {(it[staying.id], it.get(leaving.id)) for it in await calls}
+        assert outcomes == {("done", "done"), ("done", None)}
+
+
+@virtual
+async def test_a_burst_shares_its_requests_for_the_serving_clients_and_misses_no_new_one():
+    async with Cluster(2) as cluster, serving(cluster, [0], lambda _: lambda: "done") as (first,):
+        handlers, requests = cluster[0]._control.requests.handlers, []
+        serve = handlers["fdn.node.clients"]
+
+        async def slowly(request):
+            requests.append(clients := await serve(request))
+            await asyncio.sleep(1)
+            return clients
+
+        handlers["fdn.node.clients"] = slowly
+        early = asyncio.create_task(cluster[1].call_all("work"))
+        await asyncio.sleep(0.1)
+        async with serving(cluster, [0], lambda _: lambda: "done") as (second,):
+            assert not early.done()
+            for results in await asyncio.gather(*(cluster[1].call_all("work") for _ in range(50))):
+                assert results.keys() == {first.id, second.id}
+        assert ((await early).keys(), len(requests)) == ({first.id}, 2)
