@@ -54,8 +54,8 @@ class FanOut:
             Unreachable: All instances stop.
             BadRequest: The target names a node, or the match is invalid.
         """
-        if not isinstance(self._target, str) or "@" in self._target:
-            raise BadRequest(f"call_all of {self._target!r:.200}", hint="expected a target without @NODE")
+        if "@" in self._target:
+            raise BadRequest(f"call_all of {self._target!r} names a node", hint="omit @NODE, or use call")
         if not self._instances():
             self._raise_not_found()
         try:

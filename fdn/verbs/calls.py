@@ -236,9 +236,11 @@ class NodeCallMethods(Assembly):
             BadRequest: An argument or the payload is invalid.
         """
         from fdn.assembly.fan_out import FanOut
+        from fdn.client.codec import valid_target
 
         self._check_running()
         timeout_s = self.settings.calls.timeout_s if (timeout := check_timeout(timeout)) is None else timeout
+        valid_target(target)
         body = self._caller.checked_body(target, payload)
         results: dict[str, T | Error] = {}
 

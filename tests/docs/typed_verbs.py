@@ -24,6 +24,24 @@ async def types_of_what_a_node_gives(node: fdn.Node) -> None:
     assert_type(node.stream("a.b"), fdn.Stream[Any])
 
 
+async def types_of_call_all(
+    node: fdn.Node, client: fdn.Client, blocking_node: fdn.sync.Node, blocking_client: fdn.sync.Client
+) -> None:
+    assert_type(await node.call_all("a.b", returns=int), dict[str, int | fdn.Error])
+    assert_type(await client.call_all("a.b", returns=list[int]), dict[str, list[int] | fdn.Error])
+    assert_type(blocking_node.call_all("a.b", returns=int), dict[str, int | fdn.Error])
+    assert_type(blocking_client.call_all("a.b", returns=int), dict[str, int | fdn.Error])
+    assert_type(await node.call_all("a.b"), dict[str, Any | fdn.Error])
+    assert_type(blocking_client.call_all("a.b"), dict[str, Any | fdn.Error])
+
+
+async def types_of_the_newest_events(node: fdn.Node, client: fdn.sync.Client) -> None:
+    async for event in await node.subscribe("a", payload=int, latest=True):
+        assert_type(event.payload, int)
+    assert_type(next(client.subscribe("a", payload=int, latest=True)).payload, int)
+    client.subscribe("a", latest="name")  # type: ignore[call-overload]
+
+
 def durations_in_settings() -> None:
     assert_type(fdn.Policy(try_timeout_s="250ms").try_timeout_s, float)
     assert_type(fdn.Settings(join_timeout_s="5s", drain_timeout_s=3).join_timeout_s, float)
