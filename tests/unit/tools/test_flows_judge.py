@@ -3,7 +3,7 @@
 import pytest
 
 from tools.soaks.flows.judge import BUDGET_MB, judge
-from tools.soaks.flows.plan import DELAYS, FAULTS, FIRST_HUB, KINDS, Flow, Peer, Plan, draw
+from tools.soaks.flows.plan import DELAYS, FAULTS, FIRST_HUB, KINDS, NEW_VERBS, Flow, Peer, Plan, draw
 from tools.soaks.flows.record import MARK, Record
 
 CLIENT = Peer(name="sender", kind="client", hub=FIRST_HUB)
@@ -16,7 +16,8 @@ def got(*numbers, missed=0):
 
 def counters(lines, *, role="steady", verb="cast", steps="sml", fault="hung", server="node", **observed):
     server = Peer(name="troubled", kind=server)
-    flow = Flow(name="f", role=role, verb=verb, caller=CLIENT, server=server, steps=steps, buffer="", handler="")
+    ends = {"caller": CLIENT, "server": server, "others": (CLIENT,) * (verb == "call_all")}
+    flow = Flow(name="f", role=role, verb=verb, steps=steps, buffer="", handler=observed.pop("handler", ""), **ends)
     plan = Plan(seed=0, fault=fault, path="tcp", opening_s=0, peers=(CLIENT, server), flows=(flow,))
     record = Record(**observed)
     for line in lines.split("; "):
@@ -29,6 +30,8 @@ ONE_LOST = f"{SENT}; {got(0, 2)}"
 FLOODED_CLIENT = {"role": "flood", "verb": "publish", "server": "client"}
 LONG_HANG = {"role": "flood", "fault": "hung_for_long"}
 ACKED = {"role": "acked", "fault": "cut"}
+NEWEST = {"role": "newest", "verb": "latest"}
+CALL_ALL = {"verb": "call_all", "handler": "hung"}
 LOST = {"lost_in_silence": 1}
 
 
@@ -69,6 +72,16 @@ LOST = {"lost_in_silence": 1}
         ("failed f 0 Unreachable; done f", {}, {"broken": 1}),
         (f"sent f 0; {got(0)}", {}, {"broken": 1}),
         (ONE_LOST, {"errors": ["a peer has exited"]}, {"broken": 1}),
+        (ONE_LOST, NEWEST, {}),
+        (f"{SENT}; {got(0, 1)}", NEWEST, LOST),
+        (f"{SENT}; {got(1, 0, 2)}", NEWEST, {"reordered": 1}),
+        (ONE_LOST, NEWEST | {"held_up": {"f": 1}}, {"held_up_by_others": 1}),
+        (f"{SENT}; gathered f 0 1 sender", CALL_ALL, {}),
+        (f"{SENT}; gathered f 0 0 sender", CALL_ALL, LOST),
+        (f"{SENT}; gathered f 0 0 sender", CALL_ALL | {"fault": "frozen", "server": "client"}, {}),
+        (f"{SENT}; gathered f 0 2", CALL_ALL, {"held_up_by_others": 1}),
+        (f"{SENT}; gathered f 0 1 sender", {"verb": "call_all"}, {"held_up_by_others": 1}),
+        (f"{SENT}; gathered f 0 0 sender sender", CALL_ALL, {"reordered": 1}),
         (WHOLE, LONG_HANG, LOST),
         (f"{WHOLE}; problem backlog:f@troubled is full", LONG_HANG, LOST),
         (f"{WHOLE}; problem backlog:f@troubled waits at peer.py:9", LONG_HANG, {}),
@@ -85,6 +98,7 @@ def test_twenty_seeds_draw_every_sender_receiver_path_and_fault():
     assert {plan.fault for plan in plans} == set(FAULTS)
     assert {plan.path for plan in plans} == {"shared_memory", "tcp"}
     assert set("".join(flow.steps for flow in flows)) == set("smlSMLt!")
+    assert {flow.verb for flow in flows} >= set(NEW_VERBS)
     assert plans[7] == draw(7)
 
 

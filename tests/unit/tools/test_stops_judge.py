@@ -13,6 +13,9 @@ EVENTS = "sender sent 0; receiver got 0; replacement offered; sender sent 1; rec
 BACKLOG = "sender sent 0 1 2; receiver got 0; STOP"
 CLOSES = {"who": "receiver", "how": "close"}
 DRAINS = {"who": "receiver", "how": "drain"}
+LATEST = {"verb": "latest"}
+CALL_ALL = DRAINS | {"verb": "call_all"}
+GATHERED = "receiver got 0 1; replacement got 1; receiver gathered 0 1; replacement gathered 1; sender sent 0 1"
 BRIDGE = {"who": "sending_bridge", "sender": PLAIN}
 FRAME = 'Traceback (most recent call last):\n  File "/site-packages/{}/core.py", line 3, in close\n'
 
@@ -35,6 +38,9 @@ def recorded(story, flow, who, log=""):
             record.add(line)
         elif word in ("offered", "failed"):
             record.add(" ".join([process, word, flow.name, *values]))
+        elif word == "gathered":
+            for value in values:
+                record.add(f"sender gathered {flow.name} {value} {process}")
         else:
             for value in values:
                 record.add(f"{process} {word} {flow.name} {value}")
@@ -94,6 +100,23 @@ def counts(story, *, verb="cast", delivery="at_most_once", log="", **choices):
         ("receiver got 0; sender answered 0; sender sent 0; STOP", {"verb": "call"}, {}),
         ("sender failed 0 Unreachable; STOP", {"verb": "call"}, {"failed": 1}),
         ("sender sent 0; receiver got 0; STOP", {"verb": "call"}, {"failed": 1}),
+        # the newest events
+        ("sender sent 0 1 2; STOP; receiver got 0 2", LATEST, {}),
+        ("sender sent 0 1 2; STOP; receiver got 0 1", LATEST, {"lost": 1, "miscounted": 1}),
+        ("sender sent 0 1 2; STOP; receiver got 2 1", LATEST, {"reordered": 1}),
+        ("sender sent 0 1 2; STOP; receiver got 2", LATEST | {"log": dropped(1, "steady_latest")}, {"miscounted": 1}),
+        (f"{BACKLOG}; replacement got 2", LATEST | CLOSES | {"log": dropped(1, "steady_latest")}, {}),
+        (f"replacement got 2; {BACKLOG}", LATEST | DRAINS, {"lost": 1, "miscounted": 1}),
+        # calls to every instance
+        (f"{GATHERED}; STOP; replacement got 2; replacement gathered 2; sender sent 2", CALL_ALL, {}),
+        (f"{GATHERED}; replacement got 2; replacement gathered 2; sender sent 2; STOP", CALL_ALL, {"lost": 1}),
+        (
+            f"{GATHERED}; STOP; receiver got 2; replacement got 2; replacement gathered 2; sender sent 2",
+            CALL_ALL,
+            {"lost": 1},
+        ),
+        (f"{GATHERED}; STOP; sender sent 2", CALL_ALL, {"lost": 1}),
+        (f"{GATHERED}; replacement got 1; STOP", CALL_ALL, {"doubled": 1}),
         # a stopping bridge
         (f"{BACKLOG}; sender_bridge read 1", BRIDGE, {}),
         (f"{BACKLOG}; sender_bridge read 2", BRIDGE, {"lost": 1, "miscounted": 1}),
@@ -139,7 +162,7 @@ def test_the_first_twenty_seeds_cover_every_choice():
     assert {getattr(plan, plan.who) for plan in plans if plan.who in ("sender", "receiver")} == set(KINDS)
     assert {plan.is_tunnel for plan in plans} == {False, True}
     assert {plan.is_slow for plan in plans} == {plan.is_ipc for plan in plans if plan.sender == PLAIN} == {False, True}
-    assert len({(flow.verb, flow.delivery) for flow in flows}) == 16  # ten verbs, of which three have three classes
+    assert len({(flow.verb, flow.delivery) for flow in flows}) == 18  # twelve verbs, of which three have three classes
     assert {flow.role for flow in flows} == {"steady", "backlog", "large", "long_call", "script"}
     assert {10, 25_000_000} <= {flow.size for flow in flows}
 

@@ -29,9 +29,9 @@ from typing import Any, Final
 from tools.benches.against import unpacked
 from tools.runs import NONE, SOME, RunParser, Targets, report, say, table
 from tools.soaks.flows.judge import COUNTERS, coverage, judge
-from tools.soaks.flows.plan import Plan, draw
+from tools.soaks.flows.plan import NEW_VERBS, Plan, draw
 from tools.soaks.flows.record import Record
-from tools.soaks.flows.stage import Programs, build, perform
+from tools.soaks.flows.stage import Programs, build, for_tree, perform
 
 __all__ = ("run", "verdict")
 
@@ -55,6 +55,7 @@ def run(arguments: Sequence[str]) -> int:
         tree = stack.enter_context(unpacked(_ROOT, options.against)) if options.against else _ROOT
         folder = options.folder or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fdn-flows-")))
         folder.mkdir(parents=True, exist_ok=True)
+        plans = for_tree(plans, tree, NEW_VERBS)
         programs = build(tree, folder, {peer.kind for plan in plans for peer in plan.peers})
         records = asyncio.run(_perform_all(plans, programs, folder, options))
     result = _summary(plans, records)

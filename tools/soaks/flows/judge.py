@@ -4,7 +4,7 @@ import collections
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from tools.soaks.flows.plan import FIRST_HUB, MEMBERS, OVERLOADS, SIZES, Flow, Plan
+from tools.soaks.flows.plan import FIRST_HUB, MEMBERS, NEW_VERBS, OVERLOADS, SIZES, TROUBLED, Flow, Plan
 from tools.soaks.flows.record import FlowRecord, Record
 
 __all__ = ("BUDGET_MB", "COUNTERS", "Finding", "coverage", "is_named", "judge")
@@ -15,7 +15,13 @@ COUNTERS: Final = (
     *("lost_while_alive", "failed_while_progressing", "broken"),
 )
 BUDGET_MB: Final = 512  # of growth in one process; more than all default limits on a message's path together
-_KIND_OF_VERB: Final = {"cast": "cast", "publish": "event", "upload": "request_item", "download": "reply_item"}
+_KIND_OF_VERB: Final = {
+    "cast": "cast",
+    "publish": "event",
+    "upload": "request_item",
+    "download": "reply_item",
+    "latest": "newest_event",
+}
 
 
 class Finding(NamedTuple):
@@ -31,7 +37,12 @@ def judge(plan: Plan, record: Record) -> list[Finding]:
     findings = [Finding("broken", 1, error) for error in record.errors]
     for flow in plan.flows:
         seen = record.flows[flow.name]
-        of_flow = (*_messages(flow, seen), *_progress(plan, flow, record), *_stream_end(flow, seen))
+        of_flow: tuple[Finding, ...] = (
+            *_messages(flow, seen),
+            *_progress(plan, flow, record),
+            *_stream_end(flow, seen),
+        )
+        of_flow += tuple(_instances(plan, flow, seen))
         for counter, amount, text in of_flow:
             findings.append(Finding(counter, amount, f"{flow}: {text}"))
     kinds = {peer.name: peer.kind for peer in plan.peers}
@@ -60,6 +71,7 @@ def coverage(plan: Plan, record: Record) -> collections.Counter[tuple[str, str]]
         whole_flow = (("sender", sender.kind), ("receiver", receiver.kind), ("path", plan.path), ("fault", plan.fault))
         counts.update(dict.fromkeys(whole_flow, len(seen.got)))
         counts["kind", "reply"] += seen.replies
+        counts["kind", "call_all"] += len(seen.gathered)
         for number in seen.got:
             step = flow.steps[number]
             counts["kind", "call" if step.isupper() or step == "t" else _KIND_OF_VERB[flow.verb]] += 1
@@ -94,7 +106,7 @@ def _progress(plan: Plan, flow: Flow, record: Record) -> Iterator[Finding]:
     """Isolation, and the errors that no fault explains."""
     seen = record.flows[flow.name]
     errors = [(number, error) for number, error in seen.failed.items() if flow.steps[number] != "t"]
-    must_succeed = flow.role in ("steady", "after", "acked", "paced") and "!" not in flow.steps
+    must_succeed = flow.role in ("steady", "after", "acked", "paced", "newest") and "!" not in flow.steps
     if flow.name in record.held_up:
         text = f"stood still at {record.held_up[flow.name]} of {len(flow.steps)} messages while the fault lasted"
         yield Finding("held_up_by_others", 1, text)
@@ -114,12 +126,33 @@ def _stream_end(flow: Flow, seen: FlowRecord) -> Iterator[Finding]:
         yield Finding("lost_in_silence", 1, f"an aborted stream looked complete after {len(seen.got)} items")
 
 
+def _instances(plan: Plan, flow: Flow, seen: FlowRecord) -> Iterator[Finding]:
+    """Demand that each `call_all` has one reply of each healthy instance, and an error or reply of a troubled one."""
+    is_frozen = plan.fault == "frozen" and flow.server.name == TROUBLED
+    everyone = {it.name for it in (flow.server, *flow.others)}
+    healthy = everyone - {flow.server.name} if is_frozen or flow.handler == "hung" else everyone
+    # A node gives a frozen client up, which is then no instance.
+    may_lack = is_frozen and flow.server.kind not in MEMBERS
+    for number, (errors, peers) in seen.gathered.items():
+        text = f"{_step(flow, number)} has {errors} error(s), and replies of {peers} among {sorted(everyone)}"
+        if len(peers) > len(set(peers)) or errors + len(peers) > len(everyone):
+            yield Finding("reordered", 1, text)
+        elif errors + len(peers) < len(everyone) - may_lack:
+            yield Finding("lost_in_silence", 1, text)
+        elif not healthy <= set(peers):
+            yield Finding("held_up_by_others", 1, text)
+
+
 def _losses(plan: Plan, record: Record) -> Iterator[Finding]:
     """Demand that each accepted cast, call and event has arrived, or that a count or a report covers it."""
     counted = sum(record.counted.values())
     for flow in plan.flows:
         seen = record.flows[flow.name]
-        missing = seen.missing()
+        if flow.verb == "latest" and seen.got[-1:] != seen.sent[-1:]:
+            yield Finding(
+                "lost_in_silence", 1, f"{flow}: the last event never arrived; the handler saw {seen.got[-3:]}"
+            )
+        missing = [] if flow.verb in NEW_VERBS else seen.missing()
         if missing and flow.role in ("acked", "paced"):  # no count or report excuses these
             text = f"{flow}: {len(missing)} accepted messages never arrived, first {_step(flow, missing[0])}"
             yield Finding("lost_while_alive", len(missing), text)

@@ -9,7 +9,7 @@ It reads these commands, as `peer.mjs` and `peer.c` do. Only a member knows the 
     mark FLOW VERB                                  send a probe
     flush
     meet COUNT                                      wait until COUNT members are reachable
-    find FLOW...                                    wait until the registry has the flows' services
+    find FLOW:COUNT...                              wait until COUNT nodes offer each flow's service
     count                                           write the number of dropped messages
     problems
     stop                                            drain, and leave the cluster
@@ -42,6 +42,7 @@ _PERIOD: Final = 251  # a prime, so that a misplaced chunk shows
 _PATTERN: Final = bytes(range(_PERIOD)) * (_SIZES["l"] // _PERIOD + 2)
 _MARK: Final = 1_000_000
 _TIMEOUT_S: Final = 120.0
+_GATHER_S: Final = 15.0  # the timeout of `call_all`; below the time after which a flow counts as held up
 _IMPATIENT_S: Final = 0.003
 _PAUSE_S: Final = 0.2  # of a slow handler
 _HOPS: Final = 4  # of a message through a cycle
@@ -144,6 +145,8 @@ class _Flow:
     def begin(self, message: Any) -> dict[str, Any] | None:
         """Note a cast, call or event, and return the reply of a call."""
         payload = getattr(message, "payload", message)
+        if self.verb == "call_all":
+            return {"peer": sys.argv[2], **payload}
         self.note(payload, is_clean=_tenant.get() is None, missed=getattr(message, "missed", 0))
         _tenant.set(self.name)
         while self.mode == "blocking" and payload["number"] >= _BLOCKS_AT and not _is_over():
@@ -164,7 +167,9 @@ class _Flow:
             await asyncio.sleep(_PAUSE_S)
             if self.mode == "slow":
                 break
-        if reply is not None:  # another task may write into the buffer as soon as this one has returned
+        if (
+            reply is not None and self.verb != "call_all"
+        ):  # another task may write into the buffer as soon as this one has returned
             reply = (buffer := _Buffer("array")).message(reply["number"], reply["size"])
             asyncio.get_running_loop().call_soon(buffer.spoil)
         return reply
@@ -251,8 +256,9 @@ class _Peer:
         options: dict[str, Any] = {"threads": 1} if is_plain and self._is_member else {}
         if flow.mode == "cycle":
             handler = self._cycle_handler(flow)
-        if flow.verb == "publish":
+        if flow.verb in ("publish", "latest"):
             options = {} if self._blocks else options
+            options |= {"latest": True} if flow.verb == "latest" else {}
             options |= {"queue": "workers"} if flow.name.endswith("_group") else {}
             await _result(self._fdn.subscribe(flow.name, handler, timeout=_TIMEOUT_S, **options))
             return
@@ -307,12 +313,18 @@ class _Peer:
     async def _send_one(self, flow: _Flow, number: int, step: str) -> None:
         message = flow.buffer.message(number, _SIZES[step.lower()])
         try:
-            if step.isupper() or step == "t":
+            if flow.verb == "call_all":
+                results = await _result(self._fdn.call_all(flow.name, message, timeout=_GATHER_S))
+                replies = [it for it in results.values() if not isinstance(it, fdn.Error)]
+                for reply in replies:
+                    _write("reply", flow.name, number, _is_intact(reply) & (reply["number"] == number))
+                _write("gathered", flow.name, number, len(results) - len(replies), *(it["peer"] for it in replies))
+            elif step.isupper() or step == "t":
                 timeout_s = _IMPATIENT_S if step == "t" else _TIMEOUT_S
                 reply = await _result(self._fdn.call(flow.name, message | {"is_call": True}, timeout=timeout_s))
                 _write("reply", flow.name, number, _is_intact(reply) & (reply["number"] == number))
             else:
-                send = getattr(self._fdn, flow.verb)
+                send = self._fdn.cast if flow.verb == "cast" else self._fdn.publish
                 options = {"delivery": "at_least_once"} if flow.mode == "acked" else {}
                 await _result(send(flow.name.partition("~")[0], message | {"flow": flow.name}, **options))
         except fdn.Error as error:
@@ -335,9 +347,9 @@ class _Peer:
         while len(self._fdn.reachable()) < int(count):
             await self._pause(_POLL_S)
 
-    async def _find(self, *names: str) -> None:
-        for name in names:
-            while not await _result(self._fdn.registry.instances(name)):
+    async def _find(self, *wanted: str) -> None:
+        for name, count in (it.split(":") for it in wanted):
+            while len(await _result(self._fdn.registry.instances(name))) < int(count):
                 await self._pause(_POLL_S)
 
     async def _count(self) -> None:

@@ -16,6 +16,7 @@ __all__ = (
     "FIRST_HUB",
     "KINDS",
     "MEMBERS",
+    "NEW_VERBS",
     "OVERLOADS",
     "SECOND_HUB",
     "SIZES",
@@ -46,10 +47,12 @@ _SENDER: Final = "sender"
 _HEALTHY: Final = "healthy"
 
 _VERBS: Final = ("cast", "publish", "upload", "download")
+NEW_VERBS: Final = ("call_all", "latest")  # only Python has them, and the last release lacks them
 _BUFFERS: Final = ("bytearray", "array", "array_view", "memoryview")
 _FLOOD_BYTES: Final = 900_000_000  # well above the judge's budget
 _C_FLOOD_BYTES: Final = 150_000_000  # a C program has one thread, so a send that waits would hold up its other flows
 _FLOOD_STEPS_MAX: Final = 30_000
+_LATEST_STEPS: Final = "sml" * 90 + "s"  # more bytes than the judge's budget
 _PACE_MS: Final = 10
 _ACKED_PACE_MS: Final = 50
 # The first calls open a direct connection in the background. The later calls could then overtake the casts.
@@ -72,14 +75,15 @@ class Flow:
     Attributes:
         role: `steady` must pass whatever the fault. `flood` goes to the troubled receiver. `moving` crosses the
             faulty node. `after` begins when the fault is over. A delay meets the at-least-once flows `acked`, and the
-            at-most-once flows `paced`.
-        verb: `cast`, `publish`, `upload` or `download`.
+            at-most-once flows `paced`. The sender of a `newest` flow must finish while its handler is in trouble.
+        verb: `cast`, `publish`, `upload`, `download`, `call_all`, or `latest` for a subscription with `latest=True`.
         steps: One letter of `SIZES` for each message. Among casts, a capital is a call, and `t` is a call that times
             out. In a stream, `!` raises an error.
         buffer: The type of the one buffer that a Python program refills for each message.
         handler: `async` or `plain`, where the receiver has both. `slow`, `hung` and `blocking` last until the fault is
             over. `cycle` passes each message to and fro between the flow and its twin, whose name ends in `_back`.
         pace_ms: The pause after each message.
+        others: The further instances of a `call_all` flow. Their handlers are healthy.
     """
 
     name: str
@@ -91,6 +95,7 @@ class Flow:
     buffer: str
     handler: str
     pace_ms: int = 0
+    others: tuple[Peer, ...] = ()
 
     @property
     def is_stream(self) -> bool:
@@ -165,14 +170,36 @@ def draw(seed: int) -> Plan:
             flows.add_each_verb("steady", sender, troubled)  # the other handlers of that process are healthy
     for verb in ("cast", "publish"):
         flows.add("after", verb, sender, troubled, flows.mixed(verb, 6))
-    return Plan(
-        seed=seed,
-        fault=fault,
-        path=rng.choice(("shared_memory", "tcp")),
-        opening_s=rng.choice((0.02, 0.05, 0.1, 0.3)),
-        peers=(sender, troubled, healthy),
-        flows=tuple(flows.drawn),
-    )
+    path = rng.choice(("shared_memory", "tcp"))
+    opening_s = rng.choice((0.02, 0.05, 0.1, 0.3))
+    if not fault.endswith("_node"):
+        _add_new_verbs(flows, fault, sender, troubled, healthy)
+    peers = (sender, troubled, healthy)
+    return Plan(seed=seed, fault=fault, path=path, opening_s=opening_s, peers=peers, flows=tuple(flows.drawn))
+
+
+def _add_new_verbs(flows: "_Flows", fault: str, sender: Peer, troubled: Peer, healthy: Peer) -> None:
+    """Add a flow of each of `NEW_VERBS` among the Python processes. A hub stands in for another language."""
+    python = [it for it in (sender, healthy) if it.kind not in ("typescript", "c")]
+    python.append(Peer(name=SECOND_HUB, kind="node"))
+    caller = python[0]
+    if troubled.kind in ("typescript", "c"):
+        troubled, fault = Peer(name=FIRST_HUB, kind="node"), fault.replace("frozen", "opening")
+    handler = {"slow": "slow", "hung": "hung", "hung_for_long": "hung"}.get(fault, "async")
+    # A call waits for its whole timeout if an instance is in trouble.
+    steps = "m" if handler == "hung" or fault == "frozen" else "smlsmss"
+    flows.add("steady", "call_all", caller, troubled, steps, handler)
+    instances = [troubled]
+    for peer in python:  # a node and its client cannot serve one name
+        if not any(_is_client_of(peer, it) or _is_client_of(it, peer) for it in instances):
+            instances.append(peer)
+    flows.drawn[-1] = replace(flows.drawn[-1], others=tuple(instances[1:]))
+    if fault != "frozen":
+        flows.add("newest", "latest", caller, troubled, _LATEST_STEPS, handler)
+
+
+def _is_client_of(client: Peer, node: Peer) -> bool:
+    return client.kind not in MEMBERS and client.hub == node.name
 
 
 def _draw_delay(seed: int, fault: str, rng: random.Random) -> Plan:

@@ -9,6 +9,7 @@
 | `got FLOW NUMBER IS_INTACT IS_CLEAN MISSED` | The handler has begun, or the reader has the item. |
 | `gap FLOW` | The receiver has lost its node. A `MISSED` of -1 says so too. |
 | `reply FLOW NUMBER IS_INTACT` | The caller has the reply. |
+| `gathered FLOW NUMBER ERRORS PEER...` | `call_all` has returned that many errors, and the replies of these peers. |
 | `closed FLOW` | The items of a stream have ended without an error. |
 | `end FLOW whole`, `end FLOW aborted` | The reader of a stream has seen its end, or an error. |
 | `done FLOW` | The caller's task has ended. |
@@ -33,6 +34,7 @@ class FlowRecord:
     """What both ends of one flow have seen. The lists hold the numbers of messages, in the order of their lines.
 
     Attributes:
+        gathered: By the number of a `call_all`, its count of errors and the peers that have replied.
         missed: The sum of the drops that the subscription has reported.
         has_gap: Whether the subscription has reported a gap of unknown size.
         end: `whole`, `aborted`, or empty while the stream's reader has seen no end.
@@ -43,6 +45,7 @@ class FlowRecord:
     got: list[int] = field(default_factory=list)
     changed: list[int] = field(default_factory=list)
     leaked: list[int] = field(default_factory=list)
+    gathered: dict[int, tuple[int, list[str]]] = field(default_factory=dict)
     replies: int = 0
     missed: int = 0
     has_gap: bool = False
@@ -59,6 +62,10 @@ class FlowRecord:
         """Whether the caller has ended, and each message has arrived or was reported as dropped."""
         if flow.is_stream:  # an aborted upload may never begin its handler
             return self.is_done and (bool(self.end) or not self.got)
+        if flow.verb == "latest":
+            return self.is_done and self.got[-1:] == self.sent[-1:]
+        if flow.verb == "call_all":
+            return self.is_done
         return self.is_done and len(self.missing()) <= (0 if flow.role == "acked" else self.missed)
 
 
@@ -125,6 +132,8 @@ def _add_to_flow(seen: FlowRecord, word: str, values: list[str]) -> bool:
         case "reply", [number, is_intact]:
             seen.replies += 1
             seen.changed += [int(number)] * (is_intact == "0")
+        case "gathered", [number, errors, *peers]:
+            seen.gathered[int(number)] = int(errors), peers
         case "gap", []:
             seen.has_gap = True
         case "closed", []:

@@ -5,13 +5,14 @@ Every wait ends with an event, or when the flows have stood still for a long tim
 
 import asyncio
 import contextlib
+import dataclasses
 import os
 import signal
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, TypeVar
 
 from fdn.hosting.processes.launcher import launch
 from tools.clients import typescript_build
@@ -20,8 +21,9 @@ from tools.soaks.flows.judge import is_named
 from tools.soaks.flows.plan import DELAYS, FIRST_HUB, MEMBERS, SECOND_HUB, TROUBLED, Flow, Peer, Plan
 from tools.soaks.flows.record import Record
 
-__all__ = ("Programs", "build", "perform")
+__all__ = ("Programs", "build", "for_tree", "perform")
 
+_Plan = TypeVar("_Plan")
 _HERE: Final = Path(__file__).parent
 _POLL_S: Final = 0.05
 _ANSWER_S: Final = 130.0  # for a start or a command; above the peers' own time limit
@@ -52,6 +54,16 @@ def build(tree: Path, folder: Path, kinds: set[str], *, peers: Path = _HERE, c_o
         subprocess.run(["cc", *sources, *c_options, *options], check=True, timeout=300)
         programs["c"] = [str(folder / "peer")]
     return programs
+
+
+def for_tree(plans: Sequence[_Plan], tree: Path, new_verbs: Sequence[str]) -> list[_Plan]:
+    """Return the plans, without the flows of `new_verbs` if the product of the checkout `tree` lacks them."""
+    if any("def call_all(" in path.read_text() for path in tree.glob("fdn/verbs/*.py")):
+        return list(plans)
+    untyped: Sequence[Any] = plans
+    return [
+        dataclasses.replace(it, flows=tuple(each for each in it.flows if each.verb not in new_verbs)) for it in untyped
+    ]
 
 
 async def perform(plan: Plan, programs: Programs, folder: Path) -> Record:
@@ -120,6 +132,7 @@ class _Stage:
         offered = [flow for flow in plan.flows if flow.has_own_target]
         for flow in offered:
             await self._ask([flow.server.name], "offer", *_words(flow, flow.handler), waits=False)
+            await self._ask([it.name for it in flow.others], "offer", *_words(flow, "async"), waits=False)
         await self._find(offered)
         if plan.fault in DELAYS:
             await self._delay()
@@ -130,7 +143,7 @@ class _Stage:
         else:
             await self._disturb()
         (self._folder / "over").touch()
-        await self._drain(plan.of_role("steady", "flood", "moving"))
+        await self._drain(plan.of_role("steady", "flood", "moving", "newest"))
         await self._await_delayed()
         await self._recover()
         await self._ask(self._members, "count")
@@ -140,7 +153,7 @@ class _Stage:
 
     async def _disturb(self) -> None:
         """Send while the links open, or while other processes take every core."""
-        flows = self._plan.of_role("steady")
+        flows = self._plan.of_role("steady", "newest")
         with contextlib.ExitStack() as load:
             if self._plan.fault == "saturated":
                 for _ in range(2 * len(os.sched_getaffinity(0))):
@@ -222,10 +235,14 @@ class _Stage:
             await asyncio.sleep(_FULL_S)
 
     async def _pass_steady_flows(self) -> None:
-        flows = self._plan.of_role("steady")
+        flows = self._plan.of_role("steady", "newest")
+
+        def has_passed(flow: Flow) -> bool:
+            return self.record.flows[flow.name].is_done if flow.role == "newest" else self._are_complete([flow])
+
         await self._send(flows)
-        await self._watch(flows, lambda: self._are_complete(flows), _STALL_S)
-        stuck = [flow for flow in flows if not self._are_complete([flow])]
+        await self._watch(flows, lambda: all(map(has_passed, flows)), _STALL_S)
+        stuck = [flow for flow in flows if not has_passed(flow)]
         self.record.held_up = {flow.name: len(self.record.flows[flow.name].got) for flow in stuck}
 
     async def _drain(self, flows: Sequence[Flow]) -> None:
@@ -233,7 +250,10 @@ class _Stage:
         records = self.record.flows
         await self._watch(flows, lambda: all(records[flow.name].is_done for flow in flows), 2 * _STALL_S)
         await self._ask(sorted({flow.caller.name for flow in flows}), "flush")
-        await self._probe([flow for flow in flows if not flow.is_stream and not self._are_complete([flow])])
+        posts = [flow for flow in flows if flow.verb in ("cast", "publish")]
+        await self._probe([flow for flow in posts if not self._are_complete([flow])])
+        newest = [flow for flow in flows if flow.role == "newest"]
+        await self._watch(newest, lambda: self._are_complete(newest), _STALL_S)
         await self._watch(flows, lambda: self._are_complete(flows), _LATE_S)
 
     async def _recover(self) -> None:
@@ -268,7 +288,11 @@ class _Stage:
             await self._ask(self._members, "meet", len(self._members))
 
     async def _find(self, flows: Sequence[Flow]) -> None:
-        await self._ask(self._members, "find", *(flow.name for flow in flows if flow.verb != "publish"))
+        def nodes_of(flow: Flow) -> set[str]:
+            return {it.name if it.kind in MEMBERS else it.hub for it in (flow.server, *flow.others)}
+
+        services = [flow for flow in flows if flow.verb not in ("publish", "latest")]
+        await self._ask(self._members, "find", *(f"{flow.name}:{len(nodes_of(flow))}" for flow in services))
 
     async def _ask(self, names: Sequence[str], *words: object, waits: bool = True) -> None:
         """Give a command, and wait for the answers to all commands so far."""

@@ -25,9 +25,9 @@ from typing import Any, Final
 from fdn.hosting.processes.launcher import LaunchedProcess
 from tools.benches.against import unpacked
 from tools.runs import NONE, SOME, RunParser, Targets, at_least, report, say, table
-from tools.soaks.flows.stage import Programs, build
+from tools.soaks.flows.stage import Programs, build, for_tree
 from tools.soaks.stops.judge import COUNTERS, coverage, judge, stopped, under_way
-from tools.soaks.stops.plan import ROLLING, Plan, draw
+from tools.soaks.stops.plan import NEW_VERBS, ROLLING, Plan, draw
 from tools.soaks.stops.record import Record
 from tools.soaks.stops.stage import can_shape_a_link, read, start
 
@@ -63,6 +63,7 @@ def run(arguments: Sequence[str]) -> int:
     with contextlib.ExitStack() as stack:
         stack.callback(_keep_only, folder, kept := set[Path](), is_all=bool(options.folder))
         tree = stack.enter_context(unpacked(_ROOT, options.against)) if options.against else _ROOT
+        plans = for_tree(plans, tree, NEW_VERBS)
         performed = stack.enter_context(contextlib.closing(perform(plans, tree, folder, options.jobs)))
         for plan, record, seconds in performed:
             runs.append((plan, record))

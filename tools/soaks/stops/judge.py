@@ -44,6 +44,10 @@ def stopped(record: Record) -> list[str]:
 def missing(plan: Plan, flow: Flow, record: Record) -> list[int]:
     """Return the numbers that a running receiver is owed and lacks. Both subscribers may lack one plain event."""
     accepted = _accepted(plan, flow, record)
+    if flow.verb == "latest":
+        return _missing_last_values(plan, flow, record)
+    if flow.verb == "call_all":
+        return _missing_replies(plan, flow, record)
     if flow.verb not in ("event", "watch") or not plan.has_replacement:
         return sorted(accepted - set(record.numbers("got", flow.name)))
     first = set(record.numbers("got", flow.name, RECEIVER))
@@ -64,6 +68,31 @@ def missing(plan: Plan, flow: Flow, record: Record) -> list[int]:
     owed_to_second = {it for it in accepted if second_from is not None and it >= second_from}
     owed_to_first = {it for it in accepted if it <= first_until or it not in owed_to_second}
     return sorted([*(owed_to_first - first), *(owed_to_second - second)])
+
+
+def _missing_last_values(plan: Plan, flow: Flow, record: Record) -> list[int]:
+    """Return the last event that each receiver is owed, if it has handled neither that nor a later one."""
+    owed = {REPLACEMENT if plan.has_replacement else RECEIVER: record.numbers("sent", flow.name)}
+    if plan.has_replacement and _drains(plan):  # these were published while the receiver still subscribed
+        owed[RECEIVER] = [it.number for it in record.entries["got", flow.name] if it.position < _stop_at(record)]
+    return sorted(
+        max(numbers)
+        for process, numbers in owed.items()
+        if numbers and max(numbers) > max(record.numbers("got", flow.name, process), default=-1)
+    )
+
+
+def _missing_replies(plan: Plan, flow: Flow, record: Record) -> list[int]:
+    """Return a call's number for each instance that it has left out, although that ran the handler or was serving."""
+    absent = []
+    for process in (RECEIVER, *[REPLACEMENT] * plan.has_replacement):
+        ran = set(record.numbers("got", flow.name, process))
+        first = 0 if process == RECEIVER else min(ran, default=record.length)
+        stop_at = record.marks.get((process, "stopping"), record.length + 1)
+        sent = record.entries["sent", flow.name]
+        owed = {it.number for it in sent if it.number in ran or (it.number >= first and it.position < stop_at)}
+        absent += owed - set(record.numbers("gathered", flow.name, process))
+    return sorted(absent)
 
 
 def coverage(plan: Plan, record: Record) -> collections.Counter[tuple[str, str]]:
@@ -125,13 +154,15 @@ def _losses(plan: Plan, record: Record) -> Iterator[Finding]:
         unowed = 0
         if flow.verb == "event" and plan.has_replacement:
             unowed = len(_accepted(plan, flow, record) - set(record.numbers("got", flow.name, RECEIVER)) - {*absent})
+        elif flow.verb == "latest" and not _drains(plan):  # no record shows which events were still waiting
+            unowed = len(_accepted(plan, flow, record) - set(record.numbers("got", flow.name, RECEIVER)))
         allowed = min(count, len(absent)) if may_discard else 0
         text = f"{flow.name}: {len(absent)} of {len(record.entries['sent', flow.name])} were not handled"
         text += f"{_ranges(absent)}; logged as dropped: {dict(by_process) or 0}"
         if len(absent) > allowed:
             yield Finding("lost", len(absent) - allowed, text)
         # A call that is missing has failed at its caller, and no log counts it.
-        uncounted = len(absent) - count if flow.verb not in ("call", "download", "upload") else 0
+        uncounted = len(absent) - count if flow.verb not in ("call", "call_all", "download", "upload") else 0
         if (difference := max(uncounted, count - len(absent) - unowed)) > 0:
             yield Finding("miscounted", difference, text)
     for target, by_process in logged.items():
@@ -142,7 +173,7 @@ def _order(plan: Plan, flow: Flow, record: Record) -> Iterator[Finding]:
     by_process = collections.defaultdict(list)
     for entry in record.entries["got", flow.name]:
         by_process["all holders" if flow.verb == "lock" else entry.process].append(entry.number)
-    is_broadcast = flow.verb in ("event", "watch")
+    is_broadcast = flow.verb in ("event", "watch", "latest", "call_all")
     for numbers in by_process.values() if is_broadcast else [record.numbers("got", flow.name)]:
         if twice := sorted((collections.Counter(numbers) - collections.Counter(set(numbers))).elements()):
             yield Finding("doubled", len(twice), f"{flow.name}: handled again{_ranges(twice)}")

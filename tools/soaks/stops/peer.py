@@ -35,7 +35,8 @@ _TIMEOUT_S: Final = 20.0
 _LEASE_S: Final = 120.0  # longer than any wait, so only a release frees a lock
 _LONG_MS: Final = 1000
 _ITEMS: Final = 10  # of one stream
-_REQUESTS: Final = ("call", "download", "upload")
+_REQUESTS: Final = ("call", "call_all", "download", "upload")
+_POSTS: Final = ("cast", "event", "group", "latest")
 
 
 def _write(*words: object) -> None:
@@ -76,17 +77,20 @@ class _Flow:
             self.note("began", number)
         return number
 
+    def _reply(self, number: int) -> Any:
+        return self.message(number) | {"process": sys.argv[2]} if self.verb in ("call", "call_all") else None
+
     def handle(self, message: Any) -> Any:
         number = self._begin(message)
         time.sleep(self.pause_s)
         self.note("got", number)
-        return self.message(number) if self.verb == "call" else None
+        return self._reply(number)
 
     async def async_handle(self, message: Any) -> Any:
         number = self._begin(message)
         await asyncio.sleep(self.pause_s)
         self.note("got", number)
-        return self.message(number) if self.verb == "call" else None
+        return self._reply(number)
 
     def items(self, message: Any) -> Iterator[Any]:
         for number in range(message["number"], message["number"] + _ITEMS):
@@ -176,7 +180,7 @@ class _Program:
         finally:
             await self._wind_down()
             for flow, handle in self._handles if stack and not self._is_member else ():
-                if flow.verb in ("cast", "event", "group"):  # as in `with client, service`
+                if flow.verb in _POSTS:  # as in `with client, service`
                     await self._enter(stack, handle)  # type: ignore[arg-type]
 
     async def _wind_down(self) -> None:
@@ -187,7 +191,7 @@ class _Program:
             drains = [getattr(handle, "drain", None) or handle.withdraw for handle in drained]
             for started in [self._start(self._call(drain)) for drain in drains]:
                 await self._join(started)
-        await self._finish("cast", "event", "group")
+        await self._finish(*_POSTS)
         for flow in self._last:
             await self._send(flow)
         for flow, task in self._running:
@@ -274,9 +278,12 @@ class _Program:
         elif flow.verb in ("event", "group", "durable"):
             options = {"event": {}, "group": {"queue": "workers"}, "durable": {"durable": flow.name}}[flow.verb]
             handle = await _result(self._fdn.subscribe(flow.name, handler, **options))
+        elif flow.verb == "latest":
+            handle = await _result(self._fdn.subscribe(flow.name, handler, latest=True))
         else:
             is_plain = self._blocks and not self._is_member
-            threads = {"threads": 1} if self._blocks and self._is_member and flow.verb in ("call", "cast") else {}
+            has_thread = self._blocks and self._is_member and flow.verb in ("call", "call_all", "cast")
+            threads = {"threads": 1} if has_thread else {}
             if flow.verb == "upload":
                 handler = flow.read if is_plain else flow.async_read
             elif flow.verb == "download":
@@ -335,6 +342,12 @@ class _Program:
             case "call":
                 reply = await _result(self._fdn.call(flow.name, message))
                 flow.note("answered", reply["number"])
+            case "call_all":
+                for instance, result in (await _result(self._fdn.call_all(flow.name, message))).items():
+                    if isinstance(result, fdn.Error):
+                        _write("failed", flow.name, number, instance, repr(result))
+                    else:
+                        _write("gathered", flow.name, result["number"], result["process"])
             case "cast":
                 await _result(self._fdn.cast(flow.name, message, **flow.options))
             case "watch":

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 __all__ = (
-    *("BRIDGES", "HOWS", "KINDS", "MEMBERS", "NODES", "PLAIN", "RECEIVER", "REPLACEMENT", "REQUESTS", "ROLLING"),
-    *("SENDER", "SERVICES", "WHOS", "Flow", "Plan", "draw"),
+    *("BRIDGES", "HOWS", "KINDS", "MEMBERS", "NEW_VERBS", "NODES", "PLAIN", "RECEIVER", "REPLACEMENT", "REQUESTS"),
+    *("ROLLING", "SENDER", "SERVICES", "WHOS", "Flow", "Plan", "draw"),
 )
 
 NODES: Final = ("n1", "n2", "n3")
@@ -30,7 +30,8 @@ _HOWS_OF_KIND: Final = {
 }
 
 REQUESTS: Final = ("call", "download", "upload")  # the verbs whose sender waits for a handler
-SERVICES: Final = (*REQUESTS, "cast")
+SERVICES: Final = (*REQUESTS, "cast", "call_all")
+NEW_VERBS: Final = ("call_all", "latest")  # only Python has them, and the last release lacks them
 _POSTS: Final = ("cast", "event", "group")
 _ALL_VERBS: Final = (*REQUESTS, *_POSTS, "durable", "watch", "lock", "task")
 _VERBS_OF_KIND: Final = {
@@ -41,6 +42,7 @@ _VERBS_OF_KIND: Final = {
 _DELIVERIES: Final = ("at_most_once", "at_least_once", "effectively_once")
 _STORED: Final = ("durable", "watch", "lock", "task")
 
+_LATEST_MS: Final = 100  # for one event of a handler with `latest=True`, in which four further events arrive
 _LONG_CALL_MS: Final = 3000
 _BACKLOG_MS: Final = 2000  # for which the handler pauses in a whole backlog
 _SCRIPTS: Final = 12  # an exit races with libzmq's threads, so one script proves little
@@ -55,6 +57,7 @@ class Flow:
 
     Attributes:
         verb: `event` has a plain subscription, and `group` a queue group. `download` and `upload` stream items.
+            `latest` has a subscription with `latest=True`.
         role: `steady` flows run throughout. `backlog`, `large` and `long_call` flows begin just before the stop.
             Each message of a `script` flow comes from a process of its own, which then exits.
         size: The bytes of each message.
@@ -183,7 +186,7 @@ def draw(seed: int) -> Plan:
         how=row.how,
         sender=row.sender,
         receiver=row.receiver,
-        flows=(*_steady_flows(row, rng), *_last_flows(row, rng)),
+        flows=(*_steady_flows(row, rng), *_new_flows(row), *_last_flows(row, rng)),
         first_at=SENDER if row.receiver in MEMBERS or (row.sender not in MEMBERS and seed % 2 == 0) else RECEIVER,
         is_slow=row.is_slow,
         is_ipc=seed % 3 != 0,
@@ -245,6 +248,15 @@ def _steady_flows(row: _Row, rng: random.Random) -> list[Flow]:
         for verb in _verbs(row.sender, row.receiver)
         if not (row.is_tunnel and verb in _STORED)
         for delivery in _deliveries(verb, row.sender)
+    ]
+
+
+def _new_flows(row: _Row) -> list[Flow]:
+    if row.sender not in _PYTHON or row.receiver not in _PYTHON:
+        return []
+    return [
+        Flow(verb="call_all", size=1000, pace_ms=40, pause_ms=1),
+        Flow(verb="latest", size=1000, pace_ms=_LATEST_MS // 4, pause_ms=_LATEST_MS),
     ]
 
 

@@ -11,6 +11,7 @@ process that it concerns.
 | `began FLOW NUMBER` | A handler of a long call has begun. |
 | `got FLOW NUMBER` | The handler has ended, or the reader has the item. A lock's number is its fencing token. |
 | `answered FLOW NUMBER` | The caller has the reply. |
+| `gathered FLOW NUMBER PROCESS` | The result of `call_all` has a reply of that process. |
 | `failed FLOW NUMBER ERROR` | A send, a call, a stream, a watch or a lock has raised. |
 | `done FLOW` | The sender has ended the flow. |
 | `socket FLOW ADDRESS` | The bridge has a socket for the flow. |
@@ -73,6 +74,8 @@ class Record:
         match words:
             case [("sent" | "began" | "got" | "answered" | "read") as word, flow, number]:
                 self.entries[word, flow].append(Entry(self.length, process, int(number)))
+            case ["gathered", flow, number, instance]:
+                self.entries["gathered", flow].append(Entry(self.length, instance, int(number)))
             case ["failed", flow, number, *error]:
                 self.failures.append((flow, int(number), f"{process}: {' '.join(error)}"))
             case ["ready" | "stopping"] | ["offered" | "done", _]:

@@ -23,7 +23,7 @@ from fdn.hosting.processes.launcher import LaunchedProcess, launch
 from fdn.hosting.processes.ports import free_port
 from tools.soaks.flows.stage import Programs
 from tools.soaks.stops.judge import bridge_of, missing
-from tools.soaks.stops.plan import MEMBERS, NODES, PLAIN, RECEIVER, REPLACEMENT, SENDER, SERVICES, Flow, Plan
+from tools.soaks.stops.plan import MEMBERS, NEW_VERBS, NODES, PLAIN, RECEIVER, REPLACEMENT, SENDER, SERVICES, Flow, Plan
 from tools.soaks.stops.record import Record
 
 __all__ = ("can_shape_a_link", "read", "start")
@@ -245,7 +245,7 @@ class _Stage:
     def _replace_for_steady_flows(self) -> None:
         self._offer(REPLACEMENT, self._steady)
         # A plain program learns only from a message that its bridge has subscribed.
-        verbs = ("event", "group") if self._plan.receiver == PLAIN else ("event", "watch")
+        verbs = ("event", "group") if self._plan.receiver == PLAIN else ("event", "watch", *NEW_VERBS)
         if not self._pass([flow for flow in self._steady if flow.verb in verbs], REPLACEMENT):
             raise _StuckError("the replacement gets no events")
 
