@@ -3,7 +3,7 @@
 The kernel is what every node has: two planes, messaging, the registry, and the host of the parts in `fdn.parts`. The
 *control plane* runs membership and system requests on its own thread, where user code cannot delay it. The *data plane*
 carries calls, casts and events on the user's event loop. `fdn.verbs` adds the methods that users call, and `fdn.node`
-adds the life cycle.
+adds the life cycle. `fdn.assembly.planes` creates the two planes.
 
 Invariants:
 

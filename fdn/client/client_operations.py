@@ -375,7 +375,7 @@ class ClientOperations:
         self.core.send_item(pending, body)
         return True
 
-    # -- events
+    # -- flushes and subscriptions
 
     def flush(self, timeout: Duration | None, channel: str = "events") -> Steps[None]:
         """Wait until the node has received all events, or on `data` all casts. Raise if any was refused or is lost."""

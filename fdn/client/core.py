@@ -646,8 +646,6 @@ class Core(CoreJobs, ConnectionListener):
         elif (receiver := self.receivers.get(received.id)) is not None and receiver.channel == channel:
             self.receivers.on_reply(receiver, received, now)
 
-    # -- helpers
-
     def _end_for_good(self, error: Error) -> None:
         """End all subscriptions, services and unsent messages, because the client will not reconnect."""
         self.receivers.end_all(error)

@@ -13,6 +13,7 @@ ROOT = Path(__file__).parents[2]
 PACKAGES = ("fdn", "transports", "topologies", "consensus")
 FILES = sorted(path.relative_to(ROOT) for package in PACKAGES for path in (ROOT / package).rglob("*.py"))
 PUBLIC = [path for path in FILES if path.name == "__init__.py" or not path.name.startswith("_")]
+MODULE_LINES_MAX = 800
 # One import of `Node` in a lower layer ties more than 100 modules together.
 CIRCLE_MODULES_MAX = 15
 
@@ -40,6 +41,12 @@ def test_every_folder_is_a_package():
 
 def test_every_package_is_typed():
     assert all((ROOT / package / "py.typed").is_file() for package in PACKAGES)
+
+
+def test_no_module_is_too_long():
+    lengths = {str(path): (ROOT / path).read_bytes().count(b"\n") for path in FILES}
+    too_long = {path: lines for path, lines in lengths.items() if lines > MODULE_LINES_MAX}
+    assert not too_long, f"split each module of more than {MODULE_LINES_MAX} lines along its jobs"
 
 
 def test_no_import_circle():
