@@ -135,7 +135,7 @@ async def test_damage_on_the_leader_is_a_pause_for_readers():
 async def test_a_leader_behind_a_blocked_port_is_replaced_and_deposes_nobody():
     async with Cluster(3, expect=3) as cluster:
         leader, follower, _ = await roles(cluster)
-        blocked = part(cluster[leader])
+        blocked = part(cluster[leader])._messenger
         deliver = blocked._on_message
         blocked._on_message = lambda sender, message: sender == cluster[leader].id and deliver(sender, message)
         with fdn.deadline(15):
@@ -145,7 +145,7 @@ async def test_a_leader_behind_a_blocked_port_is_replaced_and_deposes_nobody():
             await cluster[leader].publish("s", 2)
         after = await cluster[follower].streams.info("s")
         assert (after.epoch, after.problem) == (info.epoch, f"{leader} does not answer on its events port")
-        del blocked._on_message
+        blocked._on_message = deliver
         await cluster.advance(4)
         assert (await cluster[follower].streams.info("s")).problem == ""
 
