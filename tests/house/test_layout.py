@@ -92,3 +92,8 @@ def test_every_task_starts_lazily():
     checked = [it for it in FILES if not str(it).startswith((*own_loops, *own_scheduler, "transports/task_start.py"))]
     found = [str(path) for path in checked if plain_start.search((ROOT / path).read_text(encoding="utf-8"))]
     assert not found, "use start_task or as_future of fdn.scopes.background"
+
+
+def test_no_module_has_more_than_800_lines():
+    lengths = {str(path): (ROOT / path).read_bytes().count(b"\n") for path in FILES}
+    assert not {path: lines for path, lines in lengths.items() if lines > 800}, "split it along its jobs"
