@@ -11,14 +11,15 @@ a limited grace period.
 - One event in an EVENT envelope. Only this form carries a receipt number, a series or a count of dropped events.
 - Consecutive queued events in one RUN envelope (a *run*), if the client has that feature. They share their subject,
   origin and headers, and have no other meta.
-- A run of a client or a member, past the queue (`pass_on`). It must not overtake anything, so no event may be
-  queued or waiting, and no drop unreported.
+- A run of a client or a member, past the queue (`pass_on`). It must not overtake anything, so the queued events
+  must leave with it, no event may wait for capacity, and no drop may be unreported.
 
 Each way must report its bytes and events to `window.on_sent`.
 """
 
 import asyncio
 import functools
+import itertools
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
@@ -326,22 +327,30 @@ class ClientSubscriptions:
         window = self._windows[session, number]
         grace = _SlowClientGrace(queue, window, self._loop)
 
+        def try_send(run: SharedRun) -> bool:
+            if window.is_closed or (size := run.size) > CLIENT_RUN_BYTES_MAX:
+                return False
+            meta = {int(MetaKey.ORIGIN): run.origin, **(run.meta or {})}
+            if not outlet.try_send(Envelope(_RUN, run.subject, number, 0, meta, run.packed)):
+                return False
+            window.on_sent(size, run.count)
+            meters[run.subject].untimed += run.count
+            return True
+
         def pass_on(run: SharedRun, ticket: Ticket) -> int:
-            """Send a run directly to the client, past the empty queue. Return the number of sent events."""
-            if queue.items or missed or is_waiting or (run.meta and not takes_headers):
+            """Send a run directly to the client, past the queue. Return the number of sent events."""
+            if missed or is_waiting or (run.meta and not takes_headers):
                 return 0
             if is_unreadable and any(map(is_unreadable, run.bodies)):
                 return 0
-            sent, meta = 0, {int(MetaKey.ORIGIN): run.origin, **(run.meta or {})}
-            for part in run.client_parts:
-                if window.is_closed or (size := part.size) > CLIENT_RUN_BYTES_MAX:
-                    break
-                if not outlet.try_send(Envelope(_RUN, run.subject, number, 0, meta, part.packed)):
-                    break
-                window.on_sent(size, part.count)
-                sent += part.count
-            meters[run.subject].untimed += sent
-            return sent
+            if queue.items:  # the first events of a burst travel singly, and may still wait for the loop below
+                if grace.is_lagging or queue.has_acknowledged or queue.size > CLIENT_RUN_BYTES_MAX:
+                    return 0
+                first = queue.peek_run(run.subject, run.origin, CLIENT_RUN_BYTES_MAX, is_unreadable, run.meta)
+                if len(first) < len(queue.items) or not try_send(run.with_bodies(first)):
+                    return 0
+                queue.skip(len(first))
+            return sum(part.count for part in itertools.takewhile(try_send, run.client_parts))
 
         subscription._take_run = pass_on if takes_runs and self._events.observer is None else None
         async for event in subscription:
@@ -370,7 +379,8 @@ class ClientSubscriptions:
             # An event can start a run only if its meta is just the origin, plus the shared headers.
             may_run = takes_runs and len(meta) == (2 if shared else 1) and type(event.payload) is msgspec.Raw
             may_run = may_run and not (is_unreadable and is_unreadable(event.payload))
-            if may_run and (bodies := queue.take_run(event.subject, event.origin, bytes_left, is_unreadable, shared)):
+            if may_run and (bodies := queue.peek_run(event.subject, event.origin, bytes_left, is_unreadable, shared)):
+                queue.skip(len(bodies))
                 envelope = Envelope(_RUN, event.subject, number, 0, meta, encode([event.payload, *bodies]))
                 meters[event.subject].untimed += len(bodies)
                 count += len(bodies)

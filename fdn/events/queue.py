@@ -294,7 +294,7 @@ class EventQueue:
                 self._on_taken_while_full()
             yield event
 
-    def take_run(
+    def peek_run(
         self,
         subject: str,
         origin: str,
@@ -302,12 +302,14 @@ class EventQueue:
         ends_run: Callable[[msgspec.Raw], bool] | None = None,
         meta: object = None,
     ) -> list[msgspec.Raw]:
-        """Take the next events that have this subject, origin and meta. Return their bodies.
+        """Return the bodies of the next events that have this subject, origin and meta. They stay in the queue.
 
-        A body for which `ends_run` is true stays in the queue.
+        The run ends before a body for which `ends_run` is true.
         """
         bodies: list[msgspec.Raw] = []
-        while self.items and type(item := self.items[0]) is Delivery and len(bodies) < _RUN_EVENTS_MAX:
+        for item in itertools.islice(self.items, _RUN_EVENTS_MAX):
+            if type(item) is not Delivery:
+                break
             envelope = item.envelope
             bytes_max -= len(envelope.body)
             # A run has no place for an event's own deadline or receipt.
@@ -317,8 +319,12 @@ class EventQueue:
             if ends_run is not None and ends_run(envelope.body):
                 break
             bodies.append(envelope.body)
-            self.take()
         return bodies
+
+    def skip(self, count: int) -> None:
+        """Remove the events that `peek_run` has returned."""
+        for _ in range(count):
+            self.take()
 
     def release(self) -> None:
         """Release all credit that queued events hold. The events stay queued."""

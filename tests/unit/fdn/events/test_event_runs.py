@@ -8,9 +8,9 @@ import random
 import msgspec
 import pytest
 
-from fdn.events.event_runs import CLIENT_RUN_BYTES_MAX, SharedRun
+from fdn.events.event_runs import CLIENT_RUN_BYTES_MAX, RUN_EVENTS_MIN, SharedRun
 from fdn.events.pubsub import Events
-from fdn.events.queue import OverflowPolicy
+from fdn.events.queue import EventQueue, OverflowPolicy
 from fdn.testing import Cluster, virtual
 from fdn.transports.connection_send_queue import SendQueue
 from fdn.transports.transport import MEMBER_EVENT_RUNS
@@ -193,6 +193,22 @@ async def test_a_handler_ends_its_subscription_within_a_run(ending, handled_coun
     assert finished == [*range(handled_count)]
     assert ("dropped 6 event(s)" in caplog.text) == (ending == "close")
     assert asyncio.all_tasks() == tasks
+
+
+@pytest.mark.parametrize("from_client", [True, False])
+@virtual
+async def test_a_burst_passes_the_queue_of_a_client_that_keeps_up(from_client, monkeypatch):
+    queued, put = [], EventQueue.put
+    monkeypatch.setattr(EventQueue, "put", lambda self, event, ticket: queued.append(event) or put(self, event, ticket))
+    async with Cluster(2) as cluster, cluster.client(1) as sender, cluster.client(1) as receiver:
+        events = await receiver.subscribe("a")
+        for _ in range(2):  # the first burst teaches the node its route
+            queued.clear()
+            for number in range(300):
+                await (sender if from_client else cluster[0]).publish("a", number)
+            assert [(await events.next(5)).payload for _ in range(300)] == [*range(300)]
+            await asyncio.sleep(1)
+        assert len(queued) <= RUN_EVENTS_MIN
 
 
 def test_all_clients_share_the_encoded_parts_of_a_run():
