@@ -9,7 +9,7 @@ import pytest
 
 import fdn
 from fdn.calls.client_jobs import ClientJobs
-from fdn.client import connection
+from fdn.client import client_link, handshake
 from fdn.testing import Cluster, virtual
 
 CASTS = [(number, {"part": f"{number // 150}"} if number % 450 < 300 else {}) for number in range(900)]
@@ -48,7 +48,8 @@ async def test_a_burst_costs_the_node_no_jobs_and_is_counted(sender, singles):
 @virtual
 async def test_each_cast_of_a_run_keeps_its_own_headers(is_negotiated, node, singles, monkeypatch):
     if not is_negotiated:
-        monkeypatch.setattr(connection, "_CAST_RUNS", "unknown")
+        for module in (client_link, handshake):
+            monkeypatch.setattr(module, "CAST_RUNS", "unknown")
     seen = []
 
     async def job(number: int, context: fdn.ClientContext) -> None:
