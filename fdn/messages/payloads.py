@@ -350,7 +350,7 @@ def undecodable_error(name: str, required: Mapping[str, Any]) -> ConfigError | N
             return ConfigError(
                 f"handler {name} cannot be served: its parameter {parameter!r} needs the class "
                 f"{foreign.__qualname__}, which fdn cannot decode",
-                hint=HINT,
+                hint=f"take `fdn.Node` in a service class's `__init__`; for a payload, {HINT}",
             )
     return None
 

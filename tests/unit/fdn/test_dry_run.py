@@ -33,6 +33,10 @@ class Uncallable:
     def take(self, value: Plain) -> None: ...
 
 
+class TakesNodeInMethod:
+    def take(self, node: fdn.Node) -> None: ...
+
+
 class NeedsArgument:
     def __init__(self, path: str) -> None: ...
     def get(self) -> None: ...
@@ -154,3 +158,9 @@ async def test_a_constructor_may_declare_and_runs_before_the_join_without_sectio
         await cluster[0].publish("e", 5)
         await cluster.advance(1)
     assert seen == [has_sections, 5]
+
+
+def test_a_method_that_takes_the_node_learns_that_the_constructor_gets_it():
+    with pytest.raises(fdn.ConfigError) as raised:
+        fdn.App("shop").service("s")(TakesNodeInMethod)
+    assert "`__init__`" in raised.value.hint
