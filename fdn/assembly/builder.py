@@ -87,6 +87,7 @@ from fdn.warnings.log import WarningLog
 if TYPE_CHECKING:
     from fdn.assembly.access_control import AccessControl
     from fdn.assembly.client_gateways import ClientGateways
+    from fdn.assembly.client_list import ClientLists
     from fdn.assembly.kernel import KernelNode
     from fdn.calls.client_services import ClientServices
     from fdn.calls.flow_queues import FlowQueues
@@ -442,7 +443,6 @@ class Assembly:
 
     def _attach_parts(self, node_identity: NodeIdentity) -> None:
         """Give the parts their `Kernel`, and register their request handlers with the control plane."""
-        from fdn.assembly.client_list import CLIENTS_REQUEST, ClientLists
         from fdn.assembly.kernel import Kernel
         from fdn.coordination.raft_group.lazy_consensus import LazyConsensus
         from fdn.events.receiver_counts import receiver_count_handlers
@@ -490,7 +490,6 @@ class Assembly:
             data=self._data,
             caller=self._caller,
             streams=self._streams,
-            client_lists=ClientLists(self._control, self._host, self._loop, self._clients_serving),
             dispatcher=self._dispatcher,
             events=self._events,
             directory=self._directory,
@@ -501,12 +500,13 @@ class Assembly:
             publish_fact=self._facts.publish,
             publish_offers=self._announcer.publish,
             offer_bytes_left=self._announcer.bytes_left,
+            client_lists=Lazy(self._build_client_lists, self._closers),
         )
         parts.attach(self._kernel)
         self._events.gate.attach(self._control, self._host, self._data_greeter, parts.begin_loading)
         self._control.requests.handlers |= self._consensus.request_handlers() | parts.request_handlers()
         self._control.requests.handlers |= receiver_count_handlers(self._events, self._directory, self._loop)
-        self._control.requests.handlers[CLIENTS_REQUEST] = self._kernel.client_lists.on_request
+        self._control.requests.handlers["fdn.node.clients"] = lambda it: run_there(self._loop, self._list_clients(it))
         self._control.requests.find_handler = parts.find_handler
         self._closers += [*parts.closers(), lambda: self._host.call(self._consensus.close)]
 
@@ -517,8 +517,16 @@ class Assembly:
         self._consensus.start()
         self._control.layers.append(self._parts)
 
-    def _clients_serving(self, name: str) -> list[str]:
-        return [] if self._clients.built is None else self._clients.built.services.clients_of(name)
+    def _build_client_lists(self) -> "ClientLists":
+        from fdn.assembly.client_list import ClientLists
+
+        def own_clients(name: str) -> list[str]:
+            return [] if self._clients.built is None else self._clients.built.services.clients_of(name)
+
+        return ClientLists(self._control, self._host, own_clients)
+
+    async def _list_clients(self, request: Any) -> list[str]:
+        return self._kernel.client_lists.get().on_request(request)
 
     def _is_ready(self) -> bool:
         return self._state == "running" and not self._draining

@@ -3,16 +3,13 @@
 import asyncio
 import weakref
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any
 
 from fdn.errors import BadRequest
 from fdn.runtime.control.control_plane import ControlPlane
-from fdn.runtime.loops.loop_call import run_there
 from fdn.runtime.loops.plane_thread import PlaneHost
 
-__all__ = ("CLIENTS_REQUEST", "ClientLists")
-
-CLIENTS_REQUEST: Final = "fdn.node.clients"
+__all__ = ("ClientLists",)
 
 
 class _Listing:
@@ -27,35 +24,26 @@ class _Listing:
 class ClientLists:
     """Lists the serving clients of any member. A burst of callers shares its requests, which spares the control plane.
 
+    Use it on the user's loop.
+
     Args:
-        own_clients: Returns the ids of this node's clients that serve a name. It runs on the user's loop.
+        own_clients: Returns the ids of this node's clients that serve a name.
     """
 
-    def __init__(
-        self,
-        control: ControlPlane,
-        host: PlaneHost,
-        loop: asyncio.AbstractEventLoop,
-        own_clients: Callable[[str], list[str]],
-    ) -> None:
+    def __init__(self, control: ControlPlane, host: PlaneHost, own_clients: Callable[[str], list[str]]) -> None:
         self._control = control
         self._host = host
-        self._loop = loop
         self._own_clients = own_clients
         self._listings: weakref.WeakValueDictionary[tuple[str, str], _Listing] = weakref.WeakValueDictionary()
 
-    async def on_request(self, request: Any) -> list[str]:
-        """Serve the request, on the control plane's loop."""
+    def on_request(self, request: Any) -> list[str]:
+        """Serve the request."""
         if not isinstance(request, dict) or not isinstance(name := request.get("service"), str):
             raise BadRequest("expected the name of a service", hint="send a map with the key service")
+        return self._own_clients(name)
 
-        async def own_clients() -> list[str]:
-            return self._own_clients(name)
-
-        return await run_there(self._loop, own_clients())
-
-    async def get(self, node: str, name: str, timeout_s: float) -> list[str]:
-        """Return a node's list, from a request that was sent after this call began. Call it on the user's loop.
+    async def fetch(self, node: str, name: str, timeout_s: float) -> list[str]:
+        """Return a node's list, from a request that was sent after this call began.
 
         Raises:
             TimeoutError: No reply came in time.
@@ -68,7 +56,7 @@ class ClientLists:
         async with asyncio.timeout(timeout_s), listing.turn:
             if listing.last_replied <= sent_before:
                 listing.last_sent += 1
-                request = self._control.requests.request_retryable(node, CLIENTS_REQUEST, {"service": name}, timeout_s)
-                listing.clients = await self._host.run(request)
+                send = self._control.requests.request_retryable
+                listing.clients = await self._host.run(send(node, "fdn.node.clients", {"service": name}, timeout_s))
                 listing.last_replied = listing.last_sent
             return listing.clients

@@ -116,7 +116,7 @@ class FanOut:
         if instance.methods or member is None or version_key(member.version) < _LISTS_CLIENTS_SINCE:
             return []
         try:
-            return await kernel.client_lists.get(instance.node, self._target, self._left_s())
+            return await kernel.client_lists.get().fetch(instance.node, self._target, self._left_s())
         except TimeoutError:
             raise DeadlineExceeded(
                 f"node {instance.node_name} has not listed its instances of {self._target} in time",

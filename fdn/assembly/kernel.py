@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
 
 import msgspec
 
-from fdn.assembly.client_list import ClientLists
 from fdn.blobs.blob_store import NodeBlobStore
 from fdn.calls.caller import Caller
 from fdn.calls.stream_calls import StreamCaller
@@ -38,6 +37,8 @@ from fdn.warnings.log import WarningLog
 
 if TYPE_CHECKING:
     from fdn.assembly.access_control import AccessControl
+    from fdn.assembly.client_list import ClientLists
+    from fdn.assembly.lazy import Lazy
     from fdn.coordination.key_value.kv import Kv
     from fdn.coordination.locks.election import Election
     from fdn.declarations import AppContents, DeclaredSubscription
@@ -140,7 +141,6 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     data: DataPlane
     caller: Caller
     streams: StreamCaller
-    client_lists: ClientLists
     dispatcher: Dispatcher
     events: Events
     directory: RegistryDirectory
@@ -151,6 +151,7 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     publish_fact: Callable[[Fact], object]
     publish_offers: Callable[[], None]
     offer_bytes_left: Callable[[], int]
+    client_lists: "Lazy[ClientLists]"
 
     def generation(self) -> int:
         """Return this node's boot generation as the members know it. Call it on the user's loop.

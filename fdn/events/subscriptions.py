@@ -29,7 +29,6 @@ import msgspec
 
 from fdn.errors import BadRequest, ConfigError
 from fdn.events.event_runs import SharedRun
-from fdn.events.latest_queue import LatestQueue, SubjectSeries
 from fdn.events.queue import Delivery, Dropped, EventQueue, Gap, OverflowPolicy, missed_of
 from fdn.handlers.worker_tasks import yield_to_loop
 from fdn.messages.conflation import LATEST, Series, series_of
@@ -222,6 +221,8 @@ class Subscription(Generic[I_co]):
         self.deliver: Callable[[Delivery, Ticket], None]
         self._is_latest = latest
         if latest and policy is OverflowPolicy.WAIT:
+            from fdn.events.latest_queue import LatestQueue  # imported late, because few programs need it
+
             on_dropped = functools.partial(self._drops.report, "event", self.pattern, _TOO_MANY_SUBJECTS)
             self._use_queue(LatestQueue(events_max, bytes_max, on_dropped))
         else:
@@ -236,6 +237,8 @@ class Subscription(Generic[I_co]):
         self._takes = queue.takes
         self.deliver = self._usual_deliver = queue.put if self._observer is None else self._put_observed
         if self._is_latest:
+            from fdn.events.latest_queue import SubjectSeries
+
             self.deliver = SubjectSeries(self.deliver).deliver
 
     def _deliver_run(self, run: SharedRun, ticket: Ticket) -> None:

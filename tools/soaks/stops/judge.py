@@ -84,7 +84,7 @@ def _missing_last_values(plan: Plan, flow: Flow, record: Record) -> list[int]:
 
 def _missing_replies(plan: Plan, flow: Flow, record: Record) -> list[int]:
     """Return a call's number for each instance that it has left out, although that ran the handler or was serving."""
-    absent = []
+    absent: list[int] = []
     for process in (RECEIVER, *[REPLACEMENT] * plan.has_replacement):
         ran = set(record.numbers("got", flow.name, process))
         first = 0 if process == RECEIVER else min(ran, default=record.length)
