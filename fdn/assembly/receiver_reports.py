@@ -15,7 +15,7 @@ from fdn.calls.caller import Caller
 from fdn.calls.frame_router import by_channel
 from fdn.errors import Error
 from fdn.events.handler_options import own_subscription_var
-from fdn.events.local_waits import name_of
+from fdn.events.local_receivers import name_of
 from fdn.events.pubsub import Events
 from fdn.events.queue import OverflowPolicy
 from fdn.handlers.dispatch import Dispatcher

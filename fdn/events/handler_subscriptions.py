@@ -25,13 +25,12 @@ import contextvars
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Hashable
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import msgspec
 
 from fdn.errors import ConfigError
 from fdn.events.handler_options import OrderedBy, check_concurrency, field_of, own_subscription_var
-from fdn.events.handler_runs import HandlerRuns
 from fdn.events.key_order import KeyOrder
 from fdn.events.queue import Delivery, Gap, OverflowPolicy, missed_of
 from fdn.events.subscriptions import Subscription, wake
@@ -51,6 +50,9 @@ from fdn.scopes.context import Context, Scope, scope_var
 from fdn.scopes.process_exits import from_signal
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.warnings.kinds import Warn
+
+if TYPE_CHECKING:
+    from fdn.events.handler_runs import HandlerRuns
 
 __all__ = ("HandledSubscription", "OrderedBy", "key_function")
 
@@ -193,7 +195,11 @@ class HandledSubscription(Subscription[Any]):
         may_queue_runs = policy is OverflowPolicy.WAIT and inspect.iscoroutinefunction(self._function)
         is_plain = self._fast_decode is not None and observer is None and self._order is None
         if is_plain and (self._is_inline or may_queue_runs):
-            self._runs = HandlerRuns(self._function, self._signature, self._meters, self._queue, self._workers)
+            from fdn.events import handler_runs  # imported late, because many nodes have no such handler
+
+            self._runs = handler_runs.HandlerRuns(
+                self._function, self._signature, self._meters, self._queue, self._workers
+            )
             self._runs.make_job = self._job_of_run
             self._runs.on_failed = self._fail
             self._runs.on_exhausted = self._on_progress
