@@ -85,6 +85,7 @@ def main() -> None:
     if arguments.without and not commands.pop(arguments.without, None):
         parser.error(f"{procfile} has no command {arguments.without!r}")
 
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a script's `&` makes all commands ignore Ctrl-C
     os.chdir(procfile.parent)
     os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     os.environ.setdefault("FDN_LOG_LEVEL", "warning")

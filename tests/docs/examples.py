@@ -21,6 +21,7 @@ __all__ = ("EXAMPLES", "Example", "sell_through_a_kill", "source_files")
 
 EXAMPLES = ROOT / "docs/examples"
 
+_IGNORING_CTRL_C = ("sh", "-c", 'trap "" INT; exec "$@"', "sh")  # as a script starts a command with `&`
 _STARTED = re.compile(r"^ *(\S+) \| started as process (\d+)$", re.MULTILINE)
 
 
@@ -58,7 +59,7 @@ class Example:
             "PYTHONPATH": str(folder if python else ROOT),
         }
         self._runner = launch(
-            [python or sys.executable, *command.split()[1:], *options],
+            [*_IGNORING_CTRL_C, python or sys.executable, *command.split()[1:], *options],
             cwd=folder,
             env=self._strictness.added_to(environment),
             stdout=subprocess.PIPE,

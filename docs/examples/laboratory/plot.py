@@ -1,6 +1,7 @@
 """Sends a browser ten readings a second. The sensors are faster, so the browser gets their newest values."""
 
 import asyncio
+import contextlib
 
 from aiohttp import web
 
@@ -17,9 +18,10 @@ async def readings(request: web.Request) -> web.StreamResponse:
     await client.connect(wait="1h")
     async with client:
         await response.prepare(request)
-        async for event in await client.subscribe("readings.*", latest=True):
-            await response.write(f"data: {event.subject} {event.payload[1]}\n\n".encode())
-            await asyncio.sleep(0.1)
+        with contextlib.suppress(ConnectionError):  # the browser has left
+            async for event in await client.subscribe("readings.*", latest=True):
+                await response.write(f"data: {event.subject} {event.payload[1]}\n\n".encode())
+                await asyncio.sleep(0.1)
     return response
 
 
