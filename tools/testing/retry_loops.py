@@ -29,7 +29,7 @@ STAYING: Final = {
         "registry/resilience/resilient_caller:_with_retries",
     ),
     "These run a user's handler again, or restart a process or a task, after any exception.": (
-        "client/event_reader:_handle",
+        "client/event_reader:_run_series",
         "handlers/handler_retries:run_with_retries",
         "hosting/processes/node_supervisor:_supervise_worker",
         "services/config/part:_supervise",
