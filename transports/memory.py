@@ -132,6 +132,12 @@ class MemoryListener:
     def admit(self, source: bytes) -> None:
         """See `Listener.admit`; a connection costs nothing here."""
 
+    def pace_replies(self, source: bytes) -> None:
+        """Do nothing, because memory has no thin link."""
+
+    def release_replies(self, source: bytes) -> None:
+        """Do nothing, because no reply is paced."""
+
     def expel(self, source: bytes) -> None:
         """See `Listener.expel`."""
 

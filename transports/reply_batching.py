@@ -8,6 +8,8 @@ too. Sent alone, it would wake both ends once more, and so would each message th
 A batch may find its dialler's queue full. The batch is then held, and retried with backoff until it is sent, the
 dialler is gone, or `HELD_S_MAX` has passed. Meanwhile, further replies to that dialler are refused. That keeps the
 order, and holds at most one batch for each dialler.
+
+Later messages may overtake a large REPLY to a dialler on another host (`fdn.transports.paced_replies`).
 """
 
 import asyncio
@@ -15,8 +17,10 @@ import enum
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from fdn.transports.chunk_window import ChunkWindow
 from fdn.transports.chunked_transfers import encode_transfer
 from fdn.transports.limits import Limits
+from fdn.transports.paced_replies import PacedReplies
 from fdn.transports.parcel import Buffer, Parcel, encode_alone
 from fdn.transports.wire.batch import encode_envelope, join_batch
 from fdn.transports.wire.envelope import Envelope, Kind
@@ -84,6 +88,8 @@ class ListenerSender:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, limits: Limits, write: Write) -> None:
         self._loop = loop
+        self._limits = limits
+        self._paced: dict[bytes, PacedReplies] = {}
         self._frame_bytes_max = limits.frame_bytes_max
         self._body_bytes_max = limits.body_bytes_max
         # the id of the last chunked transfer
@@ -125,6 +131,29 @@ class ListenerSender:
             self._flush(source, buffer)
         return _SENT
 
+    def pace(self, source: bytes, sample: Callable[[float], ChunkWindow | None]) -> None:
+        """Send a dialler's large replies within the window that `sample` returns for a loop time."""
+
+        def try_write(frame: bytes, attachments: Sequence[Buffer]) -> bool:
+            outcome = self._write(source, frame, attachments)
+            if outcome is SendOutcome.GONE:
+                self.refused += paced.close()
+                self._paced.pop(source, None)
+            return outcome is not SendOutcome.FULL
+
+        paced = self._paced[source] = PacedReplies(self._loop, self._limits, try_write, sample)
+
+    def release(self, source: bytes) -> None:
+        """Hand a dialler's large replies to the network without a window, from now on."""
+        if (paced := self._paced.get(source)) is not None:
+            paced.release()
+
+    def forget(self, source: bytes) -> None:
+        """Release a dialler's large replies, and drop those that its queue does not take."""
+        self.release(source)
+        if (paced := self._paced.pop(source, None)) is not None:
+            self.refused += paced.close()
+
     def flush(self, source: bytes) -> None:
         """Send a dialler's pending batch before the end of the loop pass."""
         if (buffer := self._buffers.get(source)) is not None:
@@ -134,6 +163,8 @@ class ListenerSender:
         """Send the envelopes that wait for the end of the pass, without retries. Idempotent."""
         if not self._closed:
             self._closed = True
+            for source in list(self._paced):
+                self.forget(source)
             for source, buffer in self._buffers.items():
                 self._flush(source, buffer)
             self._buffers.clear()
@@ -148,6 +179,11 @@ class ListenerSender:
 
     def _send_now(self, source: bytes, buffer: _ReplyBuffer | None, envelope: Envelope, may_chunk: bool) -> SendOutcome:
         """Send an envelope in a message of its own, after the dialler's pending batch."""
+        if source in self._paced:
+            if envelope.kind == Kind.BYE:  # the dialler reads nothing after it
+                self.release(source)
+            elif may_chunk and envelope.kind == Kind.REPLY and len(envelope.body) > self._limits.chunk_bytes:
+                return self._send_paced(source, buffer, envelope)
         attachments: Sequence[Buffer]
         if may_chunk and len(envelope.body) > self._body_bytes_max:  # as one message, which is sent whole or not at all
             self._transfers += 1
@@ -165,6 +201,15 @@ class ListenerSender:
         elif buffer is None and not self._closed:
             self._open_buffer(source)
         return outcome
+
+    def _send_paced(self, source: bytes, buffer: _ReplyBuffer | None, reply: Envelope) -> SendOutcome:
+        """Begin the transfer of a large reply, after the dialler's pending batch."""
+        outcome = _SENT if buffer is None else self._flush(source, buffer)
+        self._transfers += 1
+        if outcome is _SENT and not self._paced[source].put(self._transfers, reply):
+            outcome = SendOutcome.FULL
+        self.refused += outcome is not _SENT
+        return outcome if source in self._paced else SendOutcome.GONE
 
     def _end_pass(self) -> None:
         """Flush each pending batch, and forget the diallers that got no batched reply in this loop pass."""

@@ -26,6 +26,7 @@ __all__ = (
     "DETOURS",
     "DRAINS",
     "MEMBER_EVENT_RUNS",
+    "PACED_REPLIES",
     "RUNS",
     "RUN_FEATURES",
     "SENT",
@@ -47,6 +48,7 @@ ATTACHMENTS: Final = "attachments"  # a feature of the handshake: the peer accep
 # in a WELCOME: the listener can open the dialler's probe file, and accepts handles
 SHARED_MEMORY: Final = "shared_memory"
 CHUNKS: Final = "chunks"  # feature: large messages in chunks
+PACED_REPLIES: Final = "paced_replies"  # a client's feature: other messages between the chunks of a REPLY
 SENT: Final = "sent"  # feature: each batch carries its time of sending
 RUNS: Final = "runs"  # feature: similar CASTs in one envelope
 MEMBER_EVENT_RUNS: Final = "member_event_runs"  # feature: similar EVENTs of a member in one envelope
@@ -177,6 +179,15 @@ class Listener(Protocol):
 
         A transport whose connections cost resources closes unidentified ones after `introduction_s`.
         """
+
+    def pace_replies(self, source: bytes) -> None:
+        """Let small messages overtake the large replies on an admitted connection, if its peer is on another host.
+
+        The peer must have the feature `PACED_REPLIES`.
+        """
+
+    def release_replies(self, source: bytes) -> None:
+        """Undo `pace_replies`, and hand the waiting replies to the socket. A BYE, `expel` and `close` do that too."""
 
     def expel(self, source: bytes) -> None:
         """Undo `admit`. Messages already sent to the connection still leave."""

@@ -42,6 +42,9 @@ class ClientGoodbyes:
 
     async def wait_leaving(self) -> None:
         """Return when the clients have sent their last messages."""
+        # The stop does not wait for every client, so the replies must not wait for this loop.
+        for session in self._sessions:
+            session.listener.release_replies(session.source)
         await self._wait(lambda session, is_receiver: not session.is_leaving, SILENCE_S)
 
     async def wait_gone(self, silence_s: float) -> None:

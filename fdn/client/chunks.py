@@ -1,29 +1,42 @@
-"""Chunking and reassembly of a client's messages that exceed one frame.
+"""Chunking and reassembly of a client's large messages.
 
 The chunks of one message are a *transfer*. A client sends one transfer at a time, whose only part is the encoded body.
-A node sends a whole transfer in one batch. Wire format: `docs/spec/0001-wire.md`, section 4.12.
+A node sends a whole transfer in one batch, or a paced reply with one chunk in each batch.
+
+Wire format: `docs/spec/0001-wire.md`, section 4.12.
 """
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import msgpack
 
 from fdn.client.codec import Kind, Meta, ReceivedEnvelope, batch, decode, envelope
 from fdn.errors import BadRequest
 
-__all__ = ("BULK", "FEATURE", "ChunkWriter", "Frames", "SizeLimits", "reassembled")
+__all__ = ("BULK", "CHUNK_BYTES", "FEATURE", "ChunkReader", "ChunkWriter", "Frames", "PathWindow", "SizeLimits")
 
 FEATURE: Final = "chunks"
 BULK: Final = "bulk"  # the `to` field of a CREDIT that concerns transfers
 _FRAME_BYTES_ASSUMED: Final = 16 * 1024 * 1024  # the frame limit of a node that states none
-_CHUNK_BYTES: Final = 1024 * 1024
+CHUNK_BYTES: Final = 1024 * 1024
 _FIRST_ATTACHMENT: Final = {Meta.ATTACHMENTS: [0]}
 # A MessagePack extension of type 3: the body is the attachment with index 0.
 _BODY_IS_ATTACHED: Final = b"\xd5\x03\x00\x00"
 _NIL: Final = b"\xc0"
 
 Frames = tuple[bytes, memoryview]  # a batch and its attachment
+
+
+class PathWindow(Protocol):
+    """The bound on the chunks in flight to a node; see `fdn.transports.chunk_window`."""
+
+    poll_s: float
+
+    @property
+    def chunk_bytes(self) -> int: ...
+
+    def on_sent(self, size: int) -> None: ...
 
 
 class SizeLimits:
@@ -60,7 +73,7 @@ class ChunkWriter:
     def __init__(self, welcome: Mapping[str, Any]) -> None:
         self.number = 0
         self.offset = 0
-        self._chunk_bytes = min(_CHUNK_BYTES, SizeLimits(welcome).frame_bytes_max)
+        self._chunk_bytes = min(CHUNK_BYTES, SizeLimits(welcome).frame_bytes_max)
         self._granted = _count(welcome.get("bulk"))  # the total bytes of the transfers that may begin; 0 is no limit
         self._begun = 0
 
@@ -74,12 +87,12 @@ class ChunkWriter:
         # 0 means no limit, and stays 0.
         self._granted = self._granted and max(self._granted, total)
 
-    def next_chunk(self, body: bytes) -> Frames:
+    def next_chunk(self, body: bytes, bytes_max: int = CHUNK_BYTES) -> Frames:
         """Return the next chunk of a body. The first chunk begins a transfer."""
         if not self.offset:
             self.number += 1
             self._begun += len(body)
-        view = memoryview(body)[self.offset : self.offset + self._chunk_bytes]
+        view = memoryview(body)[self.offset : self.offset + min(self._chunk_bytes, bytes_max)]
         # The transfer's size, the part's index, the part's size, and the chunk's offset in the part.
         head = msgpack.packb((len(body), 0, len(body), self.offset))
         self.offset += len(view)
@@ -99,8 +112,25 @@ class ChunkWriter:
         return batch([envelope(Kind.CHUNK, "", self.number, 0, None, body)])
 
 
-def reassembled(chunks: Sequence[ReceivedEnvelope], attachments: Sequence[bytes]) -> list[ReceivedEnvelope]:
-    """Return the message of a batch that holds one whole transfer, or nothing if the batch is malformed."""
+class ChunkReader:
+    """Reassembles the transfers that a node sends on one connection."""
+
+    def __init__(self) -> None:
+        # by the number of an open transfer, its chunks and their attachments
+        self._open: dict[int, tuple[list[ReceivedEnvelope], list[bytes]]] = {}
+
+    def on_batch(self, envelopes: Sequence[ReceivedEnvelope], attachments: Sequence[bytes]) -> list[ReceivedEnvelope]:
+        """Take a batch of one transfer. Return the message that it completes, or nothing."""
+        number = envelopes[0].id
+        chunks, data = self._open.setdefault(number, ([], []))
+        chunks += envelopes
+        data += attachments
+        # Only the end of a transfer has no attachment.
+        return _reassembled(*self._open.pop(number)) if len(envelopes) > len(attachments) else []
+
+
+def _reassembled(chunks: Sequence[ReceivedEnvelope], attachments: Sequence[bytes]) -> list[ReceivedEnvelope]:
+    """Return the message of a whole transfer, or nothing if the transfer is aborted or malformed."""
     *data_chunks, end = chunks
     parts: dict[int, list[bytes]] = {}
     for chunk, data in zip(data_chunks, attachments, strict=False):

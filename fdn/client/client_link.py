@@ -5,7 +5,7 @@
 
 from typing import TYPE_CHECKING, Final
 
-from fdn.client.chunks import Frames
+from fdn.client.chunks import ChunkReader, Frames
 from fdn.client.client_send_queue import ClientSendQueue, ConnectionCredit, QueuedEnvelope
 from fdn.client.codec import Kind, ReceivedEnvelope, encode
 from fdn.client.handshake import CAST_RUNS, FLOWS, HEADER_RUNS, PROGRESS, RUNS
@@ -61,6 +61,7 @@ class ClientLink:
     def __init__(self, name: str) -> None:
         self.name = name
         self.send_queue = ClientSendQueue(name)
+        self.chunk_reader = ChunkReader()
         self.allowances = Allowances(are_patterns=name == "events")
         # A placeholder until `on_welcome`.
         self.credit = ConnectionCredit((0, 0), 0)
@@ -191,4 +192,5 @@ class ClientLink:
         self.dialled = self.ready = self.is_dormant = self.is_early = False
         self.round_trip_s = 0.0
         self._unsent = self.early_reply = None
+        self.chunk_reader = ChunkReader()
         self.allowances.clear()

@@ -7,6 +7,10 @@ accepts those (section 4.16). So are consecutive messages whose meta holds only 
 
 A body above the node's frame limit is sent in chunks. It stays first in the queue until its last chunk is sent.
 
+To a node on another host, a large call is *paced*: its chunks leave within the link's window, and other messages pass
+between them. Such a call leaves the queue once it is first, so it overtakes nothing. No message needs to follow a call,
+unless that call has a key or a request stream, or the message is a ping.
+
 Senders that find the queue full wait in FIFO order. Free space wakes only as many senders as it can hold, because
 waking all would make a burst's cost quadratic in its size. A woken sender keeps its turn until the queue is full again.
 Otherwise several busy senders would need one turn, and one batch, for each message.
@@ -21,7 +25,7 @@ from typing import Any, Final
 
 import msgpack
 
-from fdn.client.chunks import ChunkWriter, Frames, SizeLimits
+from fdn.client.chunks import CHUNK_BYTES, ChunkWriter, Frames, PathWindow, SizeLimits
 from fdn.client.codec import Kind, Meta, array, batch, envelope
 from fdn.client.signals import Signal
 from fdn.errors import Error, Overloaded
@@ -39,6 +43,8 @@ _BATCH_BYTES_MAX: Final = 64 * 1024
 _RUN_BYTES_MAX: Final = 16 * 1024  # a node forwards a RUN of this size to a client without splitting it
 _WAITING_MAX: Final = 1024  # the queue is full at this many messages, or at `_WAITING_BYTES_MAX`
 _WAITING_BYTES_MAX: Final = 8 * 1024 * 1024
+_PACED_BYTES_MAX: Final = 64 * 1024 * 1024  # from this total on, a further paced call stays in the queue
+_ORDERED_META: Final = frozenset({Meta.PARTITION_KEY, Meta.REQUEST_STREAM})
 # A key that `_latest` never holds, for a message without `latest=`.
 _NO_SERIES: Final = ("", "", "")
 # finished transfers are remembered, because a refusal may arrive after the last chunk was sent
@@ -146,6 +152,8 @@ class ClientSendQueue:
         takes_header_runs: Whether the node also accepts a RUN with headers.
         superseded: The number of queued casts and events that a newer value with `latest=` has replaced.
         limits: The body sizes that the connected node accepts on this channel.
+        sample_window: Returns the link's window at a time. None if no call is paced.
+        resumes_at: When the full window needs another sample; 0.0 if no paced call waits for it.
     """
 
     def __init__(self, channel: str = "data") -> None:
@@ -169,9 +177,13 @@ class ClientSendQueue:
         self.limits = SizeLimits({})
         self._chunks = ChunkWriter({})
         self._transfers: dict[int, QueuedEnvelope] = {}  # the newest transfers by number, without their bodies
+        self.sample_window: Callable[[float], PathWindow | None] | None = None
+        self.resumes_at = 0.0
+        self._paced: collections.deque[QueuedEnvelope] = collections.deque()  # they are older than all of `_data`
+        self._passing_bytes = 0  # the bytes of other messages that may leave before the next paced chunk
 
     def __len__(self) -> int:
-        return self._data_count + len(self._control)
+        return self._data_count + len(self._control) + len(self._paced)
 
     @property
     def full(self) -> bool:
@@ -181,7 +193,7 @@ class ClientSendQueue:
     @property
     def has_backlog(self) -> bool:
         """Whether more than one small message waits for credit."""
-        return self._data_count > 1 or self._data_bytes > _BATCH_BYTES_MAX
+        return self._data_count > 1 or self._data_bytes > _BATCH_BYTES_MAX or bool(self._paced)
 
     @property
     def unconfirmed(self) -> int:
@@ -196,7 +208,7 @@ class ClientSendQueue:
     @property
     def has_queued_message(self) -> bool:
         """Whether a call, cast or event waits that is no ping."""
-        return any(each.kind in _OPENING_KINDS and each.to != PING for each in self._data)
+        return bool(self._paced) or any(each.kind in _OPENING_KINDS and each.to != PING for each in self._data)
 
     def admits(self, sender: Callable[[], object]) -> bool:
         """Return whether the current task or thread, which `sender` identifies, may queue a message now."""
@@ -274,7 +286,7 @@ class ClientSendQueue:
             return []
         # The refused transfer is still under way, so its message is the first in the queue.
         if self._chunks.offset and self._chunks.number == number:
-            self._data[0].dropped = True
+            (self._paced or self._data)[0].dropped = True
         hint = "send fewer at once, or try again later"
         return [(refused, Overloaded(f"the node took no more large messages: {grant_or_reason}", hint=hint))]
 
@@ -320,7 +332,7 @@ class ClientSendQueue:
     def adopt(self, former: "ClientSendQueue") -> bool:
         """Put the unsent messages of a lost former connection at the head. Return whether there were any."""
         unsent = former.clear()
-        position = 1 if self._chunks.offset else 0  # a transfer in progress stays first
+        position = 1 if self._chunks.offset and not self._paced else 0  # a transfer in progress stays first
         for each in reversed(unsent):
             self._data.insert(position, each)
             self._data_count += len(each.run)
@@ -334,6 +346,8 @@ class ClientSendQueue:
 
     def ready(self, credit: ConnectionCredit) -> bool:
         """Return whether a frame may be sent now."""
+        if self._paced and not credit.spent:
+            return True
         return bool(self._control) or (bool(self._data) and not credit.spent and not self._is_stalled())
 
     def next_batch(self, credit: ConnectionCredit, now: float) -> bytes | Frames | None:
@@ -345,10 +359,12 @@ class ClientSendQueue:
             if self.space_freed and not self:
                 self.space_freed.fire()
             return frame or self.next_batch(credit, now)
+        if self._paced or (self._data and len(self._data[0].body) > CHUNK_BYTES and self._is_paced(self._data[0])):
+            return self._next_with_pacing(credit, now)
         if not self._data or credit.spent or self._is_stalled():
             return None
         is_chunked = len(self._data[0].body) > self.limits.frame_bytes_max
-        frame = self._next_chunk(credit, now) if is_chunked else self._batch(self._data, now, credit)
+        frame = self._next_chunk(self._data, credit, now) if is_chunked else self._batch(self._data, now, credit)
         if not self._data or not self.full:
             self._wake(max(0, _WAITING_MAX - self._data_count))
         return frame or self.next_batch(credit, now)
@@ -357,7 +373,8 @@ class ClientSendQueue:
         """Keep only the unsent calls, casts and events. All other messages belong to the lost connection."""
         self.one_way_settled = self.one_way_sent
         self._control.clear()
-        self._data = collections.deque(each for each in self._data if each.kind in _OPENING_KINDS)
+        self._data = collections.deque(each for each in (*self._paced, *self._data) if each.kind in _OPENING_KINDS)
+        self._paced.clear()
         self._data_count = sum(len(each.run) for each in self._data)
         self._data_bytes = sum(len(body) for each in self._data for body in each.run)
         self.wake_all()
@@ -365,7 +382,8 @@ class ClientSendQueue:
     def clear(self) -> list[QueuedEnvelope]:
         """Empty both queues. Return the envelopes that have waited for credit."""
         self.one_way_settled = self.one_way_sent
-        unsent = list(self._data)
+        unsent = [*self._paced, *self._data]
+        self._paced.clear()
         self._data.clear()
         self._control.clear()
         self._latest.clear()
@@ -380,22 +398,76 @@ class ClientSendQueue:
             len(self._data[0].body) > self.limits.frame_bytes_max and not self._chunks.may_write
         )
 
-    def _next_chunk(self, credit: ConnectionCredit, now: float) -> bytes | Frames | None:
-        """Return the next chunk of the first message, or the frame that ends or aborts its transfer.
+    def _is_paced(self, message: QueuedEnvelope) -> bool:
+        return (
+            self.sample_window is not None
+            and message.kind == Kind.CALL
+            and len(message.body) > CHUNK_BYTES
+            and self.limits.body_bytes_max > self.limits.frame_bytes_max  # the node takes transfers
+            and not message.to.startswith("fdn.")
+            and _ORDERED_META.isdisjoint(message.meta or ())
+        )
+
+    def _next_with_pacing(self, credit: ConnectionCredit, now: float) -> bytes | Frames | None:
+        """Return a paced chunk, or a batch of the messages that pass it. The two get equal shares of bytes."""
+        if credit.spent or self.is_throttled:
+            return None
+        data, paced = self._data, self._paced
+        while data and self._is_paced(data[0]) and sum(len(each.body) for each in paced) < _PACED_BYTES_MAX:
+            self._data_count -= 1
+            self._data_bytes -= len(data[0].body)
+            paced.append(data.popleft())
+            if not self.full:
+                self._wake(_WAITING_MAX - self._data_count)
+        frame: bytes | Frames | None
+        if data and not self._ends_batch(data[0]) and (self._passing_bytes > 0 or not self._chunks.may_write):
+            frame = self._batch(data, now, credit)
+            self._passing_bytes -= len(frame or b"")
+            if not self.full:
+                self._wake(_WAITING_MAX - self._data_count)
+            return frame or self.next_batch(credit, now)
+        if self.resumes_at or not self._chunks.may_write:
+            return None
+        window = self.sample_window(now) if self.sample_window else None
+        if window is not None and not window.chunk_bytes:
+            self.resumes_at = now + window.poll_s
+            return None
+        self._passing_bytes = CHUNK_BYTES if window is None else window.chunk_bytes
+        frame = self._next_chunk(paced, credit, now, self._passing_bytes)
+        if window is not None and isinstance(frame, tuple):
+            window.on_sent(sum(map(len, frame)))
+        if not self:
+            self.space_freed.fire()
+        return frame or self.next_batch(credit, now)
+
+    def _ends_batch(self, message: QueuedEnvelope) -> bool:
+        """Return whether a message needs chunks, or is a ping that must follow the paced calls."""
+        is_chunked = len(message.body) > self.limits.frame_bytes_max or self._is_paced(message)
+        return is_chunked or (bool(self._paced) and message.to == PING)
+
+    def _next_chunk(
+        self,
+        queue: "collections.deque[QueuedEnvelope]",
+        credit: ConnectionCredit,
+        now: float,
+        bytes_max: int = CHUNK_BYTES,
+    ) -> bytes | Frames | None:
+        """Return the next chunk of a queue's first message, or the frame that ends or aborts its transfer.
 
         Return None if the message was cancelled or has expired before its first chunk.
         """
-        first, chunks = self._data[0], self._chunks
+        first, chunks = queue[0], self._chunks
         is_given_up = first.dropped or 0.0 < first.deadline_at <= now
         if not is_given_up and chunks.offset < len(first.body):
-            frames = chunks.next_chunk(first.body)
+            frames = chunks.next_chunk(first.body, bytes_max)
             credit.spend(1, sum(map(len, frames)))
             self._transfers[chunks.number] = QueuedEnvelope(first.kind, first.to, first.number)
             self._transfers.pop(chunks.number - _TRANSFERS_KEPT, None)
             return frames
-        self._data.popleft()
-        self._data_count -= 1
-        self._data_bytes -= len(first.body)
+        queue.popleft()
+        if queue is self._data:
+            self._data_count -= 1
+            self._data_bytes -= len(first.body)
         # No chunk was sent, so there is no transfer to end or abort.
         if not chunks.offset:
             return None
@@ -423,6 +495,8 @@ class ClientSendQueue:
         count = size = 0
         pack = msgpack.Packer().pack
         self._open = None
+        # Only a larger body can end the batch. Beside a paced call, a ping of any size does.
+        plain_bytes_max = -1 if self._paced else min(CHUNK_BYTES, self.limits.frame_bytes_max)
         while queue and size < _BATCH_BYTES_MAX:
             each = queue[0]
             messages = len(each.run)
@@ -430,8 +504,8 @@ class ClientSendQueue:
                 break
             if credit is not None:  # it is given only for the data queue
                 body_bytes = len(each.body)
-                if body_bytes > self.limits.frame_bytes_max:
-                    break  # `_next_chunk` sends this message
+                if body_bytes > plain_bytes_max and self._ends_batch(each):
+                    break
                 self._data_count -= messages
                 self._data_bytes -= body_bytes if messages == 1 else sum(map(len, each.run))
             queue.popleft()

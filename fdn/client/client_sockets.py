@@ -10,6 +10,7 @@ Each such reading is a system call, so a wake-up checks only the socket whose de
 import contextlib
 import os
 import struct
+import sys
 from collections.abc import Callable, Container, Iterator
 from typing import TYPE_CHECKING, Final, cast
 
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 
     from fdn.client.client_keys import ClientKeys
     from fdn.client.name_lookup import NameLookup
+    from fdn.transports.chunk_window import ChunkWindow
 
 __all__ = ("ClientSockets",)
 
@@ -58,6 +60,7 @@ _MONITOR_EVENT: Final = struct.Struct("=Hi")  # the first frame of a monitor's m
 _STALE_S: Final = 0.25  # less than a stopping node waits for a silent client
 _HEARTBEAT_MS: Final = 1000
 _ROUND_TRIP_US: Final = struct.Struct("=68xI")  # tcpi_rtt
+_PATH: Final = struct.Struct("=120xQ20xI")  # tcpi_bytes_acked and _min_rtt
 _KEYS_AT_ONCE: Final = 8  # node keys that are tried in parallel; each wrong one would cost four round trips
 _KEEPALIVE_S: Final = 5
 # The open contexts and sockets. The collector must not finalize them with a dropped client, which still says goodbye.
@@ -100,6 +103,7 @@ class _ChannelSocket:
         # Whether the socket has refused a frame, and has not become writable since.
         self.is_full = False
         self._connection = -1  # libzmq's descriptor of the TCP connection
+        self._window: ChunkWindow | None = None
         self.descriptors = (int(self.socket.getsockopt(zmq.FD)), int(self.monitor.getsockopt(zmq.FD)))
         _in_use.add(self)
 
@@ -145,6 +149,33 @@ class _ChannelSocket:
         """Return TCP's round trip to the node, or 0 where this kernel does not tell."""
         return self._tcp_info(_ROUND_TRIP_US) / 1e6
 
+    def leaves_host(self) -> bool:
+        """Return whether the node is on another host, and this kernel measures the connection."""
+        if sys.platform == "linux" and is_remote(self.endpoint):
+            with contextlib.suppress(OSError), self._tcp_connection() as connection:
+                return bool(connection.getsockname()[0] != connection.getpeername()[0])
+        return False
+
+    def sample_window(self, now: float) -> "ChunkWindow | None":
+        """Update and return the window for chunks, or return None if the connection has ended."""
+        # Imported late, because most clients send no large call. `fdn.transports.zmq` would load the whole transport.
+        import fcntl
+        import socket
+        import termios
+
+        from fdn.transports.chunk_window import ChunkWindow
+
+        # A look at the monitor would consume its edge, and so hide a loss from the driver.
+        with contextlib.suppress(OSError, struct.error), self._tcp_connection(checks_monitor=False) as connection:
+            acknowledged, least_us = _PATH.unpack(
+                connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _PATH.size)
+            )
+            unacknowledged = int.from_bytes(fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+            self._window = self._window or ChunkWindow()
+            self._window.on_sample(now, least_us / 1e6, acknowledged, unacknowledged)
+            return self._window
+        return None
+
     def _tcp_info(self, field: struct.Struct) -> int:
         with contextlib.suppress(OSError, AttributeError, struct.error), self._tcp_connection() as connection:
             import socket
@@ -165,11 +196,11 @@ class _ChannelSocket:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
     @contextlib.contextmanager
-    def _tcp_connection(self) -> "Iterator[socket.socket]":
+    def _tcp_connection(self, checks_monitor: bool = True) -> "Iterator[socket.socket]":
         """Borrow libzmq's TCP connection. Raise `OSError` if there is none."""
         import socket  # imported late, because it would slow the start of a script
 
-        if self._connection < 0 or self.has_monitor_event or not self.endpoint.startswith("tcp:"):
+        if self._connection < 0 or (checks_monitor and self.has_monitor_event) or not self.endpoint.startswith("tcp:"):
             raise OSError("no TCP connection")
         connection = socket.socket(fileno=self._connection)
         try:
@@ -341,6 +372,8 @@ class ClientSockets:
             if (event := channel_socket.next_monitor_event()) == zmq.EVENT_CONNECTED:
                 round_trip_s = channel_socket.round_trip_s() if is_remote(channel_socket.endpoint) else 0.0
                 link.on_accepted(round_trip_s, self._clock())
+                is_paced = link.name == "data" and round_trip_s > 0 and channel_socket.leaves_host()
+                link.send_queue.sample_window = channel_socket.sample_window if is_paced else None
             elif (
                 channel_socket.key is not None
                 and not link.ready

@@ -33,7 +33,7 @@ from typing import Any, Final, NamedTuple
 
 from fdn.client import dial_errors
 from fdn.client.addresses import SeedAddresses, usual_endpoint
-from fdn.client.chunks import BULK, reassembled
+from fdn.client.chunks import BULK
 from fdn.client.client_link import MOVED, ClientLink
 from fdn.client.client_send_queue import QueuedEnvelope
 from fdn.client.codec import Kind, ReceivedEnvelope, batch, decode, encode, envelope, pair_of
@@ -349,8 +349,8 @@ class ClientConnection:
         """Decode a received frame, handle its connection-level envelopes, and pass the others to the listener."""
         link = self.links[channel]
         envelopes = decode(frame, attachments)
-        if attachments and envelopes and envelopes[0].kind == Kind.CHUNK:
-            envelopes = reassembled(envelopes, attachments)
+        if envelopes and envelopes[0].kind == Kind.CHUNK:
+            envelopes = link.chunk_reader.on_batch(envelopes, attachments)
         self.received += len(envelopes)
         if link.is_dormant and self.phase is Phase.READY:
             link.is_dormant = False
@@ -428,7 +428,7 @@ class ClientConnection:
     # -- time
 
     def tick(self, now: float) -> None:
-        """Handle the expired timers: the backoff, the grace period after a BYE, and handshake timeouts."""
+        """Handle the expired timers: the backoff, the grace period after a BYE, handshake timeouts, and pacing."""
         if self.phase is _WAITING and now >= self._resumes_at:
             self._begin_round(now)
         if self.phase is _LEAVING and now >= self._leaves_at and not self._is_draining_sockets:
@@ -439,6 +439,8 @@ class ClientConnection:
                 self._attempt_failed(link, dial_errors.timed_out(link), now)
             elif link.is_dormant and self.phase is Phase.READY and now >= link.deadline_at:
                 self._end_dormant(now)
+        if 0.0 < (data := self.links["data"].send_queue).resumes_at <= now:
+            data.resumes_at = 0.0
 
     def next_deadline(self) -> float | None:
         """Return the time of the next timer for `tick`, or None."""
@@ -449,6 +451,8 @@ class ClientConnection:
         times = [link.deadline_at for link in self.links.values() if link.dialled and not link.ready]
         if (events := self.links["events"]).is_dormant and self.phase is Phase.READY:
             times.append(events.deadline_at)
+        if resumes_at := self.links["data"].send_queue.resumes_at:
+            times.append(resumes_at)
         return min(times) if times else None
 
     # -- rounds

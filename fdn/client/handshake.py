@@ -42,7 +42,7 @@ PROGRESS: Final = "progress"  # the feature of reports on full receivers; see `f
 
 def client_features(*, reconnects: bool, has_keys: bool) -> list[str]:
     """Return the features that a client lists in its HELLO."""
-    features = [FEATURE, CHUNKS, DTYPES, "handled", "begun", "marks", FLOWS, PROGRESS]
+    features = [FEATURE, CHUNKS, "paced_replies", DTYPES, "handled", "begun", "marks", FLOWS, PROGRESS]
     features += RUNS["events"], HEADER_RUNS, CAST_RUNS
     if reconnects:
         features.append(HANDOVER)

@@ -14,6 +14,7 @@ import fdn
 
 PATIENCE_S = 120
 _PLAIN_PORT = 7500
+_stops = []
 
 
 async def timed(work):
@@ -28,6 +29,7 @@ async def serve(node):
 
     node.serve("size", size)
     node.serve("echo", lambda value: value)
+    node.serve("noise", lambda size: os.urandom(size))
     listener = socket.create_server(("", _PLAIN_PORT))
     threading.Thread(target=_discard, args=(listener,), daemon=True).start()
 
@@ -78,12 +80,36 @@ async def upload_plainly(node, host, size):
         return await timed(reader.read())
 
 
-async def call_beside_upload(node, size):
-    """Return the duration of an upload, and those of the calls that have followed one another meanwhile."""
-    uploading, calls_s = asyncio.create_task(upload(node, size)), []
-    while not uploading.done():
+async def download(node, size):
+    return await timed(node.call("noise", size, timeout=PATIENCE_S))
+
+
+async def call_beside(node, step, size):
+    """Return the duration of a large transfer, and those of the calls that have followed one another meanwhile."""
+    transfer, calls_s = asyncio.create_task(globals()[step](node, size)), []
+    while not transfer.done():
         calls_s.append(await call(node))
-    return await uploading, calls_s
+    return await transfer, calls_s
+
+
+async def echo_noise(node, sizes):
+    """Return whether concurrent calls with random bodies get their own bodies back."""
+    bodies = [os.urandom(size) for size in sizes]
+    return await asyncio.gather(*(node.call("echo", body, timeout=PATIENCE_S) for body in bodies)) == bodies
+
+
+async def serve_and_stop(node):
+    """Serve a call that begins the node's stop, and gets its large reply meanwhile."""
+
+    async def last(size: int) -> bytes:
+        _stops.append(asyncio.create_task(node.stop()))
+        return os.urandom(size)
+
+    node.serve("last", last)
+
+
+async def call_last(node, size):
+    return len(await node.call("last", size, timeout=PATIENCE_S))
 
 
 async def problems(node):

@@ -114,9 +114,36 @@ def test_small_calls_pass_a_large_one_on_a_thin_link(sites, report, size):
     sites.network.wire("n1", "n2", 40, jitter_ms=2, bytes_per_s=1_250_000)
     start_pair(sites)
     sites.do("n2", "call")
-    upload_s, calls_s = sites.do("n2", "call_beside_upload", size)
+    upload_s, calls_s = sites.do("n2", "call_beside", "upload", size)
     report(f"10 Mbit/s: {size:,} bytes took {upload_s:.1f} s, and {len(calls_s)} calls at most {max(calls_s):.2f} s")
     assert len(calls_s) >= size // 1_000_000
+
+
+@pytest.mark.parametrize("step", ["upload", "download"])
+def test_small_calls_of_a_client_pass_its_large_one_on_a_thin_link(sites, report, step):
+    sites.network.wire("n1", "n2", 40, jitter_ms=2, bytes_per_s=1_250_000)
+    sites.node("n1")
+    sites.do("n1", "serve")
+    sites.client("n2", "n1", timeout=PATIENCE_S)
+    sites.do("n2", "call")
+    large_s, calls_s = sites.do("n2", "call_beside", step, 10_000_000)
+    report(f"10 Mbit/s: a client's {step} took {large_s:.1f} s, and {len(calls_s)} calls at most {max(calls_s):.2f} s")
+    assert len(calls_s) >= 8
+
+
+def test_large_calls_of_a_client_on_another_host_arrive_whole(sites):
+    sites.node("n1")
+    sites.do("n1", "serve")
+    sites.client("n2", "n1", timeout=PATIENCE_S)
+    assert sites.do("n2", "echo_noise", [3_000_000, 10, 20_000_000, 1_100_000, 500_000] * 4)
+
+
+def test_a_stopping_node_delivers_its_large_reply_on_a_thin_link(sites):
+    sites.network.wire("n1", "n2", 40, bytes_per_s=1_250_000)
+    sites.node("n1")
+    sites.do("n1", "serve_and_stop")
+    sites.client("n2", "n1", timeout=PATIENCE_S)
+    assert sites.do("n2", "call_last", 3_000_000) == 3_000_000
 
 
 @pytest.mark.long

@@ -38,7 +38,7 @@ from fdn.transports.zmq.monitor import Monitor
 from fdn.transports.zmq.reactor import Reactor, SocketPump
 from fdn.transports.zmq.sockets import make_socket, milliseconds, read_message, send_frame, send_message
 from fdn.transports.zmq.tcp_backoff import backoff_s, bound_backoff, unacknowledged_bytes
-from fdn.transports.zmq.tcp_path import tcp_path
+from fdn.transports.zmq.tcp_path import sample_window, tcp_path
 from fdn.transports.zmq.unread_limit import ConnectionTally, Traffic, received_bytes, shut_down_connection
 
 __all__ = ("ZmqConnection",)
@@ -249,14 +249,11 @@ class ZmqConnection(SendQueue):
 
     def _sample_path(self, now: float) -> ChunkWindow | None:
         area = self._detour.area if self._detour else None
-        if not self._is_remote or (area is not None and area.is_accepted) or not (path := tcp_path(self._descriptor)):
+        if not self._is_remote or (area is not None and area.is_accepted):
             return None
         stripes = self._detour.descriptors if isinstance(self._detour, StripeOutlet) else ()
-        acknowledged = sum(it.acknowledged_bytes for it in (path, *map(tcp_path, stripes)) if it is not None)
-        unacknowledged = sum(map(unacknowledged_bytes, (self._descriptor, *stripes)))
-        window = self._chunk_window = self._chunk_window or ChunkWindow()
-        window.on_sample(now, path.round_trip_s_min, acknowledged, unacknowledged)
-        return window
+        self._chunk_window = self._chunk_window or ChunkWindow()
+        return sample_window(self._chunk_window, now, self._descriptor, stripes)
 
     def _is_staging(self) -> bool:
         area = self._detour.area if self._detour else None

@@ -22,6 +22,7 @@ import zmq
 
 from fdn.transports.batch_intake import Intake
 from fdn.transports.channel import Channel
+from fdn.transports.chunk_window import ChunkWindow
 from fdn.transports.compression import COMPRESSED_MARK
 from fdn.transports.detours import DETOUR_MARKS
 from fdn.transports.endpoint import Endpoint
@@ -39,6 +40,7 @@ from fdn.transports.zmq.reactor import Reactor, SocketPump
 from fdn.transports.zmq.reply_backlog import ListenerReplyBacklog
 from fdn.transports.zmq.sockets import make_socket, milliseconds, read_message, send_frame, send_message
 from fdn.transports.zmq.tcp_backoff import bound_backoff
+from fdn.transports.zmq.tcp_path import leaves_host, sample_window
 from fdn.transports.zmq.unread_limit import ConnectionTally, ListenerTallies, Traffic, shut_down_connection
 from fdn.transports.zmq.zap import USER_ID, require_curve
 
@@ -165,8 +167,20 @@ class ZmqListener:
         if self._admission is not None and self._first is not None:
             self._admission.admit(source, _descriptor(self._first))
 
+    def pace_replies(self, source: bytes) -> None:
+        """See `Listener.pace_replies`."""
+        admission, window = self._admission, ChunkWindow()
+        # The descriptor is looked up for each sample, because the system reuses that of an ended connection.
+        if admission is not None and leaves_host(admission.descriptor(source) or -1):
+            self._sender.pace(source, lambda now: sample_window(window, now, admission.descriptor(source) or -1))
+
+    def release_replies(self, source: bytes) -> None:
+        """See `Listener.release_replies`."""
+        self._sender.release(source)
+
     def expel(self, source: bytes) -> None:
         """See `Listener.expel`."""
+        self._sender.forget(source)
         self._detours.forget(source)
         if self._admission is not None:
             self._admission.expel(source)

@@ -275,6 +275,12 @@ class RelayedListener:
     def admit(self, source: bytes) -> None:
         """See `Listener.admit`; a connection costs nothing here."""
 
+    def pace_replies(self, source: bytes) -> None:
+        """Do nothing, because no client is relayed."""
+
+    def release_replies(self, source: bytes) -> None:
+        """Do nothing, because no reply is paced."""
+
     def expel(self, source: bytes) -> None:
         """See `Listener.expel`."""
 

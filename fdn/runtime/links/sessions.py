@@ -29,7 +29,7 @@ from fdn.runtime.links.descriptor_reserve import descriptor_shortage
 from fdn.runtime.links.greeter import HANDSHAKE_BYTES_MAX, Greeter
 from fdn.transports.channel import Channel
 from fdn.transports.credit import GrantWindow
-from fdn.transports.transport import DRAINS, Batch, Listener
+from fdn.transports.transport import DRAINS, PACED_REPLIES, Batch, Listener
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Bye, Hello, Identity, Refused, RefusedCode, Role, Welcome
 
@@ -357,6 +357,8 @@ class Sessions:
             self._keep_all_of(session.peer)
         self._admitted += 1
         listener.admit(batch.source)
+        if channel is Channel.DATA and PACED_REPLIES in hello.features:
+            listener.pace_replies(batch.source)
         self.before_welcome(session, functools.partial(listener.send, batch.source, _reply(Kind.WELCOME, welcome)))
         self._on_open(session)
         self._replace_older(session, batch)

@@ -98,6 +98,12 @@ class FakeListener:
     def admit(self, source: bytes) -> None:
         """See `Listener.admit`; a connection costs nothing here."""
 
+    def pace_replies(self, source: bytes) -> None:
+        """See `Listener.pace_replies`; no link is thin here."""
+
+    def release_replies(self, source: bytes) -> None:
+        """See `Listener.release_replies`."""
+
     def expel(self, source: bytes) -> None:
         """See `Listener.expel`."""
 
