@@ -65,7 +65,8 @@ def command(
     if not socket_options:
         raise click.UsageError("describe a socket, such as --req 'bind=5555 call=greet'")
     for options in socket_options:
-        exposed = [it for it in options.endpoints if options.binds and not it.is_loopback]
+        # A socket binds to an interface by its name, and `lo` is the loopback interface.
+        exposed = [it for it in options.endpoints if options.binds and not it.is_loopback and it.host != "lo"]
         if exposed and not (options.secret or insecure):
             curve = "" if options.kind == "tunnel" else " add secret=FILE keys=FILE for CURVE,"
             raise ConfigError(

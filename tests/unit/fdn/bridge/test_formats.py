@@ -75,6 +75,11 @@ def test_an_open_address_needs_curve(kind, host, capsys, tmp_path):
     assert "--insecure" in capsys.readouterr().err
 
 
+def test_the_loopback_interface_needs_no_curve(capsys):
+    assert run(["bridge", "--req", "call=a bind=tcp://lo:0,tcp://eth0:0"]) == ConfigError.code
+    assert "every host that reaches tcp://eth0:0" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("line", [KEY, f' "{KEY}", # camera', z85.decode(KEY).hex().upper(), f'public-key="{KEY}"'])
 def test_spellings_of_one_key(tmp_path, line):
     (tmp_path / "keys").write_text(f"\ufeff# {KEY[::-1]}\r\n{line}\r\n")
