@@ -65,7 +65,7 @@ def moved_argument(running: Collection[Contract], new: Contract, count: int) -> 
         before = [it.name for it in old.parameters]
         for was, name in zip(before[:count], after, strict=False):
             if was != name and (was in after or name in before):  # anything else is a renaming
-                return f"{was} is passed by position, and {name} takes that position"
+                return f"its submitter passes {was} by position, so its later calls would reach {name}"
     return ""
 
 
