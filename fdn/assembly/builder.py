@@ -697,7 +697,7 @@ class Assembly:
         self._view = view = view.after(self._view)
         if self._identity is not None and (me := view.members.get(self.id)) is not None:
             # The members know a higher generation if the data directory is an old copy. The next boot must exceed it.
-            self._identity.catch_up(me.incarnation[0])
+            self._identity.catch_up(me.generation)
         self._load_balancer.on_view(view)
         self._on_instances(self._directory.on_view(view))
         self._caller.attempts.on_view(view)

@@ -5,7 +5,7 @@ consults it only for subjects without a cached route, so ordinary events cost no
 events must pass `StreamGate.store`.
 
 The gate keeps an event from bypassing a stream that this node does not know yet. It learns of streams from each
-member's *record*: the gossiped metadata with the member's loaded parts and its Raft status (`standing`). The gate
+member's *record*: the gossiped metadata with the member's loaded parts and its Raft status. The gate
 tracks three conditions, which may hold together:
 
 1. *Unsure* (`_is_unsure`): the information is on its way, so every subject is captured and publishers wait. `hold` and
@@ -227,7 +227,7 @@ class StreamGate:
         if self._lacks_records and not self._is_joining:
             others = [each for each in view.members.values() if each.status == "alive" and not each.me]
             others = [each for each in others if each.node not in self._known]
-            without_record = [each for each in others if each.standing is None]
+            without_record = [each for each in others if each.raft_status is None]
             # A member that died before it sent its record must not hold up ordinary events.
             # An unreachable member is awaited only while no member's record has arrived.
             self._lacks_records = any(each.reachable or len(without_record) == len(others) for each in without_record)
@@ -235,7 +235,7 @@ class StreamGate:
                 self._stragglers_timer = self._loop.call_later(_STRAGGLERS_S, self._skip_stragglers)
             if self._alone_timer is not None:
                 # The wait for a former cluster ends when another member is alive, or this node leads.
-                roles = [each.standing.role for each in view.members.values() if each.me and each.standing]
+                roles = [each.raft_status.role for each in view.members.values() if each.me and each.raft_status]
                 if others or "leader" in roles:
                     self._alone_timer.cancel()
                     self._alone_timer = None
@@ -390,7 +390,7 @@ class StreamGate:
         They do if this node leads consensus, if another living member knows the cluster id, or if no expected node is
         missing.
         """
-        living = [(it.me, it.standing) for it in view.members.values() if it.status == "alive" and it.standing]
+        living = [(it.me, it.raft_status) for it in view.members.values() if it.status == "alive" and it.raft_status]
         if any(it.role == "leader" if is_me else it.cluster_id for is_me, it in living):
             return True
         return len(living) >= max(2, self._members_min) and self._loop.time() >= self._redialled_at
@@ -401,10 +401,10 @@ class StreamGate:
         self._bootstrappers = {
             node
             for node, it in view.members.items()
-            if ((it.standing.founds or it.standing.expect) if it.standing else node in self._bootstrappers)
+            if ((it.raft_status.founds or it.raft_status.expect) if it.raft_status else node in self._bootstrappers)
         }
         bootstrappers = [it for node in self._bootstrappers if (it := view.members[node]).status != "left"]
-        return bool(bootstrappers) and not any(it.status == "alive" and it.standing for it in bootstrappers)
+        return bool(bootstrappers) and not any(it.status == "alive" and it.raft_status for it in bootstrappers)
 
     def _stay_alone(self) -> None:
         """Stop waiting for a former cluster."""

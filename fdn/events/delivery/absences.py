@@ -104,7 +104,7 @@ class Absences:
             self._redelivery.report_expired()
             self._transmitter.resume(node)
         if was_silent:
-            self._redelivery.on_restart(node, member.incarnation[0])
+            self._redelivery.on_restart(node, member.generation)
 
     def _on_given_up(self, node: str, reason: str) -> None:
         if self._sender.has_stream(node):

@@ -375,12 +375,10 @@ class AckedDelivery:
             return
         destination = self._sender.destination_of(origin.peer, ack.stream)
         if destination is not None:
-            # `incarnation[0]` below is the receiver's boot generation. None tells `Redelivery` to expect no HANDLED.
+            # None tells `Redelivery` to expect no HANDLED.
             assert isinstance(origin, Session)
             hello = origin.hello
-            self._redelivery.on_ack(
-                destination, ack, hello.identity.incarnation[0] if HANDLED in hello.features else None
-            )
+            self._redelivery.on_ack(destination, ack, hello.identity.generation if HANDLED in hello.features else None)
 
     def on_handled(self, session: Session, envelope: Envelope) -> None:
         """Handle a HANDLED from another node: a receiver's report, or a sender's query."""
@@ -400,7 +398,7 @@ class AckedDelivery:
         for node in view.changed_since(former):
             member, generation = view.members.get(node), self._living.get(node)
             if member is not None and member.status in _LIVING:
-                self._living[node] = member.incarnation[0]
+                self._living[node] = member.generation
             else:
                 self._living.pop(node, None)
             if generation is not None and generation != self._living.get(node):

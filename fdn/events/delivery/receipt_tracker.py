@@ -112,8 +112,7 @@ class ReceiptTracker:
     def on_gone(self, node: str, generation: int) -> None:
         """Note that a sender has ended, in all boot generations up to `generation`."""
         for (peer, _), state in self._streams.items():
-            # `incarnation[0]` is the boot generation, which grows with each restart.
-            if peer == node and state.session and state.session.hello.identity.incarnation[0] <= generation:
+            if peer == node and state.session and state.session.hello.identity.generation <= generation:
                 state.session = None
 
     def report(self) -> list[Receipt]:

@@ -85,8 +85,7 @@ class PatternWatch:
             for index, subject in enumerate(dict.fromkeys(step.subject for step in self._form.steps)):
                 await held.enter_async_context(await self._node.subscribe(subject, self._handler(index)))
             self._held = held.pop_all()
-        # `standing` is a member's Raft status.
-        if not any(each.standing and each.standing.role == "leader" for each in self._node.reachable()):
+        if not any(each.raft_status and each.raft_status.role == "leader" for each in self._node.reachable()):
             # No leader shows that this side is the majority, and a partition may predate this watch. So dead members
             # count too.
             self._members = {member.name: self._now() for member in self._node.members()}
