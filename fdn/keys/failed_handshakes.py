@@ -1,8 +1,8 @@
-"""Separates the failed CURVE handshakes of unknown peers from the harmless ones of authorised nodes and clients.
+"""Separates the failed CURVE handshakes of unknown peers from the harmless ones of the cluster's own nodes.
 
-A peer that knows only an address tries each node key in turn, and drops a dial when another dial succeeds first. The
+A node that knows only an address tries each node key in turn, and drops a dial when another dial succeeds first. The
 listener sees both as failures without a key or an address. So such a failure is held for a few ticks, and is reported
-only if no peer has authenticated around that time.
+only if no node has authenticated around that time.
 """
 
 import collections
@@ -19,7 +19,7 @@ _HELD_MAX: Final = 1024  # further failures would be duplicates: there are only 
 
 @dataclass(slots=True)
 class _Admission:
-    """One successful authentication of a peer, and the number of failures attributed to it."""
+    """One successful authentication of a node, and the number of failures attributed to it."""
 
     tick: int
     explained: int = 0
@@ -42,7 +42,7 @@ class FailedHandshakes:
             self._failures.append((self._tick, endpoint, reason))
 
     def admitted(self) -> None:
-        """Record that a peer has authenticated."""
+        """Record that a node has authenticated."""
         self._admissions.append(_Admission(self._tick))
 
     def tick(self, node_keys: int, *, is_last: bool = False) -> list[tuple[str, str]]:

@@ -107,7 +107,10 @@ class Keyring:
         entry = self._authorized.owner(key)
         if entry is None:
             return f"key {key.hex()[:16]}... is not authorised"
-        self._failed.admitted()  # this peer may have tried the keys of other nodes first
+        if self.is_member(entry):
+            # A node that authenticates explains the anonymous failures around this time: it may have tried other keys
+            # first.
+            self._failed.admitted()
         return f"key {key.hex()[:16]}... was authorised until {entry.until}" if entry.is_expired(self._wall()) else ""
 
     def listeners(self, peer: str) -> Sequence[bytes]:
@@ -129,7 +132,7 @@ class Keyring:
             self._report(endpoint, who, reason)
 
     def report_failed_handshakes(self, *, is_last: bool = False) -> None:
-        """Report the anonymous failures that no authorised peer explains. With `is_last`, hold none back."""
+        """Report the anonymous failures that no node of the cluster explains. With `is_last`, hold none back."""
         node_keys = len(self._authorized.node_keys(self._wall())) if self._failed else 0
         for endpoint, reason in self._failed.tick(node_keys, is_last=is_last):
             self._report(endpoint, "", reason)

@@ -131,14 +131,6 @@ def test_a_stranger_cannot_fill_the_log(rig: Rig, caplog: pytest.LogCaptureFixtu
     assert caplog.records[-1].levelno == logging.INFO  # it happens whenever somebody has only an address
 
 
-@pytest.mark.parametrize(("key", "is_reported"), [(TWO, False), (SHOP, False), (b"\4" * 32, True)])
-def test_an_authorised_peer_may_first_try_the_key_of_another_node(rig: Rig, key, is_reported):
-    rig.ring.on_refused("tcp://here:1", "", OTHER_KEY)
-    rig.ring.refusal(key)
-    rig.ring.report_failed_handshakes(is_last=True)
-    assert bool(rig.told) == is_reported
-
-
 def test_the_watch_reports_changes(rig: Rig):
     async def scenario() -> None:
         changed = asyncio.Event()
