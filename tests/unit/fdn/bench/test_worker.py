@@ -72,7 +72,6 @@ def test_every_role_is_there() -> None:
         "lock": ("holder", "member"),
         "overload": ("client", "server"),
         "service": ("caller", "instance"),
-        "soak": ("host",),
     }
     assert set(ROLES) == {f"{kind}-{side}" for kind, sides in kinds.items() for side in sides} | {"node-hub"}
     for place in ROLES.values():
