@@ -100,16 +100,12 @@ class HyParView:
     """
 
     __slots__ = (
-        "_active",
         "_demoted_count",
-        "_distances",
-        "_draining",
         "_failed_count",
         "_ignored_count",
         "_is_join_storm",
         "_is_joined",
         "_join_count",
-        "_links",
         "_lost_count",
         "_me",
         "_mix_at",
@@ -119,7 +115,6 @@ class HyParView:
         "_refused_count",
         "_relations",
         "_request_count",
-        "_requests",
         "_rng",
         "_roster",
         "_search",
@@ -138,9 +133,7 @@ class HyParView:
         self._me = me
         self._settings = settings
         self._rng = rng
-        self._relations = relations = PeerRelations(me.node, settings, rng)
-        self._active, self._requests, self._draining = relations.active, relations.requests, relations.draining
-        self._links, self._distances = relations.links, relations.distances
+        self._relations = PeerRelations(me.node, settings, rng)
         self._passive = PassiveView(settings.passive_max, rng)
         # what membership has reported: the number of live members, contacts to join through, and departed peers
         self._roster = Roster(settings.contacts_max, settings.gone_max, rng)
@@ -178,11 +171,11 @@ class HyParView:
 
     def next_deadline(self) -> float | None:
         due = math.inf if self._search.retry_at is None else self._search.retry_at
-        if self._active:
+        if self._relations.active:
             due = min(due, self._shuffle_at, self._mix_at, self._optimise_at)
-        for request in self._requests.values():
+        for request in self._relations.requests.values():
             due = min(due, request.give_up_at)
-        for draining in self._draining.values():
+        for draining in self._relations.draining.values():
             due = min(due, draining.close_at)
         return None if due == math.inf else due
 
@@ -192,7 +185,7 @@ class HyParView:
 
     def active_view(self) -> tuple[NodeId, ...]:
         """Return the neighbours that HyParView chose itself, which may omit pinned peers."""
-        return tuple(self._active)
+        return tuple(self._relations.active)
 
     def passive_view(self) -> tuple[NodeId, ...]:
         """Return the peers to try when neighbours fail."""
@@ -200,9 +193,9 @@ class HyParView:
 
     def stats(self) -> HyParViewStats:
         return HyParViewStats(
-            active=len(self._active),
+            active=len(self._relations.active),
             passive=len(self._passive),
-            links=len(self._links),
+            links=len(self._relations.links),
             joins=self._join_count,
             asked=self._request_count,
             refused=self._refused_count,
@@ -232,7 +225,7 @@ class HyParView:
             case Disconnect():
                 self._on_disconnect(sender, message)
             case Drained(your_link):
-                draining = self._draining.get(sender)
+                draining = self._relations.draining.get(sender)
                 if draining is not None and draining.mine == your_link:
                     self._relations.end_drain(sender, "drained")
             case ShuffleReply(number, peers):
@@ -252,7 +245,7 @@ class HyParView:
             return
         self._join_count += 1
         self._accept_neighbor(peer, link, is_trade=False)
-        for node, neighbor in self._active.items():
+        for node, neighbor in self._relations.active.items():
             if node != sender:
                 # `arwl` is the paper's active random walk length
                 self._relations.send(neighbor.peer, ForwardJoin(neighbor.mine, peer, self._settings.arwl))
@@ -264,12 +257,12 @@ class HyParView:
             return
         next_hop = self._relations.any_neighbor(sender, peer.node)
         if ttl <= 0 or next_hop is None:
-            if peer.node not in self._active:
+            if peer.node not in self._relations.active:
                 self._passive.add(peer)
                 self._request_neighbor(peer, RequestReason.WALK)
             return
         # `prwl`, the passive random walk length, is the ttl at which a walk leaves the joiner in a passive view
-        if ttl == self._settings.prwl and peer.node not in self._active:
+        if ttl == self._settings.prwl and peer.node not in self._relations.active:
             self._passive.add(peer)
         self._relations.send(next_hop.peer, ForwardJoin(next_hop.mine, peer, ttl - 1))
 
@@ -283,9 +276,9 @@ class HyParView:
             self._refuse(message.peer, message.link, is_urgent)
 
     def _on_accept(self, sender: NodeId, message: Accept) -> None:
-        request, neighbor = self._requests.get(sender), self._active.get(sender)
+        request, neighbor = self._relations.requests.get(sender), self._relations.active.get(sender)
         if request is not None and request.mine == message.your_link:
-            del self._requests[sender]
+            del self._relations.requests[sender]
             self._on_accepted(request, message)
         elif neighbor is not None:
             if neighbor.mine == message.your_link:
@@ -298,7 +291,7 @@ class HyParView:
 
     def _on_accepted(self, request: NeighborRequest, message: Accept) -> None:
         peer = request.peer
-        if len(self._active) >= self._settings.active_max:
+        if len(self._relations.active) >= self._settings.active_max:
             if request.why is RequestReason.FILL:  # another peer has filled the slot
                 self._passive.add(peer)
                 self._relations.drain(peer, request.mine, message.link, self._now, Disconnect(message.link))
@@ -309,7 +302,7 @@ class HyParView:
         self._add(peer, request.mine, message.link)
 
     def _on_reject(self, sender: NodeId, message: Reject) -> None:
-        request = self._requests.get(sender)
+        request = self._relations.requests.get(sender)
         if request is None or request.mine != message.your_link:
             self._stale_count += 1
             return
@@ -322,7 +315,7 @@ class HyParView:
             self._request_neighbor(other, request.why)
 
     def _on_disconnect(self, sender: NodeId, message: Disconnect) -> None:
-        neighbor, draining = self._active.get(sender), self._draining.get(sender)
+        neighbor, draining = self._relations.active.get(sender), self._relations.draining.get(sender)
         if neighbor is not None and neighbor.mine == message.your_link:
             self._relations.remove(sender)
             self._passive.add(neighbor.peer)
@@ -350,24 +343,24 @@ class HyParView:
     # -- links and members
 
     def _on_link_up(self, node: NodeId, took_s: float) -> None:
-        self._links.mark(node, is_up=True)
-        if self._distances is not None and node in self._links:
-            self._distances.opened(node, took_s)
-        request = self._requests.get(node)
+        self._relations.links.mark(node, is_up=True)
+        if self._relations.distances is not None and node in self._relations.links:
+            self._relations.distances.opened(node, took_s)
+        request = self._relations.requests.get(node)
         if request is not None and not request.is_sent:
             self._send_request(request)
 
     def _on_link_down(self, node: NodeId, why: str) -> None:
-        if node not in self._links:
+        if node not in self._relations.links:
             return
-        self._links.mark(node, is_up=False)
-        if node in self._requests:
+        self._relations.links.mark(node, is_up=False)
+        if node in self._relations.requests:
             self._failed_count += 1
             self._passive.discard(node)
             self._abandon_request(node, why)
-        if node in self._draining:
+        if node in self._relations.draining:
             self._relations.end_drain(node, why)
-        neighbor = self._active.get(node)
+        neighbor = self._relations.active.get(node)
         if neighbor is not None:
             self._lose(node, why)
             # The link may be broken in one direction only. The peer would then keep this node as a neighbour for a
@@ -402,12 +395,12 @@ class HyParView:
         """Remove a dead, departed or forgotten member from both views, and release its link."""
         why = "forgotten" if claim is None else f"{claim.status.value}: {claim.reason}"
         self._roster.mark_gone(node, None if claim is None else claim.incarnation)
-        neighbor = self._active.get(node)
+        neighbor = self._relations.active.get(node)
         if neighbor is not None and claim is not None and neighbor.peer.generation > claim.generation:
             return  # it has restarted, and its new incarnation is already our neighbour
         self._passive.discard(node)
-        self._requests.pop(node, None)
-        self._draining.pop(node, None)
+        self._relations.requests.pop(node, None)
+        self._relations.draining.pop(node, None)
         if self._relations.pinned.get(node) is not None:
             self._relations.move_pin(node, None)
         if neighbor is not None:
@@ -418,7 +411,7 @@ class HyParView:
         """Update the views for a live member that is new or back (`is_back`), or has a higher incarnation."""
         node = peer.node
         self._roster.mark_alive(peer)
-        neighbor = self._active.get(node)
+        neighbor = self._relations.active.get(node)
         if neighbor is not None and neighbor.peer.generation < peer.generation:
             self._lose(node, "it has restarted")
             neighbor = None
@@ -437,7 +430,7 @@ class HyParView:
             self._passive.add(peer)
         if is_back:
             self._search.tried.pop(node, None)
-            if not self._active:
+            if not self._relations.active:
                 self._search.restart()
                 if is_join_storm:  # all nodes read the same member list: choose only after all of it
                     self._search.retry_at = self._now
@@ -450,32 +443,32 @@ class HyParView:
     def _on_tick(self) -> None:
         now = self._now
         self._search.tick(now)
-        for node in [node for node, request in self._requests.items() if request.give_up_at <= now]:
+        for node in [node for node, request in self._relations.requests.items() if request.give_up_at <= now]:
             self._failed_count += 1
             self._passive.discard(node)
             self._abandon_request(node, "no answer")
-        for node in [node for node, draining in self._draining.items() if draining.close_at <= now]:
+        for node in [node for node, draining in self._relations.draining.items() if draining.close_at <= now]:
             self._relations.end_drain(node, "drained for long enough")
-        if self._active and self._shuffle_at <= now:
+        if self._relations.active and self._shuffle_at <= now:
             self._shuffle_at = now + self._settings.shuffle_interval_s * self._rng.uniform(0.75, 1.25)
             self._shuffle()
             self._relations.shrink()
-        if self._active and self._mix_at <= now:
+        if self._relations.active and self._mix_at <= now:
             self._mix_at = now + self._settings.mix_interval_s * self._rng.uniform(0.5, 1.5)
             self._mix()
-        if self._active and self._optimise_at <= now:
+        if self._relations.active and self._optimise_at <= now:
             self._optimise_at = now + self._settings.optimise_interval_s * self._rng.uniform(0.5, 1.5)
-            peer = self._passive.choose((*self._requests, *self._draining))
-            if peer is not None and len(self._active) >= self._settings.active_max:
+            peer = self._passive.choose((*self._relations.requests, *self._relations.draining))
+            if peer is not None and len(self._relations.active) >= self._settings.active_max:
                 self._trade(peer, RequestReason.NEARER)
 
     def _shuffle(self) -> None:
         settings = self._settings
-        target, *others = self._active
-        neighbor = self._active[target]
-        self._active[target] = self._active.pop(target)  # each in turn
+        target, *others = self._relations.active
+        neighbor = self._relations.active[target]
+        self._relations.active[target] = self._relations.active.pop(target)  # each in turn
         active_sample = self._rng.sample(others, min(settings.shuffle_active_count, len(others)))
-        sample = [self._active[node].peer for node in active_sample] + self._passive.sample(
+        sample = [self._relations.active[node].peer for node in active_sample] + self._passive.sample(
             settings.shuffle_passive_count
         )
         self._shuffle_number += 1
@@ -487,7 +480,7 @@ class HyParView:
 
     def _mix(self) -> None:
         """Trade with a random contact or passive peer, so that separate halves of the overlay get linked."""
-        candidates = {peer.node: peer for peer in self._roster.contacts(excluding=self._active)}
+        candidates = {peer.node: peer for peer in self._roster.contacts(excluding=self._relations.active)}
         candidates.update((peer.node, peer) for peer in self._passive.sample(len(self._passive)))
         if candidates:
             self._trade(self._rng.choice(list(candidates.values())))
@@ -501,8 +494,8 @@ class HyParView:
             # a large cluster leaves one slot free for joiners, unless that leaves fewer than three neighbours
             sought, pending_max = max(sought - 1, min(sought, 3)), 2
         # `retry_at` is set while the search pauses
-        while self._search.retry_at is None and len(self._active) + len(self._requests) < sought:
-            if len(self._requests) >= pending_max:
+        while self._search.retry_at is None and len(self._relations.active) + len(self._relations.requests) < sought:
+            if len(self._relations.requests) >= pending_max:
                 return
             # enough peers have refused: stop asking, unless the need is urgent
             enough = self._search.is_at_refusal_limit and not self._is_urgent()
@@ -510,41 +503,51 @@ class HyParView:
             if found is not None:
                 self._request_neighbor(*found)
                 continue
-            if not self._requests and (self._passive or self._roster.contacts(excluding=self._active)):
+            if not self._relations.requests and (
+                self._passive or self._roster.contacts(excluding=self._relations.active)
+            ):
                 self._search.back_off(self._now)
             return
 
     def _has_few_neighbors(self) -> bool:
         """Return whether this node has so few neighbours that they may form an isolated group."""
-        return 2 * len(self._active) < self._settings.active_max
+        return 2 * len(self._relations.active) < self._settings.active_max
 
     def _is_urgent(self) -> bool:
         """Return whether this node's requests are urgent, so that a full peer must demote a neighbour for it.
 
         They are urgent if it has no neighbour, or has few and many peers have refused it.
         """
-        return not self._active or (self._search.is_at_refusal_limit and self._has_few_neighbors())
+        return not self._relations.active or (self._search.is_at_refusal_limit and self._has_few_neighbors())
 
     def _candidate(self) -> tuple[Peer, RequestReason] | None:
         """Choose the next peer for a request: a passive peer if possible, otherwise a contact to join through."""
         if self._passive and (self._is_joined or self._is_join_storm()):
-            peer = self._passive.choose({*self._requests, *self._search.tried})
+            peer = self._passive.choose({*self._relations.requests, *self._search.tried})
             if peer is not None:
                 return peer, RequestReason.FILL
         # join through a contact only without a pending request, and with no neighbour, or few and no passive peer
-        if self._requests or (self._active and (self._passive or not self._has_few_neighbors())):
+        if self._relations.requests or (self._relations.active and (self._passive or not self._has_few_neighbors())):
             return None
-        contacts = self._roster.contacts(excluding={*self._search.tried, *self._active})
+        contacts = self._roster.contacts(excluding={*self._search.tried, *self._relations.active})
         return (self._rng.choice(contacts), RequestReason.JOIN) if contacts else None
 
     def _trade(self, peer: Peer, why: RequestReason = RequestReason.TRADE) -> None:
         """Start a trade with a peer, unless another trade is pending. A full view gives up a neighbour for it."""
-        if not any(request.why in (RequestReason.TRADE, RequestReason.NEARER) for request in self._requests.values()):
+        if not any(
+            request.why in (RequestReason.TRADE, RequestReason.NEARER) for request in self._relations.requests.values()
+        ):
             self._request_neighbor(peer, why)
 
     def _is_nearer(self, node: NodeId) -> bool:
-        farthest = None if self._distances is None else self._distances.farthest(self._active)
-        return self._distances is not None and farthest is not None and self._distances.is_nearer(node, farthest)
+        farthest = (
+            None if self._relations.distances is None else self._relations.distances.farthest(self._relations.active)
+        )
+        return (
+            self._relations.distances is not None
+            and farthest is not None
+            and self._relations.distances.is_nearer(node, farthest)
+        )
 
     def _replace_neighbor(self, instead: Peer | None, but: NodeId) -> None:
         """Replace the neighbour `but`, which demoted this node.
@@ -554,25 +557,29 @@ class HyParView:
         """
         self._search.restart()
         self._search.tried[but] = None  # its active view is full
-        if instead is not None and self._is_admissible(instead) and instead.node not in self._active:
+        if instead is not None and self._is_admissible(instead) and instead.node not in self._relations.active:
             self._request_neighbor(instead, RequestReason.FILL)
-        elif self._active:
+        elif self._relations.active:
             self._search.delay(self._now)
 
     def _request_neighbor(self, peer: Peer, why: RequestReason) -> None:
         """Start a neighbour request: open the link now, and send the request once the link is up."""
         node = peer.node
-        if node in self._active or node in self._requests or len(self._requests) >= 2 * self._settings.active_max:
+        if (
+            node in self._relations.active
+            or node in self._relations.requests
+            or len(self._relations.requests) >= 2 * self._settings.active_max
+        ):
             return
         self._request_count += 1
         self._search.tried[node] = None
-        self._draining.pop(node, None)  # its link is needed after all
+        self._relations.draining.pop(node, None)  # its link is needed after all
         timeout_s = self._settings.request_timeout_s * (_JOIN_STORM_TIMEOUT_FACTOR if self._is_join_storm() else 1)
         request = NeighborRequest(peer, self._relations.next_link(), why, self._now + timeout_s)
-        self._requests[node] = request
+        self._relations.requests[node] = request
         # endpoints from a third party must not move a pinned link
         self._relations.hold(node, self._relations.pinned.get(node) or peer.endpoints)
-        if self._links.is_up(node):
+        if self._relations.links.is_up(node):
             self._send_request(request)
 
     def _send_request(self, request: NeighborRequest) -> None:
@@ -586,7 +593,7 @@ class HyParView:
         priority = Priority.LOW
         if request.why in (RequestReason.TRADE, RequestReason.NEARER):
             priority = Priority.TRADE
-        elif self._is_urgent() and not any(other.is_high for other in self._requests.values()):
+        elif self._is_urgent() and not any(other.is_high for other in self._relations.requests.values()):
             # One at a time: each such request costs another node a neighbour.
             request.is_high = True
             priority = Priority.HIGH
@@ -594,19 +601,23 @@ class HyParView:
 
     def _abandon_request(self, node: NodeId, why: str) -> None:
         """Abandon the pending request to a node, and release its link."""
-        del self._requests[node]
+        del self._relations.requests[node]
         self._relations.release(node, why)
         # The concurrent requests went out as LOW, and the HIGH request has failed.
-        for request in self._requests.values():
+        for request in self._relations.requests.values():
             request.is_high = False
 
     # -- the active view
 
     def _can_accept(self, node: NodeId, is_urgent: bool) -> bool:
         """Return whether to accept a requester as a neighbour. For an urgent request, another neighbour is demoted."""
-        if len(self._active) < self._settings.active_max or node in self._active or node in self._requests:
+        if (
+            len(self._relations.active) < self._settings.active_max
+            or node in self._relations.active
+            or node in self._relations.requests
+        ):
             return True
-        return is_urgent and len(self._draining) < self._settings.draining_max
+        return is_urgent and len(self._relations.draining) < self._settings.draining_max
 
     def _refuse(self, peer: Peer, link: int, is_urgent: bool) -> None:
         """Send `Reject`. An urgent requester is redirected to a random neighbour."""
@@ -616,7 +627,7 @@ class HyParView:
     def _accept_neighbor(self, peer: Peer, theirs: int, is_trade: bool) -> None:
         """Accept a requester as a neighbour, and demote another neighbour if the view is full."""
         node = peer.node
-        neighbor = self._active.get(node)
+        neighbor = self._relations.active.get(node)
         if neighbor is not None:
             if neighbor.theirs != theirs:
                 # The peer timed out and retries. A new link id keeps its `Disconnect` for the late first reply from
@@ -625,16 +636,16 @@ class HyParView:
             neighbor.peer = peer
             self._relations.send(peer, Accept(neighbor.mine, theirs))
             return
-        request = self._requests.pop(node, None)
+        request = self._relations.requests.pop(node, None)
         mine = self._relations.next_link() if request is None else request.mine
         evicted = None
-        if len(self._active) >= self._settings.active_max:
+        if len(self._relations.active) >= self._settings.active_max:
             evicted = self._demote_one(instead=None if is_trade else peer, is_farthest=is_trade)
         self._add(peer, mine, theirs)
         self._relations.send(peer, Accept(mine, theirs, evicted if is_trade else None))
 
     def _add(self, peer: Peer, mine: int, theirs: int) -> None:
-        if not self._active:
+        if not self._relations.active:
             self._shuffle_at = self._now + self._settings.shuffle_interval_s * self._rng.random()
             self._mix_at = self._now + self._settings.mix_interval_s * self._rng.uniform(0.5, 1.5)
             self._optimise_at = self._now + self._settings.optimise_interval_s * self._rng.uniform(0.5, 1.5)
@@ -651,15 +662,19 @@ class HyParView:
         self._search.restart()
         if self._roster.live_count < self._settings.large_members:
             self._shuffle_at = self._now  # other neighbours may be dead too, which shows only when their links are used
-        elif len(self._active) >= _CONNECTED_MIN and not self._has_few_neighbors():
+        elif len(self._relations.active) >= _CONNECTED_MIN and not self._has_few_neighbors():
             # Many nodes may have died. Waiting for those reports avoids dials to dead nodes.
             self._search.retry_at = self._now + self._settings.refill_s * self._rng.uniform(0.5, 1.0)
 
     def _demote_one(self, instead: Peer | None, *, is_farthest: bool) -> Peer:
         """Evict one neighbour (dropRandomElementFromActiveView), and return it. Its link drains before it is closed."""
         self._demoted_count += 1
-        farthest = self._distances.farthest(self._active) if is_farthest and self._distances is not None else None
-        neighbor = self._relations.remove(farthest or self._rng.choice(list(self._active)))
+        farthest = (
+            self._relations.distances.farthest(self._relations.active)
+            if is_farthest and self._relations.distances is not None
+            else None
+        )
+        neighbor = self._relations.remove(farthest or self._rng.choice(list(self._relations.active)))
         self._passive.add(neighbor.peer)
         self._relations.drain(
             neighbor.peer, neighbor.mine, neighbor.theirs, self._now, Disconnect(neighbor.theirs, instead)
@@ -670,14 +685,18 @@ class HyParView:
 
     def _expect_neighbor(self, sender: NodeId, link: int) -> None:
         """Send `Disconnect` to a peer that wrongly takes this node for its neighbour."""
-        if sender not in self._active and sender not in self._draining and sender not in self._requests:
+        if (
+            sender not in self._relations.active
+            and sender not in self._relations.draining
+            and sender not in self._relations.requests
+        ):
             self._stale_count += 1
             self._relations.reply(sender, Disconnect(link))
 
     def _integrate(self, peers: tuple[Peer, ...], evict_first: tuple[NodeId, ...]) -> None:
         """Add the peers of a shuffle to the passive view. A full view evicts the peers in `evict_first` first."""
         for peer in peers[:PEERS_MAX]:
-            if peer.node not in self._active and self._is_admissible(peer):
+            if peer.node not in self._relations.active and self._is_admissible(peer):
                 self._passive.add(peer, evict_first)
 
     def _is_sender(self, sender: NodeId, peer: Peer) -> bool:

@@ -601,5 +601,5 @@ def test_any_inputs_leave_bounds_and_views_in_order(data):
         assert "me" not in {*active, *passive}
         assert held >= driver.core.neighbours()
         core = driver.core
-        assert held == {*core._active, *core._requests, *core._draining}
-        assert len(core._draining) <= 3 + 6
+        assert held == {*core._relations.active, *core._relations.requests, *core._relations.draining}
+        assert len(core._relations.draining) <= 3 + 6
