@@ -107,7 +107,9 @@ def server_program(root: Path, name: str) -> str:
     own = root / ".venv" / "components" / program
     folders = [own / "bin", own / "node_modules" / _RESTATE / "bin", *Path("/usr/lib/postgresql").glob("*/bin")]
     found = shutil.which(program) or shutil.which(program, path=os.pathsep.join(map(str, folders)))
-    return os.path.realpath(found) if found else ""
+    resolved = os.path.realpath(found) if found else ""
+    # Debian's redis-server is a link to a program that acts by the name under which it is started.
+    return resolved if os.path.basename(resolved) == program else found or ""
 
 
 def versions(python: Path) -> dict[str, str]:
