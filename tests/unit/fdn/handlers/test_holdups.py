@@ -89,12 +89,15 @@ async def test_a_handler_is_named_with_its_line_only_while_it_holds_up_messages(
     async with Cluster(1) as cluster, opened(kind, cluster, cluster[0]) as api:
         node = cluster[0]
         send = node.cast if verb == "serve" else node.publish
-        await receive(kind, api, verb, hang.of(kind), **options)
+        receiver = await receive(kind, api, verb, hang.of(kind), **options)
         try:
             await send("work", "hang")
             await hang.begun.wait()
             assert not await problems_after(60)
             await send("work", "next")
+            # These polls are not 5 s apart, so all could fall between the reader's taking and holding of the event.
+            while kind == "sync.Client" and "ordered_by" in options and not receiver._runs.order.held_by(0):
+                await call(kind, api.ping, "events")
             # A thread may need a moment to take the message.
             while not (problems := await problems_after(5)):  # noqa: ASYNC110
                 await asyncio.sleep(0)
