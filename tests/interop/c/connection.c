@@ -242,6 +242,13 @@ static void on_former_named(connection *from, mp_span dropped)
     from->client->has_losses = true;
 }
 
+/* Returns whether the envelopes that need credit may leave now. */
+bool may_send_waiting(const connection *to)
+{
+    bool is_paused = to->channel != COORDINATION && to->session->paused_until > 0;
+    return within(to->sent, to->granted) && to->naming != NAMING && !is_paused;
+}
+
 static void send_queues(connection *to)
 {
     while (to->state != CLOSED) {
@@ -255,7 +262,7 @@ static void send_queues(connection *to)
             to->naming = NAMED;
         if (to->naming == UNNAMED && !is_ping(from->first) && (is_post(from->first) || from->first->envelope.kind == CALL))
             name_former(to);
-        if (from != &to->exempt && (!within(to->sent, to->granted) || to->naming == NAMING))
+        if (from != &to->exempt && !may_send_waiting(to))
             return;
         if (to->state == OPEN && !from->first->dropped)
             refuse_if_flawed(to, from->first);

@@ -85,6 +85,7 @@ struct session {
     connection connections[CHANNELS];
     size_t way; /* that has reached the node */
     bool up;
+    int64_t paused_until; /* for the receivers that return to a restarted node; 0 once messages may leave */
     bool has_gap;     /* the node has ended a subscription before the next node confirmed it */
     mp_span identity; /* of the node */
 };
@@ -168,6 +169,7 @@ struct fdn {
     size_t node_key_count;                                   /* 0: no keys */
     size_t ways, way, tried; /* a way is an endpoint and a key that the node there may have */
     int64_t redial_at, pause, restart_until;
+    bool awaits_restart; /* no node has answered since one stopped in good order */
     mp_span refusal; /* the most telling failure of this round of dialling */
     mp_span last_refusal; /* of the previous round, until a node accepts the client */
     session sessions[SESSIONS_MAX];
@@ -224,6 +226,7 @@ void discard(fdn *client, queue *line, const char *reason); /* empties the queue
 bool is_post(const outgoing *entry);
 void enqueue(connection *to, envelope sent, fdn_call *call, int64_t deadline_at);
 bool transmit(connection *to, const outgoing *entry); /* false when ZeroMQ does not take it now */
+bool may_send_waiting(const connection *to);
 void pump(connection *to);
 void limit_unread(connection *of);
 bool receive(connection *from, int frames_max); /* returns whether further frames may wait */

@@ -12,6 +12,7 @@
 #define REDIAL_MS_MAX 1000
 #define RESTART_MS 30000           /* for which a node that has stopped in good order is expected back, */
 #define RESTART_REDIAL_MS_MAX 100  /* and is dialled more often */
+#define RECEIVERS_RETURN_MS 500    /* for which messages wait at a restarted node, while its other clients return */
 #define LEARNT_ENDPOINTS_MAX 16
 
 session *session_at(fdn *client, uint64_t number)
@@ -71,6 +72,7 @@ static void try_next_way(fdn *client, const char *why)
     if (current(client)->up) { /* no candidate has answered, so the client stays */
         client->seeks_candidate = false;
     } else {
+        client->awaits_restart |= now_ms() < client->restart_until;
         int64_t pause_max = now_ms() < client->restart_until ? RESTART_REDIAL_MS_MAX : REDIAL_MS_MAX;
         /* Many clients lose a node at the same moment; they do not come back at the same moment. */
         client->redial_at = now_ms() + client->pause / 2 + (int64_t)(chance() % (uint64_t)client->pause) / 2;
@@ -103,6 +105,8 @@ void see_to_connections(fdn *client)
     }
     send_registrations(client);
     EACH_CONNECTION (each, client) {
+        if (now_ms() >= each->session->paused_until)
+            each->session->paused_until = 0;
         if (!each->session->up || each->state != CLOSED || (!each->exempt.first && !each->waiting.first))
             continue;
         mp_span endpoints = mp_find(each->session->identity, "endpoints");
@@ -133,6 +137,8 @@ void on_connected(session *reached)
 {
     fdn *client = reached->connections[COORDINATION].client;
     reached->up = true;
+    reached->paused_until = client->awaits_restart ? now_ms() + RECEIVERS_RETURN_MS : 0;
+    client->awaits_restart = false;
     if (reached != current(client))
         move_on(client);
     client->pause = REDIAL_MS_MIN;

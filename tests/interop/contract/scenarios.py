@@ -13,10 +13,12 @@ from fdn.keys.key_files import KeyFolder
 from fdn.keys.rules import Rule
 from fdn.testing import eventually, first_line
 from fdn.transports.zmq.keypair import new_keypair
-from tests.interop.contract.stage import APP, LANGUAGES
+from tests.interop.contract.stage import APP, LANGUAGES, Programs
 from tests.interop.peers import PATIENCE_S
 
 BEYOND_DEFAULTS_S = 8  # the default timeout, and the limit of a handshake, are 5 s
+REDIAL_S = 0.1  # the interval at which the libraries dial a restarting node
+RESTARTS_MAX = 8
 ROUND_TRIPS = ("call echo", "call echo")  # after which the node has a call that has begun before
 
 
@@ -182,6 +184,33 @@ def killed_and_stopped_node(stage):
     yield "The node stops in order during a call with the answer 2.", programs.run("finish")
 
 
+def returning_receiver(stage):
+    """The receiver returns after the callers. On a starved machine it may miss their pause, so the restart repeats."""
+    [node] = stage.use_own_cluster().start(1, app=APP)
+    programs = stage.connect()
+    receiver = Programs([stage.start_one("c")])
+    receiver.run("relay late")
+    outcomes = [None] * len(LANGUAGES)
+
+    def restart():
+        eventually("the receiver serves", lambda: programs.run("call late") == ["0"] * 3, PATIENCE_S)
+        before = programs.run("connections")
+        node.stop()
+        receiver.run("block")
+        programs.run("begin late")
+        node.start()
+        eventually("all are back", lambda: all(map(str.__ne__, before, programs.run("connections"))), PATIENCE_S)
+        time.sleep(REDIAL_S)
+        receiver.unblock()
+        return programs.run("finish")
+
+    for _ in range(RESTARTS_MAX):
+        outcomes = [best if best == "0" else new for best, new in zip(outcomes, restart(), strict=True)]
+        if set(outcomes) == {"0"}:
+            break
+    yield "A caller returns to the restarted only node just before the client that answers 0.", outcomes
+
+
 def lost_connection(stage):
     cluster = stage.use_own_cluster()
     [first] = cluster.start(1, app=APP)
@@ -210,5 +239,5 @@ def lost_connection(stage):
 # The scenarios of a group run at once.
 GROUPS = (
     (plain_requests, blocked_program, lost_lease, lively_stream, silent_stream, wrong_cluster),
-    (killed_and_stopped_node, lost_connection, refused_key, full_receiver),
+    (killed_and_stopped_node, returning_receiver, lost_connection, refused_key, full_receiver),
 )

@@ -94,13 +94,15 @@ class Stage:
         self.cluster = self.stack.enter_context(ProcessCluster(environment=PATIENT | variables, faults=True))
         return self.cluster
 
-    def start(self, *endpoints: str, timeout_ms: int = PATIENCE_MS, **variables: str) -> Programs:
+    def start_one(self, language: str, *endpoints: str, timeout_ms: int = PATIENCE_MS, **variables: str) -> Program:
         variables = {**os.environ, "FDN_CLUSTER": "test", "FDN_KEY_FILE": "", **variables}
-        for language in LANGUAGES:
-            command = [*self.commands[language], str(timeout_ms), *(endpoints or [self.cluster[0].endpoint])]
-            program = Program(language, command, self.cluster.folder / f"errors-{next(_numbers)}", variables)
-            self.stack.callback(program.process.close)
-            self.programs.append(program)
+        command = [*self.commands[language], str(timeout_ms), *(endpoints or [self.cluster[0].endpoint])]
+        program = Program(language, command, self.cluster.folder / f"errors-{next(_numbers)}", variables)
+        self.stack.callback(program.process.close)
+        return program
+
+    def start(self, *endpoints: str, timeout_ms: int = PATIENCE_MS, **variables: str) -> Programs:
+        self.programs.extend(self.start_one(it, *endpoints, timeout_ms=timeout_ms, **variables) for it in LANGUAGES)
         return self.programs
 
     def connect(self, *endpoints: str, timeout_ms: int = PATIENCE_MS, **variables: str) -> Programs:

@@ -267,6 +267,8 @@ static long until_next(fdn *client, long timeout_ms)
             next = earlier(next, each->greeting_until);
         if (each->held.first && each->allowance_count > 0)
             next = earlier(next, each->allowances_void_at);
+        if (each->session->paused_until > 0)
+            next = earlier(next, each->session->paused_until);
         if (each->is_barrier)
             next = earlier(next, now + SLICE_MS);
         next = earlier(next, receipt_due_at(each));
@@ -332,8 +334,7 @@ static bool poll_once(fdn *client, int fd, long timeout_ms)
         if (open->state == CLOSED)
             continue;
         /* A queue that only waits for credit must not keep us awake. */
-        bool has_credit = within(open->sent, open->granted) && open->naming != NAMING;
-        bool writes = open->state == OPEN && (open->exempt.first || (open->waiting.first && has_credit));
+        bool writes = open->state == OPEN && (open->exempt.first || (open->waiting.first && may_send_waiting(open)));
         short events = (short)((client->deaf[open->channel] ? 0 : ZMQ_POLLIN) | (writes ? ZMQ_POLLOUT : 0));
         items[1 + 2 * count] = (zmq_pollitem_t){.socket = open->socket, .events = events};
         items[2 + 2 * count] = (zmq_pollitem_t){.socket = open->monitor, .events = ZMQ_POLLIN};

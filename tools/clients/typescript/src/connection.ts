@@ -17,6 +17,7 @@ import { Writes } from "./writes.js";
 const PAUSE_MS = 50;
 const PAUSE_MS_MAX = 2000;
 const RESTART_PAUSE_MS_MAX = 100; // while a node that has stopped in good order is expected back
+const RECEIVERS_RETURN_MS = 500; // for which messages wait at a restarted node, while its other clients return
 const DISCOVERY_MS = 15_000;
 const HANDOVER_MS = 1000; // for which new requests wait before a move from a node without `handover`
 const STOPPING_PAUSE_MS = 200; // after a refusal by the only node, which stops
@@ -318,16 +319,21 @@ export class Connection {
   async #reconnect(lost: string, isRestart = false): Promise<void> {
     const hurriesUntil = isRestart ? deadlineOf(OUTAGE_MS) : 0;
     let previous = "";
+    let hasWaited = false;
     for (let pauseMs = isRestart ? 0 : PAUSE_MS; !this.isClosed && !this.session; ) {
       try {
         await sleep(pauseMs * (0.5 + Math.random() / 2), this.#closing.signal);
         await this.#inTurn(async () => {
-          if (!this.session) await this.#replace(undefined, await this.#dialAny(this.#candidates(lost)));
+          if (this.session) return;
+          const next = await this.#dialAny(this.#candidates(lost));
+          if (isRestart && hasWaited) next.pausedUntil = deadlineOf(RECEIVERS_RETURN_MS);
+          await this.#replace(undefined, next);
         });
       } catch (error) {
         const failure = error as FdnError;
         const isNews = !failure.retryable && !this.isClosed && failure.message !== previous;
         previous = failure.message;
+        hasWaited = true;
         this.#lastFailure = failure;
         if (isNews) this.events.onWarning(failure);
       }

@@ -59,6 +59,8 @@ export class Session {
   isHandingOver = false;
   /** Whether a move from this node may miss events, because a member lacks `handover`. */
   leavesGap = false;
+  /** The time until which new messages wait, because the node has restarted and their receivers are returning. */
+  pausedUntil = 0;
   readonly endpoint: string;
   readonly barriers = new Map<Channel, Barrier>();
   readonly #greeting: Greeting;
@@ -108,7 +110,8 @@ export class Session {
         onEnvelope: (from, envelope) => this.#take(from, envelope),
         onLost: (error) => this.#lose(error),
       });
-      if (formerNode !== this.identity.node) link.fenceUntil(this.#greeting.fencedUntil.get(channel) ?? 0);
+      const fencedUntil = formerNode === this.identity.node ? 0 : this.#greeting.fencedUntil.get(channel);
+      link.fenceUntil(Math.max(fencedUntil ?? 0, this.pausedUntil));
       this.#links.set(channel, link);
     }
     return link;
