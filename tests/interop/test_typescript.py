@@ -188,6 +188,13 @@ await client.serve("sum", ({ a, b }) => a + b, { parameters: ["a", "b"] });
 assert.deepEqual([await client.call("sum", [2, 3]), await client.call("sum", { a: 2, b: 3 })], [5, 5]);
 await assert.rejects(client.call("sum", [1, 2, 3]), { code: "bad_request" });
 """,
+    "a call's timeout starts when its caller yields": """
+await client.serve("double", (number) => 2 * number);
+const answer = client.call("double", 2, { timeout: "60s" });
+const now = performance.now.bind(performance);
+performance.now = () => now() + 61_000; // stands for a synchronous block
+assert.equal(await answer, 4);
+""",
     "a close ends a watch quietly": """
 const next = client.kv.watch("quiet").next();
 await client.close();

@@ -77,7 +77,7 @@ export interface Leftovers {
 
 /** An envelope that has not left yet. */
 export interface Queued extends Outgoing {
-  deadline?: number;
+  deadline?: () => number;
   /** Set it to drop the envelope. */
   isDropped?: boolean;
   /** Whether it waits for the allowance of a full receiver, or behind a barrier. */
@@ -472,7 +472,7 @@ export class Link {
       const envelope = queue[taken] as Queued;
       const { body, deadline } = envelope;
       if (queue === this.#waiting) this.#waitingBytes -= body?.length ?? 0;
-      const leftMs = deadline === undefined ? undefined : Math.ceil(deadline - performance.now());
+      const leftMs = deadline === undefined ? undefined : Math.ceil(deadline() - performance.now());
       if (envelope.isDropped || (leftMs !== undefined && leftMs <= 0)) continue;
       let written: Outgoing = envelope;
       if (body && this.#attaches(envelope.kind, body)) {

@@ -7,6 +7,7 @@ import type { Offer, Registration } from "./offer.js";
 import { Job } from "./serving.js";
 import { Inflow, Outflow, WINDOW } from "./streams.js";
 import { Changes, endsWithin, watch } from "./time.js";
+import { timeUntilYield } from "./timers.js";
 import { encode } from "./values.js";
 import { type Channel, type Id, type Incoming, Kind, Meta, type MetaMap, newId } from "./wire.js";
 
@@ -124,7 +125,8 @@ export class Session {
     const meta = new Map(request.meta);
     if (request.readsStream) meta.set(Meta.WINDOW, WINDOW);
     if (request.isInPieces) meta.set(Meta.REQUEST_STREAM, true);
-    const deadline = Math.min(request.deadline, performance.now() + YEAR_MS);
+    const blockedMs = timeUntilYield(); // the request cannot leave in this time, so its timeout does not run
+    const deadline = () => Math.min(request.deadline + blockedMs(), performance.now() + YEAR_MS);
     const envelope: Queued = { kind, to, id, meta, deadline, body: request.isInPieces ? undefined : body };
     const pieces = request.isInPieces ? new Outflow(link, id, "request", [0, 0]) : undefined;
     const answer = new Inflow(link, id, "reply");
@@ -137,7 +139,12 @@ export class Session {
       stopWatching();
       this.#changes.notify();
     };
-    const stopWatching = watch(to, request.deadline, request.signal, close);
+    const onLimit = (error: FdnError): void => {
+      stopWatching();
+      if (request.signal?.aborted || deadline() <= performance.now()) close(error);
+      else stopWatching = watch(to, deadline(), request.signal, onLimit);
+    };
+    let stopWatching = watch(to, request.deadline, request.signal, onLimit);
     this.#calls.set(id, { answer, close, envelope, pieces, isPoll: request.isPoll === true });
     link.send(envelope);
     void pieces?.sendPieces(body).then((isComplete) => isComplete && pieces.end());

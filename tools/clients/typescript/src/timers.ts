@@ -5,6 +5,21 @@ const READING_MS_MAX = 250; // for which steady input postpones a timer
 const SILENCE_STEPS = 5;
 
 let inputs = 0;
+let runningTurn: { endedAt?: number } | undefined;
+
+/** Returns a function that gives the milliseconds from now until the program yields to its event loop. */
+export function timeUntilYield(): () => number {
+  const startedAt = performance.now();
+  const turn = runningTurn ?? {};
+  if (!runningTurn) {
+    runningTurn = turn;
+    process.nextTick(() => {
+      turn.endedAt = performance.now();
+      runningTurn = undefined;
+    });
+  }
+  return () => (turn.endedAt ?? performance.now()) - startedAt;
+}
 
 /** Notes that a socket has delivered a message. */
 export function noteInput(): void {
