@@ -152,28 +152,46 @@ def test_a_commonjs_thread_logs_an_actor_and_ends_without_its_process(project, n
     assert run("node", "thread.cjs", cwd=project, env=environment(node)) == '{"cart":{}}\n'
 
 
-CLOSED_THREADS = """
+THREADS = """
+import assert from "node:assert/strict";
 import { once } from "node:events";
+import { readFileSync, readlinkSync } from "node:fs";
 import { isMainThread, parentPort, Worker } from "node:worker_threads";
 import { connect } from "fdn-client";
-for (let count = 0; isMainThread && count < 8; count++) {
+const children = () => readFileSync(`/proc/${readlinkSync("/proc/thread-self")}/children`, "ascii").trim();
+if (isMainThread) {
   const worker = new Worker(new URL(import.meta.url));
   await once(worker, "message");
-  await worker.terminate();
-}
-if (!isMainThread) {
+  %s
+} else {
   const client = await connect({ timeout: "60s" });
-  await client.publish("news");
-  await client.close();
-  parentPort.postMessage("closed");
-  while (true);
+  await client.serve("mirror", (value) => value);
+  const large = Float64Array.from({ length: 20_000 }, (_, at) => at);
+  const call = async () => assert.deepEqual(await client.call("mirror", large), large);
+  const ready = () => parentPort.postMessage("ready");
+  %s
 }
 """
+TERMINATE = "await worker.terminate();"
+THREAD_ENDS = {
+    "terminated while it calls": (TERMINATE, "await call(); ready(); while (true) await call();"),
+    "terminated after its close": (TERMINATE, "await client.close(); assert(!children()); ready(); while (true);"),
+    "unreferenced": ("worker.unref();", "ready();"),
+    "ended by an exit": ("process.exit(0);", "ready();"),
+    "finished after the loss of its child": (
+        "",
+        """process.kill(Number(children()), "SIGKILL");
+        await new Promise((resolve) => client.on("connect", resolve));
+        await client.system("fdn.node.ping"); await client.close(); ready();""",
+    ),
+}
 
 
-def test_a_thread_can_be_terminated_after_its_close(project, node):
-    (project / "closed.mjs").write_text(CLOSED_THREADS)
-    run("node", "closed.mjs", cwd=project, env=environment(node))
+@pytest.mark.parametrize("end", THREAD_ENDS)
+def test_a_process_outlives_a_thread_that_is(end, project, node):
+    """A leftover child would keep standard error open, so `run` would not return."""
+    (project / "threads.mjs").write_text((THREADS % THREAD_ENDS[end]).replace("mirror", end.replace(" ", "_")))
+    run("node", "threads.mjs", cwd=project, env=environment(node))
 
 
 PRELUDE = """

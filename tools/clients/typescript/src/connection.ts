@@ -1,6 +1,7 @@
 // The way to the cluster: one node at a time, and the next after a loss or a drain. Sections 5, 6.4 and 9.3.
 
 import { randomBytes } from "node:crypto";
+import { isMainThread } from "node:worker_threads";
 import { atExit } from "./drops.js";
 import { FdnError, isTransient } from "./errors.js";
 import type { Barrier } from "./handover.js";
@@ -8,7 +9,9 @@ import { curvesOf, type Keys } from "./keys.js";
 import type { Greeting, NodeIdentity } from "./link.js";
 import type { Offer } from "./offer.js";
 import { Posts } from "./posts.js";
+import { Relay } from "./relay.js";
 import { type Call, type Request, Session } from "./session.js";
+import { openSocket } from "./socket.js";
 import { Changes, deadlineOf, endsWithin, type Limits, sleep, within } from "./time.js";
 import { encode } from "./values.js";
 import { BODY_BYTES_ASSUMED, type Channel, NIL } from "./wire.js";
@@ -58,6 +61,7 @@ export class Connection {
   readonly #closing = new AbortController();
   readonly #retiring = new Set<Session>();
   readonly #greeting: Omit<Greeting, "curve">;
+  #relay: Relay | undefined;
   #isHandingOver = false;
   #members: string[] = [];
   #drainingMembers: string[] = [];
@@ -78,6 +82,7 @@ export class Connection {
       fencedUntil: new Map(),
       links: new Set(),
       followsProgress: settings.isTimeoutDefault,
+      openSocket: (...call) => (this.#relay?.open ?? openSocket)(...call),
     };
   }
 
@@ -105,6 +110,7 @@ export class Connection {
 
   /** Dials each seed once. Rejects with the most telling failure. */
   async start(): Promise<void> {
+    if (!isMainThread) this.#relay = await Relay.start();
     try {
       this.#adopt(await this.#dialAny(this.#settings.seeds));
     } catch (error) {
@@ -147,9 +153,10 @@ export class Connection {
     if (!this.backlogs.size) atExit.delete(this.#onExit);
   }
 
-  /** zeromq.js aborts the process if a worker thread is ended while it has a socket. */
   async #freeSockets(error: FdnError): Promise<void> {
     await Promise.all([...this.#greeting.links].map((it) => it.destroy(error)));
+    await this.#relay?.stop();
+    this.#relay = undefined;
   }
 
   readonly #onExit = (): void => {

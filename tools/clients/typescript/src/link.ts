@@ -1,6 +1,5 @@
 // One connection: a DEALER for one attempt, with its handshake and its credit. Sections 3, 5, 6 and 9.2.
 
-import { Dealer } from "zeromq";
 import { atExit, isExiting } from "./drops.js";
 import { FdnError } from "./errors.js";
 import { SendTimes, SILENCE_MS } from "./fence.js";
@@ -8,6 +7,7 @@ import { Allowances } from "./flows.js";
 import type { Barrier } from "./handover.js";
 import type { Curve } from "./keys.js";
 import { Receipts } from "./receipts.js";
+import type { OpenSocket, Socket } from "./socket.js";
 import { Changes, endsWithin } from "./time.js";
 import { afterInput, afterSilence, noteInput } from "./timers.js";
 import { encode } from "./values.js";
@@ -52,6 +52,7 @@ export interface Greeting {
   links: Set<Link>;
   /** Whether the node's reports of progress extend the wait for a full receiver. */
   followsProgress: boolean;
+  openSocket: OpenSocket;
 }
 
 export interface NodeIdentity {
@@ -106,7 +107,7 @@ export class Link {
   readonly channel: Channel;
   readonly #endpoint: string;
   readonly #events: LinkEvents;
-  readonly #socket: Dealer;
+  readonly #socket: Socket;
   readonly #free: Queued[] = [];
   readonly #waiting: Queued[] = []; // for credit
   readonly #allowances: Allowances<Queued>;
@@ -114,7 +115,6 @@ export class Link {
   readonly #former: Greeting["former"];
   readonly #followsProgress: boolean;
   readonly #sendTimes = new SendTimes();
-  readonly #freed: Promise<void>;
   readonly #cancelHandshake = afterSilence(HANDSHAKE_MS, () => this.#lose("has not answered HELLO"));
   #fence: NodeJS.Timeout | undefined;
   #settle!: { resolve(identity: NodeIdentity): void; reject(error: FdnError): void };
@@ -128,6 +128,8 @@ export class Link {
   #isDisconnected = false;
   #isSending = false;
   #isClosed = false;
+  #isFreed = false;
+  #lingerMs = 0;
 
   /** With `namesFormerLater`, a lost connection's messages are delivered until a newer message would overtake them. */
   constructor(endpoint: string, channel: Channel, greeting: Greeting, namesFormerLater: boolean, events: LinkEvents) {
@@ -151,7 +153,7 @@ export class Link {
       () => former && this.#former.delete(channel),
       () => {}, // `onLost` tells it too
     );
-    this.#socket = new Dealer({
+    const options = {
       reconnectInterval: 2 ** 31 - 1,
       sendHighWaterMark: 0,
       linger: 0,
@@ -159,36 +161,31 @@ export class Link {
       ipv6: endpoint.includes("["),
       ...(channel === "coordination" && HEARTBEATS),
       ...curve,
-    });
-    const observer = this.#socket.events;
+    };
     const onExit = () => {
       this.close("the process has exited without close()");
-      observer.close(); // zeromq.js aborts the whole process if a worker thread ends with an open socket or observer
+      this.#socket.close(this.#lingerMs); // also if it is closed, and not yet freed
     };
-    atExit.add(onExit);
-    greeting.links.add(this);
-    this.#freed = new Promise((resolve) => {
-      observer.on("end", () => {
+    this.#socket = greeting.openSocket(endpoint, options, {
+      onFrames: (frames) => void this.#onFrames(frames),
+      onDenied: () => this.#lose("does not admit this key", "denied"),
+      onDisconnect: () => this.#onDisconnect(),
+      onError: (message) => this.#lose(`cannot be used: ${message}`),
+      onFreed: () => {
         atExit.delete(onExit);
         greeting.links.delete(this);
-        resolve();
-      });
+        this.#isFreed = true;
+        this.changes.notify();
+      },
     });
-    this.#socket.events.on("handshake:error:auth", () => this.#lose("does not admit this key", "denied"));
-    const closed = new FdnError("unreachable", `the connection to ${endpoint} has ended`, {
-      retryable: true,
-      details: { is_closed: true },
-    });
-    for (const type of ["disconnect", "close", "handshake:error:protocol", "handshake:error:other"] as const) {
-      this.#socket.events.on(type, () => {
-        this.#isDisconnected = true;
-        if (!this.#isClosed) afterInput(LAST_WORDS_MS, () => this.#fail(closed));
-      });
-    }
+    atExit.add(onExit);
+    greeting.links.add(this);
     const identity = { node: id };
     const hello = { versions: [1, 1], cluster, identity, channel, epoch: this.epoch, role: "client" };
     const body = encode({ ...hello, features: FEATURES, ...(former && { former }) });
-    void this.#run(encodeEnvelope({ kind: Kind.HELLO, body }, 0));
+    this.#socket
+      .send([encodeBatch(1, encodeEnvelope({ kind: Kind.HELLO, body }, 0))])
+      .catch((error) => this.#lose(`takes no message: ${error.message}`));
   }
 
   /** Whether senders may go on. The envelopes for full receivers do not count. */
@@ -307,7 +304,7 @@ export class Link {
     const body = encode({ reason: "the client closes", code: hasMoved ? "moved" : undefined });
     await this.sendNow({ kind: Kind.BYE, body });
     cancelTimer();
-    if (!this.#isClosed) this.#socket.linger = LINGER_MS;
+    this.#lingerMs = LINGER_MS;
     this.close(reason);
   }
 
@@ -316,7 +313,7 @@ export class Link {
     this.#isClosed = true;
     this.#cancelHandshake();
     clearTimeout(this.#fence);
-    this.#socket.close();
+    this.#socket.close(this.#lingerMs);
     this.#free.length = 0;
     this.#reportLeftovers(reason);
     this.changes.notify();
@@ -325,7 +322,8 @@ export class Link {
   /** Closes, and resolves when the native sockets are gone. */
   async destroy(error: FdnError): Promise<void> {
     this.#fail(error);
-    await endsWithin(this.#freed, 2 * LINGER_MS);
+    const freed = this.changes.until(() => this.#isFreed);
+    await endsWithin(freed, 2 * LINGER_MS);
   }
 
   /** Empties the queues. Every end of a connection passes here. */
@@ -376,23 +374,22 @@ export class Link {
     this.#events.onLost(error);
   }
 
-  async #run(hello: Uint8Array[]): Promise<void> {
-    try {
-      await undefined; // the owner learns of a bad address after the constructor has returned
-      this.#socket.connect(this.#endpoint);
-      await this.#socket.send(encodeBatch(1, hello));
-      for await (const [frame, ...attachments] of this.#socket) {
-        noteInput();
-        for (const envelope of frame ? decodeBatch(frame, attachments) : []) {
-          try {
-            if (!this.#isClosed) this.#take(envelope);
-          } catch {
-            // A body of the wrong shape is dropped without an answer.
-          }
-        }
+  #onDisconnect(): void {
+    this.#isDisconnected = true;
+    if (this.#isClosed) return;
+    const message = `the connection to ${this.#endpoint} has ended`;
+    const closed = new FdnError("unreachable", message, { retryable: true, details: { is_closed: true } });
+    afterInput(LAST_WORDS_MS, () => this.#fail(closed));
+  }
+
+  #onFrames([frame, ...attachments]: Buffer[]): void {
+    noteInput();
+    for (const envelope of frame ? decodeBatch(frame, attachments) : []) {
+      try {
+        if (!this.#isClosed) this.#take(envelope);
+      } catch {
+        // A body of the wrong shape is dropped without an answer.
       }
-    } catch (error) {
-      this.#lose(`cannot be used: ${(error as Error).message}`);
     }
   }
 
