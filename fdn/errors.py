@@ -441,6 +441,8 @@ def from_wire(body: object) -> Error:
     if known is not None:
         error = known(message or wire_code, hint=hint)
         error.node = node
+        if known is NotFound and facts.get("not_begun") is True:  # the instance was withdrawn, and another may exist
+            error.retryable = fields.get("retryable") is True
     else:
         error = RemoteError(
             message or ("(no text)" if facts.get("type") else "the peer sent an error without a message"),

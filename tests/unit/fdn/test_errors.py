@@ -200,3 +200,13 @@ def test_a_repeated_request_forgets_that_its_last_try_had_no_effect():
     error = errors.may_have_run(errors.DeadlineExceeded("late", hint="it is not stored", maybe_carried_out=False))
     assert error.facts["maybe_carried_out"] is True
     assert "not stored" not in str(error)
+
+
+def test_the_refusal_of_a_withdrawn_instance_stays_retryable_until_a_handler_passes_it_on():
+    refusal = errors.NotFound("withdrawn", not_begun=True)
+    refusal.retryable = True
+    received = from_wire(to_wire(refusal, node="n1"))
+    assert received.retryable
+    passed_on = from_wire(to_wire(errors.raised_by_handler(received), node="n2"))
+    assert not passed_on.retryable
+    assert "not_begun" not in passed_on.facts
