@@ -169,6 +169,15 @@ class Port(RetryClock):
                 raise Error("this client was closed during a watch", hint="end the watch before closing the client")
             gives_up_at = ends_at
 
+    async def unless_closed(self, wait: Awaitable[A]) -> A | None:
+        """Return the result of a watch's wait, or None if the program's close of its client has ended that wait."""
+        try:
+            return await wait
+        except Error:
+            if self.is_closed():
+                return None
+            raise
+
     def may_recover(self, error: Error) -> bool:
         """Return whether an endless wait should retry after `error`.
 

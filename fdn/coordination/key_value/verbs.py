@@ -424,18 +424,19 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
         """
         valid_text("the key", key)
         since = since or await self._next_revision(key, prefix)  # a retried poll must start at the same revision
-        while not (found := await self._next_revisions(key, prefix, since)).compacted:
+        while (found := await self._port.unless_closed(self._next_revisions(key, prefix, since))) is not None:
+            if found.compacted:
+                raise Compacted(
+                    f"changes from revision {since} on are not kept any more",
+                    hint=f"call kv.list, and watch with since=listing.revision + 1; {found.compacted} is the oldest",
+                    oldest=found.compacted,
+                )
             for change in found.changes:
                 if is_shown(change.key, key):
                     yield change
             since = found.next
             if self._port.is_closed():  # another poll would reopen the client
                 raise Error("this client was closed during a watch", hint="end the watch before closing the client")
-        raise Compacted(
-            f"changes from revision {since} on are not kept any more",
-            hint=f"call kv.list, and watch with since=listing.revision + 1; {found.compacted} is the oldest",
-            oldest=found.compacted,
-        )
 
     async def wait(
         self, key: str, wanted: Callable[[Row | None], bool], *, timeout: Duration | None = None

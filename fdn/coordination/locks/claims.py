@@ -197,7 +197,9 @@ class ClaimService(abc.ABC):
         seen = -1
         while seen < 0 or not self.port.is_closed():  # another poll would reopen the client
             poll = functools.partial(self.poll_queue, spec, "changed", seen)
-            queue = next(iter((await self.port.poll(poll, _is_met, wait_s=self.WAIT_S)).lines), None)
+            if (reply := await self.port.unless_closed(self.port.poll(poll, _is_met, wait_s=self.WAIT_S))) is None:
+                return
+            queue = next(iter(reply.lines), None)
             seen = 0 if queue is None else queue.changed
             yield queue
         raise Error("this client was closed during a watch", hint="end the watch before closing the client")

@@ -39,11 +39,14 @@ class ProblemReader(Handle):
             Unreachable: The node has stopped, or five requests in a row have failed.
         """
         interval_s, known = to_seconds("interval", interval, required=True), None
-        found = await self.ls()
-        while True:
+        found = await self._port.unless_closed(self.ls())
+        while found is not None:
             fingerprint = {(it.id, it.level, it.under, it.alert, it.acked_by, it.silenced) for it in found}
             if fingerprint != known:
                 known = fingerprint
                 yield found
             await self._port.sleep(interval_s)
-            found = await with_retries(self.ls, interval_s, tries_max=_FAILURES_MAX, is_read=True, clock=self._port)
+            if self._port.is_closed():  # another request would reopen the client
+                return
+            listing = with_retries(self.ls, interval_s, tries_max=_FAILURES_MAX, is_read=True, clock=self._port)
+            found = await self._port.unless_closed(listing)

@@ -68,8 +68,8 @@ class ClusterConfig(Handle, Generic[_C]):
 
     async def watch(self) -> AsyncIterator[_C]:
         """Yield the current snapshot, then the newest snapshot after each change. The watch survives node failures."""
-        reply, last = await self._send_request(GetConfig(self._schema.name)), None
-        while True:
+        reply, last = await self._port.unless_closed(self._send_request(GetConfig(self._schema.name))), None
+        while reply is not None:
             # Masked secrets all look equal, so a secret is compared by the time at which it was set.
             seen = [(row["value"], row["secret"] and row["at"]) for row in reply["values"]]
             # A node that has not met its cluster (`cut_off`) knows only the defaults, which must not replace real
@@ -78,7 +78,8 @@ class ClusterConfig(Handle, Generic[_C]):
                 last = seen
                 yield self._schema.build(_values(reply))
             # a long poll: the node holds the request while its values still match `token`
-            reply = await self._send_request(GetConfig(self._schema.name, after=reply["token"]), self._watch_port)
+            poll = self._send_request(GetConfig(self._schema.name, after=reply["token"]), self._watch_port)
+            reply = await self._port.unless_closed(poll)
 
     async def set(
         self,

@@ -75,3 +75,32 @@ async def test_the_wait_for_a_service_returns_when_its_client_closes():
             waiting = asyncio.create_task(service.wait())
             await cluster.advance(1)
         assert await waiting is None
+
+
+class Prices(fdn.Config):
+    rate: int = 1
+
+
+WATCHES = {
+    "kv": lambda client: client.kv.watch("key"),
+    "election": lambda client: client.election("leader").observe(),
+    "config": lambda client: client.config(Prices).watch(),
+    "problems": lambda client: client.problems.watch(),
+}
+
+
+@virtual
+@pytest.mark.parametrize("kind", WATCHES)
+async def test_a_watch_ends_quietly_when_its_client_closes(kind):
+    async def read(watch):
+        return [it async for it in watch]
+
+    async with Cluster(1) as cluster:
+        cluster[0].config(Prices)
+        async with cluster.client() as client:
+            reading = asyncio.create_task(read(WATCHES[kind](client)))
+            await cluster.advance(12)
+            await client.kv.put("key", b"value")
+            await cluster.advance(1.5)
+        assert await reading
+        assert client.connections == 1
