@@ -72,7 +72,7 @@ class SubjectRoute:
         is_stamped: Whether a draining node has plain subscribers. A client that moves may then get an event twice.
         patterns: The subscribed patterns that match, by node.
         absent: The ids of the absent nodes, by queue group. The empty name stands for the plain subscribers.
-        skipped: By wedged node, the groups that lose an at-most-once event.
+        skipped: By absent node, the groups that lose an at-most-once event.
     """
 
     __slots__ = ("absent", "groups", "is_stamped", "is_stored", "nodes", "only", "patterns", "skipped")
@@ -98,8 +98,8 @@ class Interests:
         balance: Returns the load balancer for a queue group's name and nodes, or None for round robin.
         restrict: Returns a member's permission check, or None if the member may do everything. The check takes an
             action and a subject, and returns the error that denies them.
-        is_stored: Whether a durable stream may store a subject. Such routes, stamped ones, and those that skip a wedged
-            node are cached in `stored_routes`.
+        is_stored: Whether a durable stream may store a subject. Such routes, stamped ones, and those that skip an
+            absent node are cached in `stored_routes`.
         routes: The cached routes on which an event can leave at once.
     """
 
@@ -184,6 +184,10 @@ class Interests:
         found = ((node, group) for wanted, node, group in self._all() if wanted == pattern and node != self._me)
         return [group for node, group in found if not self._is_absent(node)]
 
+    def is_silent(self, node: str) -> bool:
+        """Return whether only the failure detector calls a member dead."""
+        return node in self._silent
+
     def forget_routes(self) -> None:
         """Empty the caches in place, because the publisher holds on to them."""
         self.routes.clear()
@@ -215,9 +219,11 @@ class Interests:
         route.patterns = patterns
         route.absent = {name: list(nodes) for name, nodes in absent.items()}
         for name, nodes in absent.items():
-            wedged = [] if name in groups else [node for node in nodes if node not in self._silent]
-            for node in wedged[:1] if name else wedged:
-                route.skipped.setdefault(node, []).append(name)
+            if not name:
+                for node in nodes:
+                    route.skipped.setdefault(node, []).append(name)
+            elif name not in groups:  # a wedged member is likelier to return than a silent one
+                route.skipped.setdefault(min(nodes, key=self.is_silent), []).append(name)
         route.is_stamped = any(map(self._drains, plain))
         return route
 

@@ -1,4 +1,4 @@
-"""Counts the at-most-once events that a publisher has dropped for a living member, and tells that member later.
+"""Counts the at-most-once events that a publisher has dropped for an absent member, and tells that member later.
 
 The counts are by pattern and queue group, so the member's subscriptions bound them. Spec 0002 defines the notice.
 """
@@ -38,9 +38,11 @@ class MissedEvents:
         self._counts: dict[str, collections.Counter[tuple[str, str]]] = {}  # by node, then by pattern and group
 
     def on_skipped(self, route: SubjectRoute, subject: str, *, is_broadcast: bool) -> None:
-        """Count an event for the wedged nodes that its route skips. A broadcast reaches their plain subscribers."""
+        """Count an event for the absent nodes that its route skips. A broadcast reaches wedged plain subscribers."""
         for node, groups in route.skipped.items():
-            if lost := [group for group in groups if group or not is_broadcast]:
+            if self._interests.is_silent(node):
+                self.on_dropped(node, subject, groups, f"node {node} is silent")
+            elif lost := [group for group in groups if group or not is_broadcast]:
                 self.on_dropped(node, subject, lost, f"the event loop of node {node} is blocked")
 
     def on_dropped(self, node: str, subject: str, groups: Collection[str], reason: object) -> None:
@@ -54,8 +56,10 @@ class MissedEvents:
                     left.remove(group)  # only one member of a group would have got the event
 
     def on_view(self) -> None:
-        """Notify the members that have recovered, and forget the former members."""
+        """Notify the members that have recovered, and forget the members that are gone."""
         for node in list(self._counts):
+            if self._interests.is_silent(node):
+                continue
             if not self._links.is_member(node):
                 del self._counts[node]
             elif self._links.view.members[node].state is not NodeState.WEDGED:

@@ -101,3 +101,17 @@ async def test_missed_counts_the_events_beyond_a_limit_of_the_backlog(limit, cap
         events = await read(subscription)
         assert sum(missed for _, missed in events) == 60 - len(events) > 0
         assert "dropped 1 event(s)" in caplog.text
+
+
+@pytest.mark.parametrize("queue", ["", "g"])
+@virtual
+async def test_missed_counts_the_events_that_skip_a_frozen_node(queue):
+    async with Cluster(3) as cluster:
+        subscription = await cluster[1].subscribe("news.*", queue=queue)
+        await send(cluster[0], range(4))
+        cluster.pause(1)
+        await send(cluster[0], range(4, 104))
+        cluster.resume(1)
+        await send(cluster[0], range(104, 140))
+        events = await read(subscription)
+        assert sum(missed for _, missed in events) == 140 - len(events) > 0
