@@ -14,6 +14,7 @@ _BYTES_MIN: Final = 128 * 1024
 _CHUNKS: Final = 8  # per window
 _QUEUE_S: Final = 0.2  # keeps the link busy while the sender's loop does other work
 _HANDOFF_S: Final = 0.05  # within this time, libzmq passes a chunk to the kernel
+_FRESH_S: Final = 0.005  # the lifetime of a sample that leaves half of the window free
 _POLL_S_MIN: Final = 0.001
 _POLLS: Final = 16  # per round trip, while the window is full
 
@@ -40,8 +41,16 @@ class ChunkWindow:
         """The size limit of the next chunk; 0 while the window is full."""
         return self._bytes // _CHUNKS if self._in_flight < self._bytes else 0
 
+    def has_space(self, size: int) -> bool:
+        """Return whether a whole message fits into the window."""
+        return self._in_flight + size <= self._bytes
+
+    def needs_sample(self, now: float) -> bool:
+        """Return whether the figures are old, or the window is at least half full. A sample costs system calls."""
+        return now - self._sampled_at >= _FRESH_S or 2 * self._in_flight >= self._bytes
+
     def on_sent(self, size: int) -> None:
-        """Count a chunk that has left after the latest sample."""
+        """Count a chunk or a whole message that has left after the latest sample."""
         self._in_flight += size
         self._sent_at = self._sampled_at
 

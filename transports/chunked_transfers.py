@@ -3,6 +3,7 @@
 A message whose payload is larger than `chunk_bytes` is a *transfer*. Its parts (attachments) travel as CHUNK envelopes
 of at most that size, each in its own ZeroMQ message. The transfer's *end*, which holds the message's own envelope, goes
 last. Other messages of the connection may pass between two chunks. Chunks are views of the parts, not copies.
+A *medium* message is larger than a batch, and at most a chunk. It may become a transfer if its link is congested.
 
 A few transfers are active at once. The next chunk comes from the transfer with the fewest bytes left, weighted by
 priority. So a small transfer does not wait for a huge one, and equal transfers finish one after the other. Every fourth
@@ -211,6 +212,13 @@ class TransferScheduler:
             self.queued_reply_bytes += transfer.size
         self._update_full()
         return transfer
+
+    def takes_medium(self, size: int) -> bool:
+        """Return whether a medium message would wait neither for the bulk window nor for the end of a large one."""
+        limits = self._limits
+        if self.queued_bytes + size > min(self._granted - self._begun, limits.bulk_window_bytes):
+            return False
+        return sum(each.size > limits.chunk_bytes for each in self) < limits.transfers_active_max
 
     @property
     def pending(self) -> Iterator[Transfer]:

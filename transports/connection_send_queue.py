@@ -68,7 +68,7 @@ class SendQueue(SendQueueDrain):
     While no transfer is open, `send` appends a message that fits straight to the open batch. Other messages that need
     credit go through `_queue`, where the first matching case applies:
 
-    1. The message needs chunking, and becomes a transfer.
+    1. The message needs chunking, or is a medium call on a congested link. It becomes a transfer.
     2. It shares an order key with a transfer or a follower, and becomes a follower.
     3. It has a rank, and enters the priority queue.
     4. It is larger than a batch. It is joined if it qualifies, and otherwise gets a batch of its own.
@@ -410,10 +410,13 @@ class SendQueue(SendQueueDrain):
         whole_bytes_max = limits.chunk_bytes
         if is_reply and envelope.kind == Kind.REPLY and self._is_exempt_queue_tight():
             whole_bytes_max = ATTACHED_BYTES_MIN
-        if not self._peer_accepts.chunks or self._ended or len(body) <= whole_bytes_max:
+        if not self._peer_accepts.chunks or self._ended:
             return False
-        if type(body) is Parcel and not self._needs_chunking(body, whole_bytes_max):
-            return False
+        if len(body) <= whole_bytes_max or (type(body) is Parcel and not self._needs_chunking(body, whole_bytes_max)):
+            if rank is not None or not self._yields_to_small(envelope):
+                return False
+            if type(body) is Parcel:
+                snapshot(body)
         body = chunkable(body, limits.chunk_bytes)
         if len(body) > limits.transfer_bytes_max:
             raise OversizedEnvelope(len(body), limits.transfer_bytes_max)
@@ -433,6 +436,22 @@ class SendQueue(SendQueueDrain):
         if not self._flush_follows:
             self._begin_pass()
         return True
+
+    def _yields_to_small(self, envelope: Envelope) -> bool:
+        """Return whether a medium call becomes a transfer, because it would overfill the link's window.
+
+        Other kinds stay whole: a reply must not wait for credit, and a cast needs the back-pressure of the batches.
+        System requests keep their order. Chunks cannot be compressed or lent.
+        """
+        if envelope.kind != Kind.CALL or envelope.to.startswith("fdn.") or self._compressor or self._lender:
+            return False
+        if (window := self._sample_path(self._now())) is None:
+            return False
+        size = len(envelope.body)
+        if not window.has_space(size) and self._transfers.takes_medium(size):
+            return True
+        window.on_sent(size)
+        return False
 
     def _needs_chunking(self, parcel: Parcel, whole_bytes_max: int) -> bool:
         """Return whether a payload needs a chunked transfer.

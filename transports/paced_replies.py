@@ -44,6 +44,17 @@ class PacedReplies:
         self._held: TransferChunk | None = None  # the chunk that has found the dialler's queue full
         self._timer: asyncio.TimerHandle | None = None
 
+    def takes(self, size: int) -> bool:
+        """Return whether a reply leaves in chunks: it is large, or it is medium and would overfill the window."""
+        if size > self._limits.chunk_bytes:
+            return True
+        if size <= self._limits.batch_bytes_max or (window := self._sample(self._loop.time())) is None:
+            return False
+        if not window.has_space(size) and self._transfers.takes_medium(size):
+            return True
+        window.on_sent(size)
+        return False
+
     def put(self, transfer_id: int, reply: Envelope) -> bool:
         """Begin to send a reply. Return False if the waiting replies would exceed `answers_bytes_max`."""
         if 0 < self._transfers.queued_bytes > self._limits.answers_bytes_max - len(reply.body):

@@ -182,7 +182,7 @@ class ListenerSender:
         if source in self._paced:
             if envelope.kind == Kind.BYE:  # the dialler reads nothing after it
                 self.release(source)
-            elif may_chunk and envelope.kind == Kind.REPLY and len(envelope.body) > self._limits.chunk_bytes:
+            elif may_chunk and envelope.kind == Kind.REPLY and self._paced[source].takes(len(envelope.body)):
                 return self._send_paced(source, buffer, envelope)
         attachments: Sequence[Buffer]
         if may_chunk and len(envelope.body) > self._body_bytes_max:  # as one message, which is sent whole or not at all

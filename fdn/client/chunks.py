@@ -36,6 +36,8 @@ class PathWindow(Protocol):
     @property
     def chunk_bytes(self) -> int: ...
 
+    def has_space(self, size: int) -> bool: ...
+
     def on_sent(self, size: int) -> None: ...
 
 
@@ -81,6 +83,10 @@ class ChunkWriter:
     def may_write(self) -> bool:
         """Whether a transfer is open, or the credit allows a new one."""
         return bool(self.offset) or not self._granted or self._begun < self._granted
+
+    def covers(self, size: int) -> bool:
+        """Return whether further transfers of `size` bytes in all need no further credit."""
+        return not self._granted or self._begun + size <= self._granted
 
     def grant(self, total: int) -> None:
         """Raise the credit to `total`, the cumulative bytes of the transfers that may begin."""

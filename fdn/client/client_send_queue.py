@@ -7,9 +7,9 @@ accepts those (section 4.16). So are consecutive messages whose meta holds only 
 
 A body above the node's frame limit is sent in chunks. It stays first in the queue until its last chunk is sent.
 
-To a node on another host, a large call is *paced*: its chunks leave within the link's window, and other messages pass
-between them. Such a call leaves the queue once it is first, so it overtakes nothing. No message needs to follow a call,
-unless that call has a key or a request stream, or the message is a ping.
+To a node on another host, a call, cast or stream item that would overfill the link's window is *paced*: its chunks
+leave within that window, and other messages pass between them. It moves to a second FIFO queue once it is first, so it
+overtakes nothing. A message that shares an *order key* with that queue follows it there. A ping waits for its end.
 
 Senders that find the queue full wait in FIFO order. Free space wakes only as many senders as it can hold, because
 waking all would make a burst's cost quadratic in its size. A woken sender keeps its turn until the queue is full again.
@@ -20,16 +20,16 @@ Wire format: `docs/spec/0001-wire.md`, section 6.
 
 import collections
 import itertools
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from typing import Any, Final
 
 import msgpack
 
 from fdn.client.chunks import CHUNK_BYTES, ChunkWriter, Frames, PathWindow, SizeLimits
-from fdn.client.codec import Kind, Meta, array, batch, envelope
+from fdn.client.codec import TO_CALLEE, Kind, Meta, array, batch, envelope
 from fdn.client.signals import Signal
 from fdn.errors import Error, Overloaded
-from fdn.messages.conflation import Series, series_of
+from fdn.messages.conflation import LATEST, Series, series_of
 
 __all__ = ("PING", "ClientSendQueue", "ConnectionCredit", "QueuedEnvelope")
 
@@ -43,8 +43,8 @@ _BATCH_BYTES_MAX: Final = 64 * 1024
 _RUN_BYTES_MAX: Final = 16 * 1024  # a node forwards a RUN of this size to a client without splitting it
 _WAITING_MAX: Final = 1024  # the queue is full at this many messages, or at `_WAITING_BYTES_MAX`
 _WAITING_BYTES_MAX: Final = 8 * 1024 * 1024
-_PACED_BYTES_MAX: Final = 64 * 1024 * 1024  # from this total on, a further paced call stays in the queue
-_ORDERED_META: Final = frozenset({Meta.PARTITION_KEY, Meta.REQUEST_STREAM})
+_PACED_BYTES_MAX: Final = 64 * 1024 * 1024  # from this total on, a further paced message stays in the first queue
+_SYSTEM: Final = "fdn."  # the prefix of system requests
 # A key that `_latest` never holds, for a message without `latest=`.
 _NO_SERIES: Final = ("", "", "")
 # finished transfers are remembered, because a refusal may arrive after the last chunk was sent
@@ -127,6 +127,61 @@ class QueuedEnvelope:
         # 0 on the wire means no deadline, so less than a millisecond becomes 1.
         return int((self.deadline_at - now) * 1000) or 1 if self.deadline_at else 0
 
+    def order_keys(self) -> tuple[list[Hashable], list[Hashable]]:
+        """Return the keys of the earlier messages that this one follows, and those by which later ones follow it.
+
+        Only the node knows a target's service, so the first part of the name stands for it.
+        """
+        if self.kind in (Kind.ITEM, Kind.END):
+            return [(self.to, self.number)], [(self.to, self.number)]
+        meta = self.meta or {}
+        service = self.to.partition("@")[0].partition(".")[0]
+        keys: list[Hashable] = [Kind.CAST] if self.kind == Kind.CAST else []
+        if Meta.PARTITION_KEY in meta:
+            keys.append((meta[Meta.PARTITION_KEY],))
+        if Meta.REQUEST_STREAM in meta:
+            keys.append((TO_CALLEE, self.number))
+        holds_service = self.kind == Kind.CAST or self.to.startswith(_SYSTEM)
+        return [service, *keys], [service, *keys] if holds_service else keys
+
+
+class _PacedQueue:
+    """The paced messages and their followers, oldest first. All are older than the messages that have not moved here.
+
+    Attributes:
+        size: The bytes of the entries' bodies.
+        large: The number of entries above `CHUNK_BYTES`.
+    """
+
+    def __init__(self) -> None:
+        self.entries: collections.deque[QueuedEnvelope] = collections.deque()
+        self.size = self.large = 0
+        self._keys: collections.Counter[Hashable] = collections.Counter()
+
+    @property
+    def full(self) -> bool:
+        """Whether the queue takes no further entry."""
+        return self.size >= _PACED_BYTES_MAX or len(self.entries) >= _WAITING_MAX
+
+    def precedes(self, message: QueuedEnvelope) -> bool:
+        """Return whether a message must not pass the entries."""
+        return bool(self._keys) and not self._keys.keys().isdisjoint(message.order_keys()[0])
+
+    def append(self, message: QueuedEnvelope) -> None:
+        self.entries.append(message)
+        self.size += sum(map(len, message.run))
+        self.large += len(message.body) > CHUNK_BYTES
+        self._keys.update(message.order_keys()[1])
+
+    def on_left(self, message: QueuedEnvelope) -> None:
+        """Forget a message that was taken from `entries`."""
+        self.size -= sum(map(len, message.run))
+        self.large -= len(message.body) > CHUNK_BYTES
+        for key in message.order_keys()[1]:
+            self._keys[key] -= 1
+            if not self._keys[key]:
+                del self._keys[key]
+
 
 class ClientSendQueue:
     """The send queue of one channel.
@@ -152,8 +207,8 @@ class ClientSendQueue:
         takes_header_runs: Whether the node also accepts a RUN with headers.
         superseded: The number of queued casts and events that a newer value with `latest=` has replaced.
         limits: The body sizes that the connected node accepts on this channel.
-        sample_window: Returns the link's window at a time. None if no call is paced.
-        resumes_at: When the full window needs another sample; 0.0 if no paced call waits for it.
+        sample_window: Returns the link's window at a time. None if no message is paced.
+        resumes_at: When the full window needs another sample; 0.0 if no paced message waits for it.
     """
 
     def __init__(self, channel: str = "data") -> None:
@@ -179,11 +234,11 @@ class ClientSendQueue:
         self._transfers: dict[int, QueuedEnvelope] = {}  # the newest transfers by number, without their bodies
         self.sample_window: Callable[[float], PathWindow | None] | None = None
         self.resumes_at = 0.0
-        self._paced: collections.deque[QueuedEnvelope] = collections.deque()  # they are older than all of `_data`
+        self._paced = _PacedQueue()
         self._passing_bytes = 0  # the bytes of other messages that may leave before the next paced chunk
 
     def __len__(self) -> int:
-        return self._data_count + len(self._control) + len(self._paced)
+        return self._data_count + len(self._control) + len(self._paced.entries)
 
     @property
     def full(self) -> bool:
@@ -193,7 +248,7 @@ class ClientSendQueue:
     @property
     def has_backlog(self) -> bool:
         """Whether more than one small message waits for credit."""
-        return self._data_count > 1 or self._data_bytes > _BATCH_BYTES_MAX or bool(self._paced)
+        return self._data_count > 1 or self._data_bytes > _BATCH_BYTES_MAX or bool(self._paced.entries)
 
     @property
     def unconfirmed(self) -> int:
@@ -203,12 +258,12 @@ class ClientSendQueue:
     @property
     def has_queued_one_way(self) -> bool:
         """Whether a cast or event waits for which no sender waits."""
-        return any(not each.number and not each.dropped for each in self._data)
+        return any(not each.number and not each.dropped for each in self._unsent())
 
     @property
     def has_queued_message(self) -> bool:
         """Whether a call, cast or event waits that is no ping."""
-        return bool(self._paced) or any(each.kind in _OPENING_KINDS and each.to != PING for each in self._data)
+        return any(each.kind in _OPENING_KINDS and each.to != PING for each in self._unsent())
 
     def admits(self, sender: Callable[[], object]) -> bool:
         """Return whether the current task or thread, which `sender` identifies, may queue a message now."""
@@ -286,7 +341,7 @@ class ClientSendQueue:
             return []
         # The refused transfer is still under way, so its message is the first in the queue.
         if self._chunks.offset and self._chunks.number == number:
-            (self._paced or self._data)[0].dropped = True
+            (self._paced.entries or self._data)[0].dropped = True
         hint = "send fewer at once, or try again later"
         return [(refused, Overloaded(f"the node took no more large messages: {grant_or_reason}", hint=hint))]
 
@@ -332,7 +387,7 @@ class ClientSendQueue:
     def adopt(self, former: "ClientSendQueue") -> bool:
         """Put the unsent messages of a lost former connection at the head. Return whether there were any."""
         unsent = former.clear()
-        position = 1 if self._chunks.offset and not self._paced else 0  # a transfer in progress stays first
+        position = 1 if self._chunks.offset and not self._paced.entries else 0  # a transfer in progress stays first
         for each in reversed(unsent):
             self._data.insert(position, each)
             self._data_count += len(each.run)
@@ -346,7 +401,7 @@ class ClientSendQueue:
 
     def ready(self, credit: ConnectionCredit) -> bool:
         """Return whether a frame may be sent now."""
-        if self._paced and not credit.spent:
+        if self._paced.entries and not credit.spent:
             return True
         return bool(self._control) or (bool(self._data) and not credit.spent and not self._is_stalled())
 
@@ -359,8 +414,11 @@ class ClientSendQueue:
             if self.space_freed and not self:
                 self.space_freed.fire()
             return frame or self.next_batch(credit, now)
-        if self._paced or (self._data and len(self._data[0].body) > CHUNK_BYTES and self._is_paced(self._data[0])):
-            return self._next_with_pacing(credit, now)
+        if self._paced.entries or (self._data and len(self._data[0].body) > _BATCH_BYTES_MAX and self.sample_window):
+            if credit.spent or self.is_throttled:
+                return None
+            if (may_pass := self._move_paced(now)) or self._paced.entries:
+                return self._next_with_pacing(credit, now, may_pass)
         if not self._data or credit.spent or self._is_stalled():
             return None
         is_chunked = len(self._data[0].body) > self.limits.frame_bytes_max
@@ -373,8 +431,8 @@ class ClientSendQueue:
         """Keep only the unsent calls, casts and events. All other messages belong to the lost connection."""
         self.one_way_settled = self.one_way_sent
         self._control.clear()
-        self._data = collections.deque(each for each in (*self._paced, *self._data) if each.kind in _OPENING_KINDS)
-        self._paced.clear()
+        self._data = collections.deque(each for each in self._unsent() if each.kind in _OPENING_KINDS)
+        self._paced = _PacedQueue()
         self._data_count = sum(len(each.run) for each in self._data)
         self._data_bytes = sum(len(body) for each in self._data for body in each.run)
         self.wake_all()
@@ -382,8 +440,8 @@ class ClientSendQueue:
     def clear(self) -> list[QueuedEnvelope]:
         """Empty both queues. Return the envelopes that have waited for credit."""
         self.one_way_settled = self.one_way_sent
-        unsent = [*self._paced, *self._data]
-        self._paced.clear()
+        unsent = list(self._unsent())
+        self._paced = _PacedQueue()
         self._data.clear()
         self._control.clear()
         self._latest.clear()
@@ -398,52 +456,75 @@ class ClientSendQueue:
             len(self._data[0].body) > self.limits.frame_bytes_max and not self._chunks.may_write
         )
 
-    def _is_paced(self, message: QueuedEnvelope) -> bool:
-        return (
-            self.sample_window is not None
-            and message.kind == Kind.CALL
-            and len(message.body) > CHUNK_BYTES
-            and self.limits.body_bytes_max > self.limits.frame_bytes_max  # the node takes transfers
-            and not message.to.startswith("fdn.")
-            and _ORDERED_META.isdisjoint(message.meta or ())
-        )
+    def _unsent(self) -> Iterator[QueuedEnvelope]:
+        return itertools.chain(self._paced.entries, self._data)
 
-    def _next_with_pacing(self, credit: ConnectionCredit, now: float) -> bytes | Frames | None:
-        """Return a paced chunk, or a batch of the messages that pass it. The two get equal shares of bytes."""
-        if credit.spent or self.is_throttled:
-            return None
+    def _is_paced(self, message: QueuedEnvelope, now: float) -> bool:
+        """Return whether a message needs pacing, and would not wait for more than the link."""
+        size, paced = len(message.body), self._paced
+        takes_transfers = self.limits.body_bytes_max > self.limits.frame_bytes_max
+        if size <= _BATCH_BYTES_MAX or self.sample_window is None or not takes_transfers:
+            return False
+        if message.to.startswith(_SYSTEM):
+            return False
+        if size > self.limits.frame_bytes_max or (size > CHUNK_BYTES and message.kind == Kind.CALL):
+            return True
+        if not self._chunks.covers(paced.size + size) or (paced.large and size <= CHUNK_BYTES):
+            return False
+        window = self.sample_window(now)
+        return window is not None and not window.has_space(size)
+
+    def _move_paced(self, now: float) -> bool:
+        """Move the first messages that are paced, or follow a paced one. Return whether the next may leave whole."""
         data, paced = self._data, self._paced
-        while data and self._is_paced(data[0]) and sum(len(each.body) for each in paced) < _PACED_BYTES_MAX:
-            self._data_count -= 1
-            self._data_bytes -= len(data[0].body)
+        while data:
+            first = data[0]
+            is_replaceable = LATEST in (first.meta or ())  # only in `_data` can a newer value replace it
+            if not paced.precedes(first) and (is_replaceable or not self._is_paced(first, now)):
+                return len(first.body) <= self.limits.frame_bytes_max and not (paced.entries and first.to == PING)
+            if paced.full or is_replaceable or first.to == PING:
+                break
+            self._data_count -= len(first.run)
+            self._data_bytes -= sum(map(len, first.run))
+            self._open = None
             paced.append(data.popleft())
             if not self.full:
                 self._wake(_WAITING_MAX - self._data_count)
+        return False
+
+    def _next_with_pacing(self, credit: ConnectionCredit, now: float, may_pass: bool) -> bytes | Frames | None:
+        """Return a paced chunk, or a batch of the messages that pass it. The two get equal shares of bytes."""
+        paced = self._paced.entries
         frame: bytes | Frames | None
-        if data and not self._ends_batch(data[0]) and (self._passing_bytes > 0 or not self._chunks.may_write):
-            frame = self._batch(data, now, credit)
-            self._passing_bytes -= len(frame or b"")
+        if may_pass and (not paced or self._passing_bytes > 0 or not self._chunks.may_write):
+            frame = self._batch(self._data, now, credit)
+            size = len(frame or b"")
+            self._passing_bytes -= size
+            if size > _BATCH_BYTES_MAX and self.sample_window and (window := self.sample_window(now)):
+                window.on_sent(size)
             if not self.full:
                 self._wake(_WAITING_MAX - self._data_count)
-            return frame or self.next_batch(credit, now)
-        if self.resumes_at or not self._chunks.may_write:
+        elif len(paced[0].body) <= _BATCH_BYTES_MAX:
+            frame = self._batch(paced, now, credit)
+        elif self.resumes_at or not self._chunks.may_write:
             return None
-        window = self.sample_window(now) if self.sample_window else None
-        if window is not None and not window.chunk_bytes:
+        elif (window := self.sample_window(now) if self.sample_window else None) and not window.chunk_bytes:
             self.resumes_at = now + window.poll_s
             return None
-        self._passing_bytes = CHUNK_BYTES if window is None else window.chunk_bytes
-        frame = self._next_chunk(paced, credit, now, self._passing_bytes)
-        if window is not None and isinstance(frame, tuple):
-            window.on_sent(sum(map(len, frame)))
+        else:
+            self._passing_bytes = CHUNK_BYTES if window is None else window.chunk_bytes
+            frame = self._next_chunk(paced, credit, now, self._passing_bytes)
+            if window is not None and isinstance(frame, tuple):
+                window.on_sent(sum(map(len, frame)))
         if not self:
             self.space_freed.fire()
         return frame or self.next_batch(credit, now)
 
     def _ends_batch(self, message: QueuedEnvelope) -> bool:
-        """Return whether a message needs chunks, or is a ping that must follow the paced calls."""
-        is_chunked = len(message.body) > self.limits.frame_bytes_max or self._is_paced(message)
-        return is_chunked or (bool(self._paced) and message.to == PING)
+        """Return whether a message of `_data` may need chunks, or must not pass the paced messages."""
+        if len(message.body) > (_BATCH_BYTES_MAX if self.sample_window else self.limits.frame_bytes_max):
+            return True
+        return bool(self._paced.entries) and (message.to == PING or self._paced.precedes(message))
 
     def _next_chunk(
         self,
@@ -468,6 +549,8 @@ class ClientSendQueue:
         if queue is self._data:
             self._data_count -= 1
             self._data_bytes -= len(first.body)
+        else:
+            self._paced.on_left(first)
         # No chunk was sent, so there is no transfer to end or abort.
         if not chunks.offset:
             return None
@@ -495,19 +578,24 @@ class ClientSendQueue:
         count = size = 0
         pack = msgpack.Packer().pack
         self._open = None
-        # Only a larger body can end the batch. Beside a paced call, a ping of any size does.
-        plain_bytes_max = -1 if self._paced else min(CHUNK_BYTES, self.limits.frame_bytes_max)
+        head, is_data = queue[0], queue is self._data
+        # Only a larger body can end the batch. Beside paced messages, a body of any size can.
+        plain_bytes_max = -1 if self._paced.entries else min(_BATCH_BYTES_MAX, self.limits.frame_bytes_max)
         while queue and size < _BATCH_BYTES_MAX:
             each = queue[0]
             messages = len(each.run)
             if count + messages > _ENVELOPES_MAX:
                 break
-            if credit is not None:  # it is given only for the data queue
+            if is_data:
                 body_bytes = len(each.body)
-                if body_bytes > plain_bytes_max and self._ends_batch(each):
+                if body_bytes > plain_bytes_max and each is not head and self._ends_batch(each):
                     break
                 self._data_count -= messages
                 self._data_bytes -= body_bytes if messages == 1 else sum(map(len, each.run))
+            elif queue is self._paced.entries:
+                if len(each.body) > _BATCH_BYTES_MAX:
+                    break
+                self._paced.on_left(each)
             queue.popleft()
             if self._latest and self._latest.get(series := series_of("", each.to, each.meta) or _NO_SERIES) is each:
                 del self._latest[series]

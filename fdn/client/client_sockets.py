@@ -158,6 +158,8 @@ class _ChannelSocket:
 
     def sample_window(self, now: float) -> "ChunkWindow | None":
         """Update and return the window for chunks, or return None if the connection has ended."""
+        if self._window is not None and not self._window.needs_sample(now):
+            return self._window
         # Imported late, because most clients send no large call. `fdn.transports.zmq` would load the whole transport.
         import fcntl
         import socket

@@ -18,6 +18,7 @@ from fdn.errors import BadRequest
 from fdn.values.arrays import is_array
 
 __all__ = (
+    "TO_CALLEE",
     "Encoded",
     "Kind",
     "Meta",
@@ -35,6 +36,7 @@ __all__ = (
     "valid_target",
 )
 
+TO_CALLEE: Final = "request"  # the `to` field of the envelopes of a request stream
 _VERSION_OCTET: Final = b"\x01"
 _KEY_BYTES_MAX: Final = 256
 _PRIORITY_MAX: Final = 4

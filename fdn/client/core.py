@@ -24,9 +24,9 @@ from typing import TYPE_CHECKING, Any, Final
 from fdn.client.addresses import SeedAddresses
 from fdn.client.client_link import MOVED, ClientLink
 from fdn.client.client_send_queue import QueuedEnvelope
-from fdn.client.codec import Kind, Meta, ReceivedEnvelope, encode, meta_of
+from fdn.client.codec import TO_CALLEE, Kind, Meta, ReceivedEnvelope, encode, meta_of
 from fdn.client.connection import ClientConnection, ConnectionEffect, ConnectionListener
-from fdn.client.core_jobs import TO_CALLEE, TO_CALLER, CoreJobs, refuse
+from fdn.client.core_jobs import TO_CALLER, CoreJobs, refuse
 from fdn.client.core_notices import CLOSED, TOO_SLOW, UNSUBSCRIBED, CoreNotices
 from fdn.client.inbox import Inbox, event_of
 from fdn.client.moves import ClientMoves

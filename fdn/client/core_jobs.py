@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from fdn.client.client_link import ClientLink
 from fdn.client.client_send_queue import QueuedEnvelope
-from fdn.client.codec import Kind, ReceivedEnvelope, encode
+from fdn.client.codec import TO_CALLEE, Kind, ReceivedEnvelope, encode
 from fdn.client.connection import ConnectionEffect
 from fdn.client.serving import CancelJob, ClientJob, ServedName, StartJob
 from fdn.errors import (
@@ -23,9 +23,8 @@ from fdn.errors import (
 from fdn.messages.drop_log import EXPIRED, DropLog
 from fdn.metrics.error_share import blame_handler, is_handler_fault
 
-__all__ = ("TO_CALLEE", "TO_CALLER", "CoreJobs", "refuse")
+__all__ = ("TO_CALLER", "CoreJobs", "refuse")
 
-TO_CALLEE: Final = "request"  # the `to` field of the envelopes of a request stream
 TO_CALLER: Final = "reply"
 # A node delivers faster than most handlers run. While a queue is half full, the client pauses its reading, so that the
 # burst waits in the socket.

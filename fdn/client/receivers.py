@@ -9,9 +9,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from fdn.client.client_link import ClientLink
 from fdn.client.client_send_queue import QueuedEnvelope
-from fdn.client.codec import Kind, Meta, ReceivedEnvelope, encode
+from fdn.client.codec import TO_CALLEE, Kind, Meta, ReceivedEnvelope, encode
 from fdn.client.connection import ClientConnection
-from fdn.client.core_jobs import TO_CALLEE
 from fdn.client.core_notices import CLOSED, TOO_SLOW, UNSUBSCRIBED, CoreNotices
 from fdn.client.inbox import Inbox
 from fdn.client.serving import ServedName

@@ -9,11 +9,14 @@ import socket
 import sys
 import threading
 import time
+from collections.abc import AsyncIterator
 
 import fdn
 
 PATIENCE_S = 120
 _PLAIN_PORT = 7500
+_MEDIUM_BYTES = 200_000
+_LARGE_BYTES = 2_000_000
 _stops = []
 
 
@@ -27,7 +30,11 @@ async def serve(node):
     def size(data: memoryview) -> int:
         return len(data)
 
+    async def total(parts: AsyncIterator[bytes]) -> int:
+        return sum([len(part) async for part in parts])
+
     node.serve("size", size)
+    node.serve("total", total)
     node.serve("echo", lambda value: value)
     node.serve("noise", lambda size: os.urandom(size))
     listener = socket.create_server(("", _PLAIN_PORT))
@@ -82,6 +89,29 @@ async def upload_plainly(node, host, size):
 
 async def download(node, size):
     return await timed(node.call("noise", size, timeout=PATIENCE_S))
+
+
+async def upload_burst(node, size):
+    return await timed(asyncio.gather(*(upload(node, _MEDIUM_BYTES) for _ in range(size // _MEDIUM_BYTES))))
+
+
+async def download_burst(node, size):
+    return await timed(asyncio.gather(*(download(node, _MEDIUM_BYTES) for _ in range(size // _MEDIUM_BYTES))))
+
+
+async def upload_casts(node, size):
+    began = time.monotonic()
+    for _ in range(size // _LARGE_BYTES):
+        await node.cast("size", os.urandom(_LARGE_BYTES))
+    await upload(node, 1)  # it follows the casts
+    return time.monotonic() - began
+
+
+async def upload_stream(node, size):
+    parts = [os.urandom(_LARGE_BYTES) for _ in range(size // _LARGE_BYTES)]
+    began = time.monotonic()
+    assert await node.call("total", items=parts, timeout=PATIENCE_S) == size
+    return time.monotonic() - began
 
 
 async def call_beside(node, step, size):

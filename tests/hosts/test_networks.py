@@ -109,17 +109,25 @@ def test_two_far_regions_take_writes_after_the_loss_of_the_third(sites, report, 
         sites.do(name, "write")
 
 
-@pytest.mark.parametrize("size", [6_000_000, pytest.param(20_000_000, marks=pytest.mark.long)])
-def test_small_calls_pass_a_large_one_on_a_thin_link(sites, report, size):
+@pytest.mark.parametrize(
+    ("step", "size"),
+    [("upload", 6_000_000), ("upload_burst", 6_000_000), pytest.param("upload", 20_000_000, marks=pytest.mark.long)],
+)
+def test_small_calls_pass_a_large_one_on_a_thin_link(sites, report, step, size):
     sites.network.wire("n1", "n2", 40, jitter_ms=2, bytes_per_s=1_250_000)
     start_pair(sites)
     sites.do("n2", "call")
-    upload_s, calls_s = sites.do("n2", "call_beside", "upload", size)
+    upload_s, calls_s = sites.do("n2", "call_beside", step, size)
     report(f"10 Mbit/s: {size:,} bytes took {upload_s:.1f} s, and {len(calls_s)} calls at most {max(calls_s):.2f} s")
     assert len(calls_s) >= size // 1_000_000
 
 
-@pytest.mark.parametrize("step", ["upload", "download"])
+_FURTHER_STEPS = ("upload_burst", "download_burst", "upload_casts", "upload_stream")
+
+
+@pytest.mark.parametrize(
+    "step", ["upload", "download", *(pytest.param(it, marks=pytest.mark.long) for it in _FURTHER_STEPS)]
+)
 def test_small_calls_of_a_client_pass_its_large_one_on_a_thin_link(sites, report, step):
     sites.network.wire("n1", "n2", 40, jitter_ms=2, bytes_per_s=1_250_000)
     sites.node("n1")
@@ -135,7 +143,7 @@ def test_large_calls_of_a_client_on_another_host_arrive_whole(sites):
     sites.node("n1")
     sites.do("n1", "serve")
     sites.client("n2", "n1", timeout=PATIENCE_S)
-    assert sites.do("n2", "echo_noise", [3_000_000, 10, 20_000_000, 1_100_000, 500_000] * 4)
+    assert sites.do("n2", "echo_noise", [3_000_000, 10, 20_000_000, 1_100_000, 500_000, 70_000] * 4)
 
 
 def test_a_stopping_node_delivers_its_large_reply_on_a_thin_link(sites):

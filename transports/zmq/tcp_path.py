@@ -48,6 +48,8 @@ def tcp_path(descriptor: int) -> TcpPath | None:
 
 def sample_window(window: ChunkWindow, now: float, descriptor: int, stripes: Sequence[int] = ()) -> ChunkWindow | None:
     """Update and return the window of a connection and its stripes. Return None if the system reports no figures."""
+    if not window.needs_sample(now):
+        return window
     if not (path := tcp_path(descriptor)):
         return None
     acknowledged = sum(it.acknowledged_bytes for it in (path, *map(tcp_path, stripes)) if it is not None)

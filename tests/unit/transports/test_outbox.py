@@ -11,7 +11,9 @@ from unittest import mock
 import msgspec
 import pytest
 
+from fdn.testing import until
 from fdn.transports.batch_intake import Intake
+from fdn.transports.chunk_window import ChunkWindow
 from fdn.transports.connection_send_queue import SendQueue
 from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.limits import Limits
@@ -258,6 +260,41 @@ def chunked(room: int = 1000, **limits: Any) -> Wire:
     wire.enable_features(("attachments", "chunks"))
     wire.grant_bulk(0)
     return wire
+
+
+def congested(granted: int = 0) -> Wire:
+    """Return an open wire on a link that has acknowledged nothing."""
+    wire, window = Wire(), ChunkWindow()
+    wire.enable_features(("attachments", "chunks"))
+    wire.grant_bulk(granted)
+    wire._sample_path = lambda now: window
+    wire.open()
+    return wire
+
+
+@on_loop
+async def test_a_small_call_passes_medium_calls_that_overfill_the_window():
+    wire = congested()
+    for number in range(1, 21):
+        wire.send(Envelope(Kind.CALL, "big", number, 0, {MetaKey.PARTITION_KEY: "k"}, bytes(100_000)))
+    wire.send(Envelope(Kind.CALL, "big", 21, 0, {MetaKey.PARTITION_KEY: "k"}, NIL))
+    wire.send(Envelope(Kind.CALL, "small", 99, 0, None, NIL))
+    await turn(3)
+    assert wire.delivered == [1, 99]
+    wire._sample_path = lambda now: None
+    await until(lambda: len(wire.delivered) == 22)
+    assert wire.delivered == [1, 99, *range(2, 22)]
+
+
+@pytest.mark.parametrize(("to", "granted", "large"), [("fdn.request", 0, 0), ("big", 1000, 0), ("big", 0, 4)])
+@on_loop
+async def test_a_medium_call_stays_whole_if_its_transfer_would_wait_for_more_than_the_link(to, granted, large):
+    wire = congested(granted)
+    for number in range(large):
+        wire.send(Envelope(Kind.CALL, "big", 10 + number, 0, None, bytes(3_000_000)))
+    wire.send(Envelope(Kind.CALL, to, 1, 0, None, bytes(200_000)))
+    await turn(3)
+    assert wire.delivered == [1]
 
 
 @on_loop

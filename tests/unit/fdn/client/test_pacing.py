@@ -7,7 +7,8 @@ import pytest
 
 from fdn.client.chunks import ChunkReader
 from fdn.client.client_send_queue import PING, ClientSendQueue, ConnectionCredit, QueuedEnvelope
-from fdn.client.codec import Kind, Meta, decode, encode
+from fdn.client.codec import TO_CALLEE, Kind, Meta, decode, encode
+from fdn.messages.conflation import LATEST
 from fdn.testing import until, virtual
 from fdn.transports.limits import Limits
 from fdn.transports.parcel import Parcel
@@ -16,6 +17,7 @@ from fdn.transports.wire.envelope import Envelope
 
 VALUE = bytes(range(250)) * 40_000
 LARGE = encode(VALUE)
+MEDIUM = encode(VALUE[:200_000])
 WELCOME = {"frame_bytes_max": 2**24, "body_bytes_max": 2**30}
 
 
@@ -37,6 +39,9 @@ class Path:
     @property
     def numbers(self):
         return [it.id for it in self.arrived]
+
+    def has_space(self, size):
+        return size <= self.chunks * 100_000
 
     def on_sent(self, size):
         self.chunks -= 1
@@ -87,19 +92,92 @@ def test_small_calls_pass_large_ones_and_a_ping_does_not():
     assert not len(queue)
 
 
+def cast(number, body=b"\xc0", to="shop.add", meta=None):
+    return QueuedEnvelope(Kind.CAST, to, number, body, meta=meta)
+
+
+def item(body, kind=Kind.ITEM):
+    return QueuedEnvelope(kind, TO_CALLEE, 1, body)
+
+
+KEY = {Meta.PARTITION_KEY: "k"}
+
+
+@pytest.mark.parametrize("body", [MEDIUM, LARGE], ids=["medium", "large"])
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda body: [cast(1, body), cast(2), cast(3, body), cast(4, to="other"), call(5, to="shop.total@n1")],
+        lambda body: [call(1, body, meta=KEY), cast(2, meta=KEY), call(3, to="shop")],
+        lambda body: [call(1, body, meta={Meta.REQUEST_STREAM: True}), item(body), item(b"\x01"), item(b"", Kind.END)],
+    ],
+    ids=["casts", "key", "stream"],
+)
+def test_ordered_messages_keep_their_order_and_an_unrelated_call_passes_them(make, body):
+    path, ordered = Path(), make(body)
+    ordered[-1].body = b"\xc0"
+    queue = path.queue(*ordered, call(9))
+    assert path.carry(queue, chunks=1) == [9]
+    path.carry(queue, chunks=1000)
+    assert [(it.kind, it.id, encode(it.body)) for it in path.arrived[1:]] == [
+        (it.kind, it.number, it.body) for it in ordered
+    ]
+    assert (len(queue), queue.has_backlog) == (0, False)
+
+
+@pytest.mark.parametrize(("chunks", "arrived"), [(1, [99]), (1000, [*range(1, 51), 99])], ids=["thin", "fast"])
+def test_a_small_call_passes_a_burst_of_medium_ones_unless_they_fit_the_window(chunks, arrived):
+    path = Path()
+    queue = path.queue(*(call(number, MEDIUM) for number in range(1, 51)), call(99))
+    assert path.carry(queue, chunks) == arrived
+    assert sorted(path.carry(queue, chunks=1000)) == [*range(1, 51), 99]
+
+
 @pytest.mark.parametrize(
     ("first", "welcome"),
     [
-        (QueuedEnvelope(Kind.CAST, "echo", 1, LARGE), WELCOME),
-        (call(1, LARGE, meta={Meta.PARTITION_KEY: "k"}), WELCOME),
-        (call(1, LARGE, meta={Meta.REQUEST_STREAM: True}), WELCOME),
         (call(1, LARGE), {}),
+        (call(1, MEDIUM, to="fdn.request"), WELCOME),
+        (cast(1, MEDIUM, meta={LATEST: "name"}), WELCOME),
+        (cast(1, MEDIUM), WELCOME | {"bulk": 1000}),
     ],
-    ids=["cast", "key", "request stream", "node without transfers"],
+    ids=["node without transfers", "system request", "latest", "no credit for transfers"],
 )
-def test_nothing_passes_a_large_message_that_is_not_paced(first, welcome):
+def test_nothing_passes_a_message_that_is_not_paced(first, welcome):
     path = Path()
-    assert path.carry(path.queue(first, call(2, LARGE), call(3), welcome=welcome), chunks=1)[0] == 1
+    assert path.carry(path.queue(first, call(2), welcome=welcome), chunks=1) == [1, 2]
+
+
+def test_a_paced_cast_and_its_run_of_followers_outlast_their_connection_and_hold_a_ping_back():
+    path, successor = Path(), Path()
+    queue = path.queue(cast(0, LARGE))
+    for body in (b"\x01", b"\x02"):
+        queue.put_plain(Kind.CAST, "shop.add", body)
+    path.carry(queue, chunks=1)
+    assert queue.has_queued_one_way
+    queue.put_plain(Kind.CAST, "shop.add", b"\x03")
+    queue.put(call(4, to=PING))
+    assert not path.carry(queue, chunks=1)
+    queue.on_lost()
+    queue.on_welcome(WELCOME)
+    queue.sample_window = lambda now: successor
+    successor.carry(queue, chunks=1)
+    successor.carry(queue, chunks=1000)
+    assert [it.body for it in successor.arrived] == [VALUE, 1, 2, 3, None]
+    assert (queue.unconfirmed, len(queue)) == (4, 0)
+
+
+@virtual
+async def test_a_small_reply_passes_a_burst_of_medium_ones():
+    path = Path()
+    sender = path.sender()
+    for number in range(50):
+        reply(sender, number, MEDIUM)
+    reply(sender, 99, b"\xc0")
+    assert path.numbers == [99]
+    path.chunks = 1000
+    await until(lambda: len(path.arrived) == 51)
+    assert {it.body for it in path.arrived[1:]} == {VALUE[:200_000]}
 
 
 def test_a_flood_of_small_calls_does_not_starve_a_large_one():
