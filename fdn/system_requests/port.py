@@ -171,10 +171,11 @@ class Port(RetryClock):
 
     async def unless_closed(self, wait: Awaitable[A]) -> A | None:
         """Return the result of a watch's wait, or None if the program's close of its client has ended that wait."""
+        was_open = not self.is_closed()
         try:
             return await wait
         except Error:
-            if self.is_closed():
+            if was_open and self.is_closed():
                 return None
             raise
 
