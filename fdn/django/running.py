@@ -88,6 +88,9 @@ class _PlainSignature(TaskSignature):
         # a placeholder for Django's context argument, if the task takes one
         self._context = [None] * task.takes_context
 
+    def report_renamings(self, warn: Any, packed: bytes, parameters: str, values: Mapping[str, Any]) -> None:
+        super().report_renamings(warn, packed, parameters, {})  # plain values lose no field
+
     def read(self, packed: bytes, *, checks: bool = False, warn: object = None) -> dict[str, Any]:
         args, kwargs = PLAIN.decode(packed)
         self.bind(args, kwargs)
@@ -98,7 +101,7 @@ class _PlainSignature(TaskSignature):
             self._outer.bind(*self._context, *args, **kwargs)
         except TypeError as error:
             hint = f"it takes {self.stored}"
-            raise BadRequest(f"the arguments do not fit {self._title}: {error}", hint=hint) from None
+            raise BadRequest(f"the arguments do not fit {self.title}: {error}", hint=hint) from None
         return {}  # Django has made the arguments plain, so the submitter has no conversion to check
 
     def call_with(self, values: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:

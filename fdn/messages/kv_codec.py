@@ -77,8 +77,7 @@ def kv_value_decoder(kind: Any, warn: Warn | None = None) -> Callable[[str, byte
 def _report_renaming(data: bytes, value: Any, warn: Warn) -> None:
     with contextlib.suppress(Exception):  # a model's serializer may raise anything, and the read has succeeded
         if _encode(value) != data and (found := next(renamed_fields(msgspec.json.decode(data), value), None)):
-            kind, unknown, defaulted = found
-            detail = f"the stored field {unknown} is not declared, and {defaulted} starts from its default"
+            kind, detail = found
             warn(KEY_FIELD_RENAMED, f"a key of the type {_name(kind)}", detail)
 
 

@@ -1,12 +1,44 @@
 """Detection of a renamed field: a stored record has a field that its class lacks, and lacks one that it declares."""
 
+import contextlib
 import dataclasses
+import functools
 from collections.abc import Iterator, Mapping
 from typing import Any
 
 import msgspec
 
-__all__ = ("defaulted_fields", "renamed_fields")
+from fdn.messages.encoding import encode_inline
+from fdn.messages.payloads import PLAIN
+from fdn.messages.type_descriptions import describe, types_in
+from fdn.warnings.kinds import Warn
+from fdn.warnings.work import NAME_CHANGED
+
+__all__ = ("defaulted_fields", "has_defaults", "renamed_fields", "report_renamed_field")
+
+
+def has_defaults(kind: Any) -> bool:
+    """Return whether a type may hold a record with a default. Only such a record hides a renamed field."""
+    try:
+        return _has_defaults(kind)
+    except TypeError:  # the type is not hashable
+        return _has_defaults.__wrapped__(kind)
+
+
+@functools.lru_cache(maxsize=1024)
+def _has_defaults(kind: Any) -> bool:
+    return any(
+        hasattr(getattr(it, "cls", None), "model_fields")
+        or not all(field.required for field in getattr(it, "fields", ()))
+        for it in types_in(describe(kind))
+    )
+
+
+def report_renamed_field(warn: Warn, place: str, packed: bytes, value: Any) -> None:
+    """Warn if `value`, which was just decoded from the MessagePack `packed`, has lost a renamed field."""
+    with contextlib.suppress(Exception):  # a model's serializer may raise anything, and the read has succeeded
+        if encode_inline(value) != packed and (found := next(renamed_fields(PLAIN.decode(packed), value), None)):
+            warn(NAME_CHANGED, place, found[1])
 
 
 def defaulted_fields(stored: Mapping[str, Any], value: Any) -> list[str]:
@@ -15,19 +47,20 @@ def defaulted_fields(stored: Mapping[str, Any], value: Any) -> list[str]:
     return [key for key, attribute in _fields_of(value).items() if key not in stored and attribute not in given]
 
 
-def renamed_fields(stored: Any, value: Any) -> Iterator[tuple[type, str, str]]:
-    """Yield the class, an unknown field and a defaulted field of each such record in `value`, at any depth."""
+def renamed_fields(stored: Any, value: Any) -> Iterator[tuple[type, str]]:
+    """Yield the class of each such record in `value`, at any depth, and a sentence that names the two fields."""
     pairs: Any = ()
     if isinstance(stored, list) and isinstance(value, list | tuple):
         pairs = zip(stored, value, strict=False)
     elif isinstance(stored, dict) and isinstance(value, dict):
-        pairs = ((stored.get(str(key)), it) for key, it in value.items())
+        pairs = ((stored.get(key, stored.get(str(key))), it) for key, it in value.items())
     elif isinstance(stored, dict) and (fields := _fields_of(value)):
         tag = value.__struct_config__.tag_field if isinstance(value, msgspec.Struct) else None
         # A computed field, or an extra field of a model, is an attribute without a declaration.
         unknown = [key for key in stored if key not in fields and key != tag and not _is_kept(value, key)]
         if unknown and (defaulted := defaulted_fields(stored, value)):
-            yield type(value), unknown[0], defaulted[0]
+            text = f"the stored field {unknown[0]} is not declared, and {defaulted[0]} starts from its default"
+            yield type(value), text
         pairs = ((stored.get(key), getattr(value, attribute, None)) for key, attribute in fields.items())
     for plain, typed in pairs:
         if isinstance(plain, dict | list):

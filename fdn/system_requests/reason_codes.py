@@ -24,8 +24,9 @@ __all__ = ("reason_of", "unknown_field")
 # The patterns are narrow, because a message may quote a user's text.
 _OLD_WORDING: Final = {
     "unknown_request": r"^this node does not answer ",
-    # the second form: the key-value store of 0.1.0
-    "unknown_field": r"^\S+ has the unknown field `|unknown field `ttl_s`",
+    # the second form: the key-value store of 0.1.0; the third: an actor of 0.5.0
+    "unknown_field": r"^\S+ has the unknown field `|unknown field `ttl_s`"
+    r"|^payload does not fit: Object contains unknown field `parameters`$",
     "too_large": r"^too much for one answer|frame_bytes_max leaves",
     "transferring": r"leadership is being handed over",
 }

@@ -11,10 +11,18 @@ from typing import Final, NamedTuple, TypeVar
 
 from fdn.errors import BadRequest
 
-__all__ = ("current_name", "fits_parameters", "parameter_list", "rebind")
+__all__ = (
+    "NAMELESS",
+    "assumed_renaming",
+    "current_name",
+    "fits_parameters",
+    "parameter_list",
+    "rebind",
+    "renaming_text",
+)
 
 _V = TypeVar("_V")
-_NAMELESS: Final = ("", "*args,**kwargs")  # a generic stub or wrapper says nothing about its values
+NAMELESS: Final = ("", "*args,**kwargs")  # a generic stub or wrapper says nothing about its values
 
 
 class _Parameters(NamedTuple):
@@ -64,7 +72,7 @@ def rebind(args: Sequence[_V], kwargs: Mapping[str, _V], stored: str, current: s
     Raises:
         BadRequest: A positional argument has lost its parameter.
     """
-    if stored == current or stored in _NAMELESS:
+    if stored == current or stored in NAMELESS:
         return [*args], {**kwargs}
     old, new = _parse(stored), _parse(current)
     named, surplus = dict[str, _V](), list[_V]()
@@ -81,6 +89,22 @@ def rebind(args: Sequence[_V], kwargs: Mapping[str, _V], stored: str, current: s
     if surplus and len(leading) < len(new.positional):
         raise _changed(new.variadic, stored, current)
     return leading + surplus, {**named, **kwargs}
+
+
+def assumed_renaming(count: int, stored: str, current: str) -> str:
+    """Return a sentence if `rebind` gives one of `count` positional arguments to a parameter of another name."""
+    if stored == current:
+        return ""
+    old, new = _parse(stored), _parse(current)
+    for former, name in zip(old.positional[:count], new.positional, strict=False):
+        if former not in new.names and name not in old.names:
+            return renaming_text(former, name)
+    return ""
+
+
+def renaming_text(former: str, name: str) -> str:
+    """Return the sentence that reports an assumed renaming of a parameter."""
+    return f"the parameter {former} is gone, and {name} takes its value by position"
 
 
 def _new_name_at(position: int, name: str, stored: str, current: str) -> str:

@@ -17,6 +17,7 @@ __all__ = (
     "LATE_CHANGE_IN_DOUBT",
     "LOCK_OVER_WAIT",
     "MERGE_IGNORES_OPTION",
+    "NAME_CHANGED",
     "PRIORITY_IGNORED",
     "SCHEDULE_STOPPED",
     "SHARED_LIMIT_DIFFERS",
@@ -84,6 +85,12 @@ MERGE_IGNORES_OPTION: Final = WarningKind(
     harm="A submission merges into a task that starts later or has a lower priority. The task keeps those values.",
     remedy="cancel the stored task first, or move its start with debounce=0",
     is_refused=True,
+)
+NAME_CHANGED: Final = WarningKind(
+    id="name_changed",
+    harm="Stored work or an actor's caller has a name that the code lacks. "
+    "A new parameter takes the value at its position. A new field starts from its default, and the value is lost.",
+    remedy="keep the former name until such work has ended; a field may keep it as its alias",
 )
 PRIORITY_IGNORED: Final = WarningKind(
     id="priority_ignored",

@@ -570,7 +570,7 @@ class Activation:
         try:
             if (method := host.declared.methods.get(alarm.method)) is None:
                 raise BadRequest(f"actor {host.declared.name} has no method {alarm.method}")
-            turn.arguments = method.name_stored(alarm.args, alarm.parameters)
+            turn.arguments = method.name_arguments(alarm.args, {}, alarm.parameters, host.peers.warnings.warn)
             await self._run_method(turn)
         except Exception as error:
             backoff_s = _ALARM_BACKOFF.delay_s(alarm.failures + 1)

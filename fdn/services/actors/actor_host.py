@@ -149,7 +149,7 @@ class ActorHost:
     async def call(self, method: str, call: ActorCall, context: Context) -> _Reply:
         """Run a call on the actor's holder. Only a forwarded call can return a redirect."""
         key, declared = valid_key(call.key), self.declared.methods[method]
-        arguments = declared.name_arguments(call.args, call.kwargs)
+        arguments = declared.name_arguments(call.args, call.kwargs, call.parameters, self.peers.warnings.warn)
         if call.id and not (len(call.id) <= 128 and call.id.isprintable()):
             raise BadRequest(f"id={call.id[:140]!r}", hint="expected printable text of up to 128 characters")
 

@@ -100,6 +100,8 @@ class ActorInstance:
         """Run one method."""
         declared, method = self._declared, self._declared.methods[turn.method]
         arguments = method.decode(turn.arguments, checks=not turn.is_alarm, warn=self._warn)
+        if turn.is_alarm:
+            method.report_renamed_fields(self._warn, turn.arguments, arguments)
         effects = TurnEffects(turn.now)
         effects.is_constrained = turn.is_constrained
         if self._object is None:

@@ -3,6 +3,7 @@
 import difflib
 import functools
 import itertools
+import math
 import os
 import sys
 import uuid
@@ -20,6 +21,7 @@ from fdn.services.actors.messages import ActorCall, CallOutcome, is_lost, pack, 
 from fdn.services.actors.requests import ActorInfo, FindActorClass, ListActors, MoveActor, ShowActor, StopActor
 from fdn.services.tasks.worker.context_registry import task_of
 from fdn.system_requests.handle import Handle
+from fdn.system_requests.reason_codes import unknown_field
 from fdn.system_requests.retry import with_retries
 from fdn.system_requests.typed import Port
 from fdn.values.backoff import Backoff
@@ -38,6 +40,7 @@ _HOLDERS_MAX: Final = 100_000
 _WINDOWS_MAX: Final = 1024
 # The longest wait for the reply to `FindActorClass`.
 _FIND_S: Final = 1.0
+_OLD_NODE_S: Final = 60.0  # time for which calls omit `parameters`, after a node of version 0.5.0 has refused it
 _BACKOFF: Final = Backoff(0.005, 0.2)
 
 
@@ -105,6 +108,7 @@ class _ActorCaller:
         self._holders: dict[tuple[str, object], str] = {}
         self._classes: set[str] = set()  # the classes that are known to exist
         self._windows: dict[str, CallWindow] = {}  # by class
+        self._omits_names_until = -math.inf
 
     async def send(self, name: str, method: str, call: ActorCall, timeout_s: float | None) -> bytes:
         """Return a call's encoded result. In a burst, the call first waits in its class's `CallWindow`."""
@@ -155,7 +159,9 @@ class _ActorCaller:
         """
         port, actor = self._port, (name, call.key)
         limit_s = port.timeout_s if timeout_s is None else timeout_s
-        gives_up_at = port.steady() + limit_s
+        gives_up_at = (now := port.steady()) + limit_s
+        if now < self._omits_names_until:
+            call.parameters = ""
         misses: int | None = None  # consecutive attempts that found no such class; None before the first failure
 
         async def attempt() -> CallOutcome:
@@ -167,6 +173,10 @@ class _ActorCaller:
             try:
                 outcome: CallOutcome = await port.call(target, call, CallOutcome, left_s)
             except Error as error:
+                if call.parameters and unknown_field(error) == "parameters":
+                    self._omits_names_until = port.steady() + _OLD_NODE_S
+                    call.parameters = ""
+                    return await attempt()
                 if call.is_repeated and isinstance(error, Overloaded):  # an earlier attempt may still have run
                     may_have_run(error).facts["has_copies"] = True
                 # Keep the cached holder under overload: it is probably still right, and a call without it costs another
@@ -243,6 +253,8 @@ class ActorProxy(Handle):
         caller, call = self._caller, ActorCall(self._key, [], {}, self._id, 0, chain_var.get(), 1)
         if args:
             call.args = [msgspec.Raw(pack(each, "an argument")) for each in args]
+            if self._declared:
+                call.parameters = self._declared.methods[method].parameter_list
         if kwargs:
             call.kwargs = {name: msgspec.Raw(pack(each, f"the argument {name}")) for name, each in kwargs.items()}
         if (args or kwargs) and (target := f"{self._name}.{method}") not in caller.samples.settled:

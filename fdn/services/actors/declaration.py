@@ -13,6 +13,7 @@ from fdn.handlers.services import valid_name
 from fdn.messages.lossy_values import report_changes
 from fdn.messages.payloads import DECODE_ERRORS, decoder_for, validation_error
 from fdn.messages.post_decode import with_validators
+from fdn.messages.renamed_fields import has_defaults, report_renamed_field
 from fdn.messages.type_descriptions import describe
 from fdn.registry.match_expressions import parse_match
 from fdn.runner.run_hooks import node_classes, wraps_async
@@ -22,8 +23,9 @@ from fdn.services.actors.context import ActorContext
 from fdn.services.actors.state_codec import StateCodec
 from fdn.values import annotations
 from fdn.values.durations import Duration, to_seconds
-from fdn.values.stored_arguments import parameter_list, rebind
+from fdn.values.stored_arguments import assumed_renaming, parameter_list, rebind
 from fdn.warnings.kinds import Warn
+from fdn.warnings.work import NAME_CHANGED
 
 __all__ = ("ActorClass", "ActorMethod", "declare")
 
@@ -37,7 +39,7 @@ class ActorMethod:
 
     Attributes:
         injected: The types of the parameters that fdn supplies, by name.
-        parameter_list: The names that an alarm stores with its arguments.
+        parameter_list: The names that a call or an alarm carries with its positional arguments.
         waits: Whether the method is an `async def`, or wraps one.
         returns: The type of the result.
     """
@@ -65,15 +67,28 @@ class ActorMethod:
         self.returns = _decodable(f"the result of {target}", hints.get("return", Any))
 
     def name_arguments(
-        self, args: Sequence[_Encoded] | dict[str, bytes] | dict[str, msgspec.Raw], kwargs: Mapping[str, _Encoded]
+        self,
+        args: Sequence[_Encoded] | dict[str, bytes] | dict[str, msgspec.Raw],
+        kwargs: Mapping[str, _Encoded],
+        parameters: str = "",
+        warn: Warn = warn_in_process,
     ) -> dict[str, bytes]:
-        """Return a call's encoded arguments by name.
+        """Return the encoded arguments of a call or an alarm by name.
+
+        Args:
+            parameters: The parameter list of the caller's class, if it is known.
+            warn: Gets a parameter that seems renamed.
 
         Raises:
-            BadRequest: An argument is missing, unknown or given twice.
+            BadRequest: An argument is missing, unknown or given twice, or has lost its parameter.
         """
         if not (args or kwargs or self.required):
             return {}
+        if parameters and parameters != self.parameter_list and not isinstance(args, dict):
+            renaming = assumed_renaming(len(args), parameters, self.parameter_list)
+            args, kwargs = rebind(args, kwargs, parameters, self.parameter_list)
+            if renaming:
+                warn(NAME_CHANGED, f"actor {self.target}", renaming)
         named: dict[str, _Encoded]
         named = dict(args) if isinstance(args, dict) else dict(zip(self._positions, args, strict=False))
         named.update(kwargs)
@@ -86,14 +101,6 @@ class ActorMethod:
             )
         # In the order of the signature, so that equal calls have equal checksums for deduplication.
         return {name: bytes(named[name]) for name in self._types if name in named}
-
-    def name_stored(self, args: Sequence[bytes], parameters: str) -> dict[str, bytes]:
-        """Return the arguments of an alarm, which were stored for the parameter list `parameters`, by name.
-
-        Raises:
-            BadRequest: An argument is missing, or has lost its parameter.
-        """
-        return self.name_arguments(*rebind(args, {}, parameters, self.parameter_list))
 
     def decode(
         self, arguments: Mapping[str, bytes], *, checks: bool = True, warn: Warn = warn_in_process
@@ -118,6 +125,12 @@ class ActorMethod:
                     **validation_error(error).facts,
                 ) from None
         return values
+
+    def report_renamed_fields(self, warn: Warn, arguments: Mapping[str, bytes], values: Mapping[str, Any]) -> None:
+        """Warn if `values`, the result of `decode` for an alarm's `arguments`, have lost a renamed field."""
+        for name, encoded in arguments.items():
+            if has_defaults(self._types[name]):
+                report_renamed_field(warn, f"parameter {name} of actor {self.target}", encoded, values[name])
 
     def report_changes(self, warn: Warn, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Warn about the parts of a call's arguments that serialization would change."""

@@ -51,6 +51,7 @@ class ActorCall(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
         handle: The handle's own id and number, if `id` is the user's.
         is_repeated: Whether an earlier attempt of this call may have arrived, or may still arrive.
         task: A task or workflow. The actor remembers `id` for as long as it lives.
+        parameters: The names for `args` in the caller's class, or empty; see `fdn.values.stored_arguments`.
     """
 
     key: str | int
@@ -63,6 +64,7 @@ class ActorCall(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     handle: tuple[str, int] | None = None
     is_repeated: bool = False
     task: TaskKey | None = None
+    parameters: str = ""
 
 
 class ActorRedirect(msgspec.Struct, tag="redirect", omit_defaults=True):

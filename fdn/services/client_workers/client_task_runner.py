@@ -266,7 +266,7 @@ class ClientTaskRunner(TaskRunner):
             split_arguments(arguments)
         except (TypeError, ValueError, RecursionError) as cause:
             raise BadRequest(f"the arguments of the worker's retry cannot be read: {cause}") from None
-        return within_limit(bytes(arguments)), str(error.facts.pop("retry_parameters", ""))
+        return within_limit(bytes(arguments), packed), str(error.facts.pop("retry_parameters", ""))
 
     def _failure_report(self, grant: TaskGrant, error: BaseException, *, may_retry: bool) -> RunReport:
         is_final = isinstance(error, Error) and error.facts.pop("no_retry", False) is True

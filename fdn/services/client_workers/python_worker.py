@@ -119,8 +119,10 @@ class TaskWorker(ServedName):
         await self._confirm(job)  # the loop may have been blocked during the first request
         try:
             warn = client._warnings.warn if body.get("unvalidated") else None
-            body["packed"] = definition.signature.rebind(body["packed"], body.get("parameters", ""))
+            stored, parameters = body["packed"], body.get("parameters", "")
+            body["packed"] = definition.signature.rebind(stored, parameters)
             values = definition.signature.read(body["packed"], checks=body.get("constrained", False), warn=warn)
+            definition.signature.report_renamings(client._warnings.warn, stored, parameters, values)
         except Error as error:
             raise _not_retryable(error) from None
         about = FunctionRun("task", definition.name, body["id"], body["attempt"])

@@ -11,7 +11,7 @@ value as it was encoded, which every version of fdn computes alike, and one of i
 
 import contextlib
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeAlias
 
 import msgspec
@@ -20,8 +20,8 @@ from fdn.errors import BadRequest
 from fdn.messages.legacy_encodings import legacy_variants
 from fdn.services.tasks.canonical_values import COMPARED_BYTES_MAX, canonical, plain_value, read_shape
 from fdn.services.tasks.records import HEADER, QueuePolicy, TaskRecord
-from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewSchedule, NewTask
-from fdn.values.stored_arguments import rebind
+from fdn.services.tasks.requests import INLINE_BYTES_MAX, NewSchedule, NewTask, StoredFile
+from fdn.values.stored_arguments import NAMELESS, rebind
 
 __all__ = (
     "NO_ARGUMENTS",
@@ -32,6 +32,8 @@ __all__ = (
     "canonical_key",
     "conflicting_id",
     "has_equal_arguments",
+    "has_equal_files",
+    "has_moved_arguments",
     "key_digests",
     "legacy_encodings",
     "needs_file",
@@ -78,6 +80,30 @@ def has_equal_arguments(known: TaskRecord | NewTask, task: NewTask, policy: Queu
     return values == _values(as_declared(task, policy), policy, ()) or any(
         values == _values(it, policy, ()) for it in legacy_encodings(task, policy)
     )
+
+
+def has_moved_arguments(known: TaskRecord | NewTask, task: NewTask) -> bool:
+    """Return whether two submissions have equal values at equal positions, but for different parameters."""
+    if known.packed != task.packed or task.parameters in NAMELESS:
+        return False
+    with contextlib.suppress(BadRequest):
+        return rebind_packed(known.packed, known.parameters, task.parameters) != task.packed
+    return True
+
+
+def has_equal_files(
+    known: TaskRecord | NewTask, task: NewTask, policy: QueuePolicy, read: Callable[[StoredFile], bytes]
+) -> bool:
+    """Return whether two files have equal arguments, of which one passes some by name and the other by position.
+
+    It calls `read` only if the outlines suggest that.
+    """
+    if known.file is None or task.file is None or known.packed == task.packed:
+        return False
+    if _values(as_declared(known, policy), policy, ()) != _values(as_declared(task, policy), policy, ()):
+        return False
+    first, second = as_declared(known, policy, read(known.file)), as_declared(task, policy, read(task.file))
+    return _by_name(first, policy) == _by_name(second, policy)
 
 
 def legacy_encodings(task: NewTask, policy: QueuePolicy) -> Iterator[bytes]:

@@ -240,6 +240,7 @@ class RunReport(msgspec.Struct, array_like=True, gc=False):
         had_others: With `crashed`: the dead process may have run other tasks too, as a node does.
         id: The task's id, if the run has lasted so long that its node may have been declared dead.
         arguments: With `retry`: the stored arguments of the later runs, or empty. Version 0.4.0 ignores them.
+            With `file`, they are only the outline of that file.
         parameters: The names for the new arguments of `retry` or `restarted`.
     """
 
@@ -296,6 +297,7 @@ class SetPause(_Message, tag="pause"):
 
     is_paused: bool
     order: str = ""
+    is_declared: bool = False  # whether the sender runs the name, whose first pull may not have arrived
 
 
 class ChangeSchedule(_Message, tag="schedule"):

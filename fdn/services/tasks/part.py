@@ -101,6 +101,7 @@ class TasksPart(Part):
             is_upgraded=self._takes_new_options,
             warnings=kernel.warnings,
             takes_retry_arguments=lambda: self.may_use("0.5.0"),
+            takes_retry_files=lambda: self.may_use("0.6.0"),
         )
         self._definitions: dict[str, TaskDefinition] = {}
         self._runners: dict[str, TaskRunner] = {}
@@ -266,6 +267,7 @@ class TasksPart(Part):
     async def _pause(self, request: requests.PauseTasks) -> bool:
         self._require_upgrade("a pause")
         message = messages.SetPause(valid_task_name(request.name), request.is_paused, self._request_id(request))
+        message.is_declared = message.name in self._definitions
         return msgspec.msgpack.decode(await self._send(message), type=bool)
 
     @responds_to(requests.PutSchedule)

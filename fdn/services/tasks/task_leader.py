@@ -349,9 +349,9 @@ class TaskLeader:
         match message:
             case messages.SetPause():
                 self._authorize(sender, "write", f"fdn.task/{name}")
-                if queue is None:
+                if queue is None and not message.is_declared:
                     raise NotFound(f"no task is named {name!r}", hint="`fdn task stats` lists the names")
-                return queue.pause(message.is_paused, now)
+                return self._queue(name).pause(message.is_paused, now)
             case messages.ChangeSchedule() if message.schedule is not None:
                 self._authorize(sender, "call", f"fdn.task.{name}")
                 if (refusal := self._table.refusal) is not None:
@@ -359,6 +359,7 @@ class TaskLeader:
                 queue = self._queue(name)
                 queue.admission.name_arguments([message.schedule])
                 queue.scheduler.put(message.schedule, now)
+                queue.replace_outdated_run(message.schedule.id, now)
             case messages.ChangeSchedule():
                 self._authorize(sender, "write", f"fdn.task/{name}")
                 return queue is not None and queue.scheduler.remove(message.id)

@@ -22,10 +22,12 @@ import msgspec
 from fdn.errors import BadRequest, Conflict, from_wire
 from fdn.messages.lossy_values import may_differ
 from fdn.messages.payloads import DECODE_ERRORS, PLAIN, decoder_of
+from fdn.messages.renamed_fields import has_defaults, report_renamed_field
 from fdn.messages.validators import report_refusal
 from fdn.runner.argument_copies import own_copies
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition, definition_of, is_limited_task, valid_task_name
+from fdn.services.tasks.face.signature import TaskSignature
 from fdn.services.tasks.face.submission import new_task
 from fdn.services.tasks.records import BEFORE, MARKER, NEVER, UNDO, UPDATE, StepRow
 from fdn.services.tasks.requests import STEP_BYTES_MAX, NewTask, WorkflowReply
@@ -154,7 +156,7 @@ class Flow:
         call = self._new_call("step", step.name, values, function, is_named=bool(chosen.get("name")))
         call.returns_nothing = getattr(function, "__annotations__", {}).get("return", Any) in (None, "None")
         if chosen.get("undo") is not None:
-            self._register_undo(call, chosen["undo"], signature.read_result, policy)
+            self._register_undo(call, chosen["undo"], self._result_reader(signature), policy)
         known = self._replay.find(call)
         if undo_before is not None:
             await self._register_undo_before(call, undo_before, policy)
@@ -172,7 +174,7 @@ class Flow:
         if row.has_undo and (undone := self._history.steps.get(UNDO + row.key)) and undone.kind == "step":
             reason = f"the code uses the result of the step {row.name}, which was cancelled and undone"
             await self._replay.park(reason, "resume, which runs the step again", is_mismatch=True)
-        return await self._outcome(call, row, signature.read_result, raises)
+        return await self._outcome(call, row, self._result_reader(signature), raises)
 
     async def sleep(self, duration: Duration) -> None:
         """Wait for a time, such as `"1d"`, without a worker. An outage does not extend the wait."""
@@ -227,6 +229,8 @@ class Flow:
             # `is_judged` marks a decoder with validators that run only on new input.
             if packed and getattr(checking := decoder_of(type, checks=True), "is_judged", False):
                 report_refusal(self._replay.warn, f"signal {name}", lambda: checking.decode(packed))
+            if packed and has_defaults(type):
+                report_renamed_field(self._replay.warn, f"signal {name}", packed, value)
             return value
         self._replay.raised[call.row.key] = invalid
         raise invalid
@@ -312,7 +316,7 @@ class Flow:
         if known is None:
             by_position = {str(place): it for place, it in enumerate(args)}
             call.row.arguments = display_arguments(call.arguments if definition else by_position | kwargs)
-        read = definition.signature.read_result if definition else PLAIN.decode
+        read = self._result_reader(definition.signature) if definition else PLAIN.decode
         if undo is not None:
             self._register_undo(call, undo, read, {})
         return await self._outcome(call, await self._await_entry(call, child), read)
@@ -459,7 +463,9 @@ class Flow:
         signature, is_accepted, result = step_signature(name, handler, "update"), False, None
         try:
             given = msgspec.msgpack.encode(([value], {}))
-            args, kwargs = signature.call_with(signature.read(given))
+            values = signature.read(given)
+            signature.report_renamings(self._replay.warn, given, "", values)
+            args, kwargs = signature.call_with(values)
             if signature.is_judged:
                 report_refusal(self._replay.warn, f"update {name}", lambda: signature.read(given, checks=True))
             result = await made if inspect.isawaitable(made := handler(*args, **kwargs)) else made
@@ -631,6 +637,9 @@ class Flow:
             self._replay.raised[row.key] = error = unpack_error(row.packed, raises)
             raise error
         return await self._result(row, read)
+
+    def _result_reader(self, signature: TaskSignature) -> Callable[[bytes], Any]:
+        return functools.partial(signature.read_result, warn=self._replay.warn)
 
     async def _result(self, row: StepRow, read: Callable[[bytes], Any]) -> Any:
         """Decode an entry's result, or park the workflow if the result does not fit its annotation."""

@@ -35,15 +35,17 @@ __all__ = ("HistoryVerdict", "check_history", "read_export", "workflow_of")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HistoryVerdict:
-    """The result of `check_history`. Both fields are empty if the code fits the history.
+    """The result of `check_history`. All fields are empty if the code fits the history.
 
     Attributes:
         mismatch: Why the workflow would be parked, or would miss a signal.
         uncertainty: Why the check is inconclusive: the replay could not reach the end of the history.
+        renaming: Which stored value would lose a field that seems renamed. The workflow would go on.
     """
 
     mismatch: str = ""
     uncertainty: str = ""
+    renaming: str = ""
 
 
 class _NodeStub:
@@ -111,13 +113,13 @@ async def check_history(
         await stored_only.run(play)
         await (rehearsal := Rehearsal(stored_only, given)).run(play)
     if node.is_used:
-        return HistoryVerdict(uncertainty="the workflow's own code uses the node")
+        return HistoryVerdict(uncertainty="the workflow's own code uses the node", renaming=rehearsal.renaming)
     mismatch = rehearsal.missing_undo()
     if only_undoes:
-        return HistoryVerdict(mismatch)
+        return HistoryVerdict(mismatch, renaming=rehearsal.renaming)
     parks = rehearsal.any_mismatch() or (rehearsal.uncertainty and stored_only.certain_mismatch())
     mismatch = parks or _renamed_signal(rehearsal) or _unknown_name(workflow.function) or mismatch
-    return HistoryVerdict(mismatch, "" if mismatch else rehearsal.uncertainty)
+    return HistoryVerdict(mismatch, "" if mismatch else rehearsal.uncertainty, rehearsal.renaming)
 
 
 def _renamed_signal(rehearsal: Rehearsal) -> str:

@@ -35,6 +35,8 @@ from fdn.services.tasks.records import BEFORE, MARKER, StepRow, owed_undos
 from fdn.services.workflows.call_identity import Call, function_of
 from fdn.services.workflows.history_cursor import FlowCursor
 from fdn.services.workflows.workflow_pass import Body, WorkflowPass, is_broken_code, undo_key
+from fdn.warnings.kinds import WarningKind
+from fdn.warnings.work import NAME_CHANGED
 
 __all__ = ("Rehearsal", "StoredOnlyRehearsal")
 
@@ -56,6 +58,7 @@ class Rehearsal(WorkflowPass):
             the cause.
         adopted: For each call that has taken an entry with another key, that entry's key, by the call's own key.
         new: The calls without an entry, by key.
+        renaming: Which stored value loses a field that seems renamed, or an empty string.
     """
 
     def __init__(self, real: WorkflowPass, results: Mapping[str, bytes] = types.MappingProxyType({})) -> None:
@@ -64,6 +67,7 @@ class Rehearsal(WorkflowPass):
         super().__init__(real.name, real.id, real.build, cursor)
         self.adopted: dict[str, str] = {}
         self.new: dict[str, Call] = {}
+        self.renaming = ""
         self.dead_ends = real.dead_ends
         self._never_started: set[str] = set()  # the new calls at or after one of `dead_ends`, which never start
         # The stand-ins: the latest stored result of each kind and name.
@@ -82,6 +86,10 @@ class Rehearsal(WorkflowPass):
         # Why the way in which the code has ended does not fit the history, or empty.
         self._end_mismatch = ""
         self._is_broken = False  # whether `_end_mismatch` is independent of the stand-ins
+
+    def warn(self, kind: WarningKind, part: str, detail: str) -> None:
+        if kind is NAME_CHANGED:
+            self.renaming = self.renaming or f"in {part}, {detail}"
 
     async def run(self, body: Body) -> None:
         """Run the code until it has matched the whole history, or makes no more progress."""

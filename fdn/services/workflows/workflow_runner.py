@@ -77,6 +77,7 @@ class WorkflowRunner(TaskRunner):
                 if replay.history.steps:
                     raise
                 raise RunInterrupted(self._mismatch_report(run.grant, error)) from None
+            self._signature.report_renamings(self._host.warnings.warn, packed, run.grant.parameters, arguments)
             result = await self._call(run, arguments, supply)
             self._sample(result)
             # Encode now, before another branch mutates the result, and while a failure can still run the undos.

@@ -16,11 +16,18 @@ import fdn
 
 app = fdn.App("shop")
 
+class Parcel(msgspec.Struct):
+    grams: int = 0
+
+async def weigh() -> Parcel:
+    return Parcel(5)
+
 async def pack(item: str) -> int:
     return 1
 
 @app.workflow
 async def fulfil(flow: fdn.Flow) -> str:
+    await flow.step(weigh)
     await flow.step(pack, "tea")
     return await flow.signal("picked_up")
 
@@ -52,6 +59,9 @@ class Account:
         self.state = Wallet(500)
         me.alarm(self.remind, after="1d")
         me.alarm(self.debit, 30, after="1d")
+        me.alarm(self.ship, Parcel(5), after="1d")
+
+    async def ship(self, parcel: Parcel) -> None: ...
 
     async def debit(self, fee: int = 0) -> None: ...
 
@@ -79,6 +89,8 @@ EDITS = {
     ("customer: str = ''", "site: str = '', customer: str = ''"): ["schedules report"],
     ("fee: int = 0", "discount: int = 0, fee: int = 0"): ["waiting tasks pay", "alarms Account"],
     ("fee: int = 0", "fee: int = 0, discount: int = 0"): [],
+    ("fee: int = 0", "discount: int = 0"): ["waiting tasks pay", "alarms Account"],
+    ("grams", "weight"): ["histories fulfil", "alarms Account"],
     ("watch", "observe"): ["children watch"],
     ("port: int", "port: str"): ["children watch"],
 }

@@ -234,6 +234,7 @@ class _DirectPart(TasksPart):
         self._world = world
         self.kernel: Any = world
         self._settings = TaskSettings()
+        self._definitions = {}
         self._partitions: Any = types.SimpleNamespace(request_tenant=self._ask)
 
     async def _ask(self, number: int, tenant: str, request: bytes, **_: object) -> bytes:

@@ -23,6 +23,7 @@ from fdn.services.code.contracts import Contract
 from fdn.services.code.name_resolution import CodeLookup, reaches, seen_callers
 from fdn.services.code.requests import CodeCaller, NodeApps
 from fdn.services.code.shapes import ANY, NONE, RenamedField, WireShape, shape_mismatches
+from fdn.values.stored_arguments import renaming_text
 
 __all__ = ("handler_breaks", "moved_argument", "payload_mismatches", "renamed_field")
 
@@ -64,8 +65,10 @@ def moved_argument(running: Collection[Contract], new: Contract, count: int) -> 
     for old in (it for it in running if (it.kind, it.name) == (new.kind, new.name)):
         before = [it.name for it in old.parameters]
         for was, name in zip(before[:count], after, strict=False):
-            if was != name and (was in after or name in before):  # anything else is a renaming
+            if was != name and (was in after or name in before):
                 return f"its submitter passes {was} by position, so its later calls would reach {name}"
+            if was != name:
+                return renaming_text(was, name)
     return ""
 
 

@@ -32,6 +32,8 @@ from fdn.services.code.shapes import shape_mismatches, shape_of_value
 from fdn.services.streams.consumers.requests import FindStreams, ListGroups
 from fdn.services.supervision.requests import ListChildren
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, CountTasks, ListTasks, TaskInfo
+from fdn.warnings.kinds import WarningKind
+from fdn.warnings.work import NAME_CHANGED
 
 if TYPE_CHECKING:
     from fdn.sync import Client
@@ -148,10 +150,10 @@ class StoredValueCheck:
                 # a parked workflow has already stopped, because its history does not fit the running code
                 if verdict.mismatch and task.error.startswith("Error: parked"):
                     doubts.setdefault("parked already, and the new build does not fit either", []).append(task.id)
-                elif verdict.uncertainty:
+                elif verdict.uncertainty and not verdict.renaming:
                     doubts.setdefault(verdict.uncertainty, []).append(task.id)
                 else:
-                    yield task.id, verdict.mismatch
+                    yield task.id, verdict.mismatch or verdict.renaming
         for position, (doubt, ids) in enumerate(doubts.items()):
             # all doubts beyond the limit share one last line
             if position == _SHOWN_MAX:
@@ -287,7 +289,16 @@ def _task_decode_error(task: TaskInfo, contract: Contract, declared: Any) -> str
 def _alarm_decode_error(declared: Any, name: str, args: list[bytes], parameters: str) -> str:
     if declared is None or (method := declared.methods.get(name)) is None:
         return f"the new build does not have the method {name}"
-    return _decode_error(lambda: method.decode(method.name_stored(args, parameters)))
+    renamings: list[str] = []
+
+    def warn(kind: WarningKind, place: str, detail: str) -> None:
+        renamings.extend([detail] if kind is NAME_CHANGED else ())
+
+    def read() -> None:
+        arguments = method.name_arguments(args, {}, parameters, warn)
+        method.report_renamed_fields(warn, arguments, method.decode(arguments))
+
+    return _decode_error(read) or next(iter(renamings), "")
 
 
 def _decode_error(read: Callable[[], object]) -> str:

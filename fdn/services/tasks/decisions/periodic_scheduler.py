@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from fdn.errors import Overloaded
+from fdn.services.tasks.decisions.parked_tasks import has_unfit_arguments
 from fdn.services.tasks.decisions.task_store import SCHEDULE_TIMER, TaskStore
 from fdn.services.tasks.records import QueuePolicy, TaskRecord, stamp_of
 from fdn.services.tasks.requests import ENDED, NewSchedule, NewTask
@@ -154,6 +155,25 @@ class PeriodicScheduler:
                 self._submit(task, now, schedule_id)
             schedule.due_at = next_due(timing_of(schedule.given), schedule.due_at, now)
         self._index(schedule, True)
+
+    def outdated_run(self, schedule_id: str) -> TaskRecord | None:
+        """Return a stored schedule's last task if it is parked for arguments that the schedule has replaced."""
+        if (schedule := self.get(schedule_id)) is None or (last := self._store.get(schedule.last_id)) is None:
+            return None
+        if not self._store.workflows.is_parked(last.id) or not has_unfit_arguments(last.error):
+            return None
+        return None if (last.packed, last.parameters) == (schedule.given.packed, schedule.given.parameters) else last
+
+    def make_up(self, schedule_id: str, now: float) -> None:
+        """Submit a task in place of a stored schedule's cancelled one, unless the next run is due."""
+        if (schedule := self.get(schedule_id)) is not None and schedule.due_at > now:
+            task = self._task_for(schedule.given, timing_of(schedule.given), now, now)
+            while self._store.get(task.id) is not None:  # the cancelled task is of the same millisecond
+                task.id += "+"
+            self._index(schedule, False)
+            schedule.last_id = task.id
+            self._submit(task, now, schedule_id)
+            self._index(schedule, True)
 
     def has_submitted(self, record: TaskRecord) -> bool:
         """Return whether a task is a run of a stored schedule, or the last run of the declared one."""

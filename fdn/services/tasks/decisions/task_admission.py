@@ -10,7 +10,13 @@ from typing import Protocol
 import msgspec
 
 from fdn.errors import BadRequest, Cancelled, Conflict, Error, Overloaded, to_wire
-from fdn.services.tasks.arguments import arguments_digest, conflicting_id, has_equal_arguments
+from fdn.services.tasks.arguments import (
+    arguments_digest,
+    conflicting_id,
+    has_equal_arguments,
+    has_equal_files,
+    has_moved_arguments,
+)
 from fdn.services.tasks.decisions.declared_names import name_arguments
 from fdn.services.tasks.decisions.ignored_options import ignored_for_known_id, ignored_for_new_ids, submitted_options
 from fdn.services.tasks.decisions.task_assignment import Granter
@@ -231,12 +237,16 @@ class TaskAdmission:
 
         It must have the task's arguments, or the first arguments that a debounce or a retry has replaced.
         """
+        if has_moved_arguments(known, task):
+            return False
         if has_equal_arguments(known, task, self._store.row.policy):
             return True
         if any(it.file and not self._store.files.is_complete(it.file) for it in (known, task) if type(it) is NewTask):
             return False
         first = known.first_arguments if isinstance(known, TaskRecord) else ""
-        return self.digest_of(task) in (first, self.digest_of(known))
+        if self.digest_of(task) in (first, self.digest_of(known)):
+            return True
+        return has_equal_files(known, task, self._store.row.policy, self._store.files.content)
 
     def _merge(self, task: NewTask, target: TaskRecord, expires_at: float) -> None:
         """Merge a submission into the unfinished task `target`.

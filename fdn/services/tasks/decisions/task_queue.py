@@ -161,6 +161,13 @@ class TaskQueue:
                 self.cancel(record.id, now)
                 self._checkpoint()
 
+    def replace_outdated_run(self, schedule_id: str, now: float) -> None:
+        """Replace a schedule's parked task if the schedule has newer arguments. That task would hold it up for ever."""
+        if (outdated := self.scheduler.outdated_run(schedule_id)) is not None:
+            text = f"the arguments of task {self.store.name} {outdated.id} do not fit, and its schedule has newer ones"
+            self.cancel(outdated.id, now, error=Cancelled(text, hint="the schedule makes up the run"))
+            self.scheduler.make_up(schedule_id, now)
+
     def is_expired(self, task_id: str, now: float) -> bool:
         """Return whether a retry would run an ended task after its expiry."""
         record = self.store.get(task_id)
@@ -251,12 +258,17 @@ class TaskQueue:
             self._crash(record, now, report.packed.decode(errors="replace"), is_worker=not report.had_others)
         elif report.outcome in ("suspended", "parked", "restarted", "cancelled"):
             self.lifecycle.unload(record, report, now)
+        elif report.file is not None and not self.store.files.is_complete(report.file):
+            self.release(record, "waiting", now)  # the upload expired during an outage
         elif report.outcome == "succeeded":
             self._succeed(record, report, now)
         elif self.store.workflows.owed_undo_names(record.id):
             self.lifecycle.park_failed(record, report.packed, now, is_mismatch=True)
         # `is_misfit`: the arguments do not fit the node's function. Park such a task if possible; else count an error.
-        elif not (report.is_misfit and self.lifecycle.park_mismatch(record, report, now)):
+        elif report.is_misfit and self.lifecycle.park_mismatch(record, report, now):
+            if record.schedule and not record.first_arguments:  # a retry's arguments are newer than the schedule's
+                self.replace_outdated_run(record.schedule, now)
+        else:
             record.runs, record.errors, record.error = record.runs + 1, record.errors + 1, report.packed
             self.errors_in_a_row, self.last_error = self.errors_in_a_row + 1, report.packed
             if report.arguments:
@@ -264,6 +276,9 @@ class TaskQueue:
                 self.store.files.delete(record.file)
                 self.admission.put_arguments(record, report.arguments, now)
                 record.parameters = report.parameters
+                if report.file is not None:
+                    self.store.files.claim(report.file)
+                    record.file = report.file
             if report.outcome == "retry":
                 self.store.tally("retried")
                 self._keys.retain_key(record)
@@ -443,9 +458,6 @@ class TaskQueue:
 
     def _succeed(self, record: TaskRecord, report: RunReport, now: float) -> None:
         if report.file is not None:
-            if not self.store.files.is_complete(report.file):  # the upload expired during an outage
-                self.release(record, "waiting", now)
-                return
             self.store.files.claim(report.file)
         record.runs, record.result, record.result_file, record.error = record.runs + 1, report.packed, report.file, b""
         self.errors_in_a_row = 0

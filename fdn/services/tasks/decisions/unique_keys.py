@@ -110,7 +110,9 @@ class UniqueKeys:
         """
         ids = self._queued_ids(str(task.unique))
         last = self._store.get(ids[-1]) if ids else None
-        if last is None or last.state in ENDED or self._store.workflows.head(last.id).is_cancelling:
+        if last is None or last.state in ENDED:
+            return None
+        if last.is_last_run or self._store.workflows.head(last.id).is_cancelling:  # the submission would end with it
             return None
         # A stored schedule's task keeps its arguments too, unless a run of it has failed.
         is_fixed = not self._is_replaceable(last) or (last.schedule and not last.errors)

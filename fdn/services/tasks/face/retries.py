@@ -10,11 +10,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from fdn.errors import BadRequest, Conflict
+from fdn.scopes.scope_blocks import warn_in_process
 from fdn.services.tasks.arguments import split_arguments
 from fdn.services.tasks.context import RetryAfter
 from fdn.services.tasks.requests import STEP_BYTES_MAX
-from fdn.values.stored_arguments import current_name
+from fdn.values.stored_arguments import current_name, renaming_text
 from fdn.values.units import format_size
+from fdn.warnings.work import NAME_CHANGED
 
 if TYPE_CHECKING:
     from fdn.services.tasks.face.definition import TaskDefinition
@@ -95,7 +97,9 @@ def stored_values(signature: "TaskSignature", packed: bytes) -> dict[str, Any]:
     values = _decode_values(packed)
     if (names := values.pop(_PARAMETERS, None)) is not None:
         lists = msgspec.msgpack.decode(names), signature.parameter_list
-        values = {key if key in kinds else current_name(key, *lists): raw for key, raw in values.items()}
+        for former in [it for it in values if it not in kinds]:
+            values[name := current_name(former, *lists)] = values.pop(former)
+            warn_in_process(NAME_CHANGED, f"a retry of {signature.title}", renaming_text(former, name))
         if moved := values.keys() - kinds.keys():
             raise BadRequest(f"a stored argument of a retry has moved into {min(moved)}", hint="restore its parameter")
     known = ((key, raw) for key, raw in values.items() if key in kinds)
@@ -118,13 +122,19 @@ def next_arguments(definition: "TaskDefinition", error: BaseException, packed: b
             hint = "submit a new task for the other key"
             raise BadRequest(f"RetryAfter changes {per}, which is the per= of task {definition.name}", hint=hint)
     call = inspect.BoundArguments(signature.stored, values | replaced)
-    return within_limit(msgspec.msgpack.encode((call.args, call.kwargs)))
+    return within_limit(msgspec.msgpack.encode((call.args, call.kwargs)), packed)
 
 
-def within_limit(packed: bytes) -> bytes:
-    """Return the arguments of a retry, or raise `BadRequest` if they are too large."""
-    if len(packed) > STEP_BYTES_MAX:
-        text = f"the arguments after RetryAfter have {format_size(len(packed))}, over {format_size(STEP_BYTES_MAX)}"
+def within_limit(packed: bytes, former: bytes = b"") -> bytes:
+    """Return the arguments of a retry, or raise `BadRequest` if they are too large.
+
+    A value that the task's `former` arguments have too does not count.
+    """
+    size = len(packed)
+    if size > STEP_BYTES_MAX and former:
+        size -= sum(map(len, _encoded_values(packed) & _encoded_values(former)))
+    if size > STEP_BYTES_MAX:
+        text = f"the arguments after RetryAfter have {format_size(size)}, over {format_size(STEP_BYTES_MAX)}"
         raise BadRequest(text, hint="submit a new task with them")
     return packed
 
@@ -133,6 +143,11 @@ def retry_arguments_refusal() -> Conflict:
     """Return the refusal of new arguments, which a node of version 0.4.0 would ignore."""
     hint = "upgrade all nodes, and run `fdn upgrade confirm`"
     return Conflict("RetryAfter with new arguments needs the confirmed upgrade to version 0.5.0", hint=hint)
+
+
+def _encoded_values(packed: bytes) -> set[bytes]:
+    args, kwargs = split_arguments(packed)
+    return {*map(bytes, (*args, *kwargs.values()))}
 
 
 def _bound(signature: "TaskSignature", args: Any, kwargs: Mapping[str, Any]) -> dict[str, Any]:

@@ -20,6 +20,7 @@ from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.lossy_values import report_changes
 from fdn.messages.payload_samples import PayloadSamples
 from fdn.messages.payloads import DECODE_ERRORS, PLAIN, decoder_of
+from fdn.messages.renamed_fields import has_defaults, report_renamed_field
 from fdn.messages.type_descriptions import describe
 from fdn.messages.validators import decode_validated
 from fdn.runner.run_hooks import node_classes
@@ -28,9 +29,11 @@ from fdn.services.tasks.arguments import rebind_packed, split_arguments
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.face.parameter_outline import outline_parameters
 from fdn.services.tasks.face.value_shapes import shape_of
+from fdn.services.tasks.value_encoding import pack_value
 from fdn.values import annotations
-from fdn.values.stored_arguments import parameter_list
+from fdn.values.stored_arguments import assumed_renaming, parameter_list
 from fdn.warnings.kinds import Warn
+from fdn.warnings.work import NAME_CHANGED
 
 __all__ = ("TaskSignature",)
 
@@ -44,6 +47,7 @@ class TaskSignature:
         noun: The word for the function in errors: `task`, `step` or `update`.
 
     Attributes:
+        title: The noun and the name, such as `task pay`.
         stored: The signature that a submitter sees.
         parameter_list: The names that stored work carries; see `fdn.values.stored_arguments`.
         supplied: The annotation of each parameter that fdn supplies, by name.
@@ -55,13 +59,13 @@ class TaskSignature:
     """
 
     def __init__(self, name: str, function: Callable[..., Any], noun: str = "task") -> None:
-        self._title = f"{noun} {name}"
+        self.title = f"{noun} {name}"
         try:
             hints = annotations.hints_of(function, needs_return=True)
             self._full_signature = annotations.signature(function)
         except (TypeError, NameError, ValueError) as error:
             hint = "import the types that its annotations name"
-            raise ConfigError(f"{self._title} cannot be read: {error}", hint=hint) from error
+            raise ConfigError(f"{self.title} cannot be read: {error}", hint=hint) from error
         parameters = self._full_signature.parameters
         self.supplied = {key: kind for key in parameters if (kind := _supplied_kind(hints.get(key))) is not None}
         self.stored = self._full_signature.replace(
@@ -69,6 +73,7 @@ class TaskSignature:
         )
         self.parameter_list = parameter_list(outline_parameters(self.stored))
         self._hints = hints
+        self._is_wrapper = hasattr(function, "__wrapped__")
         kinds = {key: _with_default(hints.get(key, Any), it.default) for key, it in self.stored.parameters.items()}
         self._decoders = {key: self._decoder(key, kind) for key, kind in kinds.items()}
         self._checking_decoders = {key: self._decoder(key, kind, checks=True) for key, kind in kinds.items()}
@@ -119,9 +124,25 @@ class TaskSignature:
             BadRequest: An argument has lost its parameter.
         """
         try:
-            return rebind_packed(packed, parameters, self.parameter_list)
+            rebound = rebind_packed(packed, parameters, self.parameter_list)
+            return packed if rebound is packed else self._with_positional_only(rebound, packed)
         except BadRequest as error:
             raise self._arguments_error(error.message) from None
+
+    def report_renamings(self, warn: Warn, packed: bytes, parameters: str, values: Mapping[str, Any]) -> None:
+        """Warn if a parameter or a field seems renamed, since the arguments `packed` were stored for `parameters`.
+
+        `values` is the result of `read` for those arguments.
+        """
+        if parameters != self.parameter_list and (
+            detail := assumed_renaming(len(split_arguments(packed)[0]), parameters, self.parameter_list)
+        ):
+            warn(NAME_CHANGED, self.title, detail)
+        if keys := [it for it in values if it in self._with_defaults]:
+            encoded = self.bind(*split_arguments(self.rebind(packed, parameters)))
+            for key in keys:
+                place = f"parameter {key} of {self.title}"
+                report_renamed_field(warn, place, msgspec.msgpack.encode(encoded[key]), values[key])
 
     def read(self, packed: bytes, *, checks: bool = False, warn: Warn | None = None) -> dict[str, Any]:
         """Decode stored arguments, and return them by parameter, each with its annotated type.
@@ -134,7 +155,7 @@ class TaskSignature:
             BadRequest: The arguments do not fit.
         """
         if warn is not None and self.is_judged:
-            return decode_validated(warn, self._title, functools.partial(self.read, packed, checks=checks))
+            return decode_validated(warn, self.title, functools.partial(self.read, packed, checks=checks))
         args, kwargs = split_arguments(packed)
         return self.decoded(self.bind(args, kwargs), checks=checks)
 
@@ -169,7 +190,10 @@ class TaskSignature:
         try:
             return self.stored.bind(*args, **kwargs).arguments
         except TypeError as error:
-            raise self._arguments_error(str(error)) from None
+            refusal = self._arguments_error(str(error))
+        if self._is_wrapper:
+            refusal.hint += "; a decorator that supplies an argument must omit it from its wrapper's __signature__"
+        raise refusal
 
     def call_with(self, values: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return the positional and keyword arguments for the values of the stored and the supplied parameters."""
@@ -178,17 +202,20 @@ class TaskSignature:
         bound = inspect.BoundArguments(self._full_signature, values)
         return bound.args, bound.kwargs
 
-    def read_result(self, packed: bytes) -> Any:
-        """Return a stored result with its annotated type.
+    def read_result(self, packed: bytes, warn: Warn | None = None) -> Any:
+        """Return a stored result with its annotated type. `warn` gets a field that seems renamed.
 
         Raises:
             BadRequest: The result does not fit.
         """
         try:
-            return self._result.decode(packed)
+            result = self._result.decode(packed)
         except DECODE_ERRORS as error:
             hint = "correct the return annotation, or read the plain value with tasks.run(NAME, ID)"
-            raise BadRequest(f"the result of {self._title} does not fit: {error}", hint=hint) from None
+            raise BadRequest(f"the result of {self.title} does not fit: {error}", hint=hint) from None
+        if warn is not None and "return" in self._with_defaults:
+            report_renamed_field(warn, f"the result of {self.title}", packed, result)
+        return result
 
     def report_changes(self, warn: Warn, key: str, value: Any, *, is_reply: bool = False) -> None:
         """Warn about the parts of a value that encoding and decoding would change.
@@ -201,13 +228,37 @@ class TaskSignature:
         if (parameter := self.stored.parameters.get(key)) is not None and parameter.kind in _VARIADIC:
             value = [*value.values()] if isinstance(value, dict) else value
             kind = msgspec.inspect.ListType(kind)
-        place = f"parameter {key} of {self._title}" if parameter else f"the result of {self._title}"
+        place = f"parameter {key} of {self.title}" if parameter else f"the result of {self.title}"
         report_changes(warn, place, value, kind, is_reply=is_reply)
 
     def sample_result(self, warn: Warn, result: Any) -> None:
         """Warn if encoding would change a result. Only a task's first results are checked."""
-        if not self._samples.settled and self._samples.should_inspect(self._title, result):
+        if not self._samples.settled and self._samples.should_inspect(self.title, result):
             self.report_changes(warn, "return", result, is_reply=True)
+
+    @functools.cached_property
+    def _with_defaults(self) -> frozenset[str]:
+        """The parameters whose types may hide a renamed field, and `return` if the result's type may."""
+        return frozenset(
+            key for key, it in (self._decoders | {"return": self._result}).items() if has_defaults(it.type)
+        )
+
+    def _with_positional_only(self, rebound: bytes, stored: bytes) -> bytes:
+        """Give positions to the arguments that `rebind_packed` has named, if their parameters take no keyword.
+
+        The parameters before them get their defaults.
+        """
+        args, kwargs = split_arguments(rebound)
+        named = kwargs.keys() - split_arguments(stored)[1].keys()
+        unfilled = [it for it in self.stored.parameters.values() if it.kind is it.POSITIONAL_ONLY][len(args) :]
+        while not named.isdisjoint(it.name for it in unfilled):
+            if (parameter := unfilled.pop(0)).name in named:
+                args.append(kwargs.pop(parameter.name))
+            elif parameter.default is parameter.empty:
+                raise BadRequest(f"missing a required argument: {parameter.name!r}", hint="give it a default")
+            else:
+                args.append(msgspec.Raw(pack_value(f"the default of {parameter.name}", parameter.default)))
+        return msgspec.msgpack.encode((args, kwargs))
 
     def _decoder(self, key: str, kind: Any, *, checks: bool = False) -> Any:
         try:
@@ -215,10 +266,10 @@ class TaskSignature:
                 raise TypeError(f"fdn cannot decode the class {foreign.__qualname__}")
             return PLAIN if kind is object or kind is typing.NoReturn else decoder_of(kind, checks=checks)
         except TypeError as error:
-            raise ConfigError(f"{self._title} cannot store its {key!r}: {error}", hint=HINT) from None
+            raise ConfigError(f"{self.title} cannot store its {key!r}: {error}", hint=HINT) from None
 
     def _arguments_error(self, cause: str) -> BadRequest:
-        return BadRequest(f"the arguments do not fit {self._title}: {cause}", hint=f"it takes {self.stored}")
+        return BadRequest(f"the arguments do not fit {self.title}: {cause}", hint=f"it takes {self.stored}")
 
 
 def _with_default(kind: Any, default: Any) -> Any:

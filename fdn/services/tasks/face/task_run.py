@@ -113,7 +113,8 @@ class TaskRun(Handle, Generic[_R]):
         if end.state != "succeeded":
             raise NotFound(f"no task {self.name} has the id {self.id!r}", hint="a finished task is kept for keep=")
         packed = end.packed if end.file is None else await self._sender.download(self.name, end.file)
-        result: _R = _plain(packed) if self._definition is None else self._definition.signature.read_result(packed)
+        signature = None if self._definition is None else self._definition.signature
+        result: _R = _plain(packed) if signature is None else signature.read_result(packed, self._port.warnings.warn)
         return result
 
     async def status(self) -> TaskState:

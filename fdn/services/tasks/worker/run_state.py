@@ -47,6 +47,7 @@ class RunnerHost:
         clock: Returns monotonic seconds that include a suspension of the machine.
         is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
         takes_retry_arguments: Returns whether every node reads the new arguments of a retry, as version 0.5.0 does.
+        takes_retry_files: Returns whether every node reads those arguments from a file, as version 0.6.0 does.
         worker: The client worker that has declared a runner's options, as the access rules name it; or empty.
     """
 
@@ -66,6 +67,7 @@ class RunnerHost:
     warnings: WarningLog = dataclasses.field(default_factory=WarningLog)
     worker: str = ""
     takes_retry_arguments: Callable[[], bool] = lambda: True
+    takes_retry_files: Callable[[], bool] = lambda: True
 
     @functools.cached_property
     def slots(self) -> Slots | None:

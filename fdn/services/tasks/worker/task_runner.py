@@ -56,10 +56,10 @@ from fdn.scopes.process_exits import ends_task
 from fdn.services.tasks import messages
 from fdn.services.tasks.context import RetryAfter, TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition
-from fdn.services.tasks.face.retries import next_arguments, retry_arguments_refusal
+from fdn.services.tasks.face.retries import next_arguments, retry_arguments_refusal, within_limit
 from fdn.services.tasks.messages import ISOLATED_FROM_CRASHES, PULL_WAIT_S, PullReply, RunReport, TaskGrant
-from fdn.services.tasks.requests import INLINE_BYTES_MAX, StoredFile, TaskProgress
-from fdn.services.tasks.value_encoding import chunks_of, file_of, join_file_chunks, pack_value, too_large
+from fdn.services.tasks.requests import INLINE_BYTES_MAX, STEP_BYTES_MAX, StoredFile, TaskProgress
+from fdn.services.tasks.value_encoding import chunks_of, file_of, join_file_chunks, outline_of, pack_value, too_large
 from fdn.services.tasks.worker.context_registry import register_context
 from fdn.services.tasks.worker.deadlocks import DeadlockDetector
 from fdn.services.tasks.worker.execution import function_of, limits_of, reporter, slots_of
@@ -540,7 +540,7 @@ class TaskRunner:
                 # counts as having an effect.
                 error.facts["unstored_result_of"] = grant.id
             return (
-                self._error_report(grant, error, packed)
+                await self._with_uploaded_arguments(grant, self._error_report(grant, error, packed))
                 if is_called
                 else self._failure_report(grant, error, may_retry=False)
             )
@@ -560,9 +560,10 @@ class TaskRunner:
 
     def _read(self, packed: bytes, grant: TaskGrant) -> dict[str, Any]:
         warn = self._host.warnings.warn if grant.is_unvalidated else None
-        return self._signature.read(
-            self._signature.rebind(packed, grant.parameters), checks=grant.is_constrained, warn=warn
-        )
+        rebound = self._signature.rebind(packed, grant.parameters)
+        values = self._signature.read(rebound, checks=grant.is_constrained, warn=warn)
+        self._signature.report_renamings(self._host.warnings.warn, packed, grant.parameters, values)
+        return values
 
     def _invoke(self, run: HeldRun, scope: Scope, values: dict[str, Any], packed: bytes) -> Awaitable[Any]:
         """Call the function. `values` are its stored arguments, read from `packed`."""
@@ -620,6 +621,8 @@ class TaskRunner:
             arguments, parameters = self._next_arguments(error, packed, grant)
             if arguments and not self._host.takes_retry_arguments():
                 raise retry_arguments_refusal()
+            if not self._host.takes_retry_files():
+                within_limit(arguments)
         except Error as refusal:
             return self._failure_report(grant, refusal, may_retry=False)
         report = self._failure_report(grant, error, may_retry=True)
@@ -668,13 +671,26 @@ class TaskRunner:
 
     async def _result_report(self, token: int, packed: bytes) -> RunReport:
         """Return the report of a result, after the upload of a large one."""
+        if len(packed) <= min(INLINE_BYTES_MAX, self._host.settings.value_bytes_max):
+            return RunReport(token, "succeeded", packed)
+        return RunReport(token, "succeeded", file=await self._upload(packed))
+
+    async def _with_uploaded_arguments(self, grant: TaskGrant, report: RunReport) -> RunReport:
+        """Return a report after the upload of a retry's arguments, if they are too large to travel in it."""
+        if len(report.arguments) > STEP_BYTES_MAX:
+            try:
+                report.file = await self._upload(report.arguments)
+            except BadRequest as refusal:
+                return self._failure_report(grant, refusal, may_retry=False)
+            report.arguments = outline_of(report.arguments)
+        return report
+
+    async def _upload(self, packed: bytes) -> StoredFile:
         if len(packed) > self._host.settings.value_bytes_max:
             raise too_large(self._name, len(packed), self._host.settings.value_bytes_max)
-        if len(packed) <= INLINE_BYTES_MAX:
-            return RunReport(token, "succeeded", packed)
         file = await offload(file_of, packed)
         for index, data in chunks_of(packed):
             await self._request_with_retry(
                 messages.StoreTaskChunk(self._name, file, index, data, is_result=True), BadRequest
             )
-        return RunReport(token, "succeeded", file=file)
+        return file

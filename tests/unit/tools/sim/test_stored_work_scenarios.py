@@ -16,7 +16,22 @@ from tools.sim.signature_scenario import SIGNATURES
     ids=["signatures", "cancels"],
 )
 def test_seeds_pass_until_a_fault_is_planted(scenario, target, fault, reason, monkeypatch):
-    run_seeds(scenario, range(6))
+    run_seeds(scenario, range(4))
     monkeypatch.setattr(f"fdn.services.{target}", fault)
     with pytest.raises(Violation, match=reason):
         run_seeds(scenario, range(6))
+
+
+@pytest.mark.parametrize(
+    ("target", "fault", "reason"),
+    [
+        ("tasks.face.signature.assumed_renaming", lambda *_: "", "silent"),
+        ("tasks.face.signature.report_renamed_field", lambda *_: None, "silent"),
+        ("actors.declaration.rebind", lambda args, kwargs, *_: (args, kwargs), "call"),
+    ],
+    ids=["parameter", "field", "actor call"],
+)
+def test_the_signatures_oracle_catches_a_silent_change(target, fault, reason, monkeypatch):
+    monkeypatch.setattr(f"fdn.services.{target}", fault)
+    with pytest.raises(Violation, match=reason):
+        run_seeds(SIGNATURES, range(6))

@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import functools
+import inspect
 from typing import Any
 
 import msgspec
@@ -10,7 +12,10 @@ import pytest
 
 import fdn
 from fdn.messages.kv_codec import kv_value_decoder
+from fdn.services.actors.actor_host import ActorHost
 from fdn.services.client_workers.client_task_runner import _positional_call
+from fdn.services.tasks.messages import PullTasks
+from fdn.services.tasks.part import TasksPart
 from fdn.services.tasks.requests import SubmitTasks
 from fdn.testing import Cluster, virtual
 from fdn.values.stored_arguments import rebind
@@ -306,3 +311,170 @@ async def test_a_moved_step_after_a_removed_one_causes_no_warning():
         await asyncio.sleep(2)
         info = await run.info()
     assert (info.state, info.warnings, effects) == ("succeeded", [], ["refund ", "old"])
+
+
+@virtual
+async def test_a_submission_does_not_merge_into_a_revoked_task():
+    app = fdn.App()
+
+    @app.task(unique="page", retries=3)
+    async def sync(page: str, version: int) -> int:
+        await asyncio.sleep(2)
+        effects.append(version)
+        if version == 1:
+            raise ConnectionError
+        return version
+
+    async with Cluster(1, app=app) as cluster:
+        revoked = await cluster[0].submit(sync, "home", 1)
+        await asyncio.sleep(1)
+        await revoked._cancel_after_run()
+        assert await (await cluster[0].submit(sync, "home", 2)).result(timeout=30) == 2
+    assert effects == [1, 2]
+
+
+@pytest.mark.parametrize("case", ["held up", "not due", "deleted", "not yet parked"])
+@virtual
+async def test_a_schedule_with_mended_arguments_makes_up_its_parked_run(case):
+    old, new = fdn.App(), fdn.App()
+
+    @old.task(name="remind")
+    async def before(user: str) -> None: ...
+
+    @new.task(name="remind")
+    async def after(user: str, language: str) -> None:
+        effects.append(language)
+
+    async with Cluster(1, app=new) as cluster:
+        tasks = cluster[0].tasks
+        if case == "not yet parked":
+            await tasks.pause(after)
+        await tasks.schedule(before, ["ann"], id="ann", every=10)
+        await asyncio.sleep(22 if case == "held up" else 12)
+        if case == "deleted":
+            await tasks.unschedule(after, "ann")
+        await tasks.schedule(after, ["ann", "de"], id="ann", every=10)
+        await tasks.resume(after)
+        await asyncio.sleep(1)
+        assert effects == ["de"]
+        await asyncio.sleep(10)
+        assert effects == ["de", "de"]
+        assert not await cluster[0].problems.ls()
+
+
+@pytest.mark.parametrize("worker", ["node", "client"])
+@virtual
+async def test_a_retry_keeps_a_large_argument(worker):
+    app = fdn.App()
+
+    @app.task(retries=2)
+    async def upload(data: bytes, offset: int = 0) -> tuple[int, int]:
+        if offset < 2:
+            raise fdn.RetryAfter(0, kwargs={"offset": offset + 1})
+        return len(data), offset
+
+    async with Cluster(1, app=app if worker == "node" else ()) as cluster, cluster.client() as client:
+        if worker == "client":
+            await client.work(upload)
+        assert await (await client.submit(upload, bytes(1_200_000))).result(timeout=30) == (1_200_000, 2)
+
+
+@virtual
+async def test_a_decorator_declares_the_argument_that_it_supplies():
+    async def pay(session: str, cents: int) -> tuple[str, int]:
+        return session, cents
+
+    def with_session(signature: inspect.Signature | None) -> Any:
+        @functools.wraps(pay)
+        async def wrapper(*args: Any, **kwargs: Any) -> Any:
+            return await pay("session", *args, **kwargs)
+
+        if signature:
+            wrapper.__signature__ = signature
+        return wrapper
+
+    app, whole = fdn.App(), inspect.signature(pay)
+    silent = app.task(name="silent")(with_session(None))
+    declared = app.task(name="declared")(with_session(whole.replace(parameters=[*whole.parameters.values()][1:])))
+    async with Cluster(1, app=app) as cluster:
+        assert await (await cluster[0].submit(declared, 9)).result() == ("session", 9)
+        with pytest.raises(fdn.BadRequest) as refusal:
+            await cluster[0].submit(silent, 9)
+        assert "__signature__" in refusal.value.hint
+
+
+@virtual
+async def test_a_repeated_id_compares_values_by_parameter():
+    old, new = fdn.App(), fdn.App()
+
+    @old.task(name="pay")
+    async def before(data: bytes, fee: int = 0) -> None: ...
+
+    @new.task(name="pay")
+    async def after(data: bytes, discount: int = 0, fee: int = 0) -> None: ...
+
+    async with Cluster(1, app=new) as cluster:
+        for size in (1, 1_100_000):
+            await cluster[0].submit(before, bytes(size), 30, id=size)
+            await asyncio.sleep(1)
+            await cluster[0].submit(after, data=bytes(size), fee=30, id=size)
+            for args, kwargs in (((bytes(size), 30), {}), ((), {"data": b"x" * size, "fee": 30})):
+                with pytest.raises(fdn.Conflict):
+                    await cluster[0].submit(after, *args, **kwargs, id=size)
+
+
+@virtual
+async def test_a_positional_only_parameter_may_be_inserted():
+    old, new = fdn.App(), fdn.App()
+
+    @old.task(name="pay")
+    async def before(cents: int, fee: int = 0, /) -> Any: ...
+
+    @new.task(name="pay")
+    async def after(cents: int, discount: int = 7, fee: int = 0, /) -> Any:
+        return cents, discount, fee
+
+    async with Cluster(1, app=new) as cluster:
+        assert await (await cluster[0].submit(before, 900, 30)).result(timeout=30) == [900, 7, 30]
+
+
+@virtual
+async def test_a_name_can_be_paused_before_its_first_pull(monkeypatch):
+    _, _, app, pay = releases()
+    paused, send = asyncio.Event(), TasksPart._send
+
+    async def send_late(part, message, *args):
+        if isinstance(message, PullTasks):
+            await paused.wait()
+        return await send(part, message, *args)
+
+    monkeypatch.setattr(TasksPart, "_send", send_late)
+    async with Cluster(1, app=app) as cluster:
+        assert await cluster[0].tasks.pause(pay)
+        paused.set()
+        run = await cluster[0].submit(pay, "ann", 1)
+        await asyncio.sleep(3)
+        assert await run.status() == "waiting"
+
+
+@virtual
+async def test_an_actor_of_an_older_node_gets_a_call_without_the_names(monkeypatch):
+    app, call = fdn.App(), ActorHost.call
+
+    @app.actor("account")
+    class Account:
+        async def pay(self, cents: int) -> int:
+            return cents
+
+    async def refuse_names(host, method, given, context):
+        effects.append(given.parameters)
+        if given.parameters:
+            raise fdn.BadRequest("payload does not fit: Object contains unknown field `parameters`")
+        return await call(host, method, given, context)
+
+    monkeypatch.setattr(ActorHost, "call", refuse_names)
+    async with Cluster(1, app=app) as cluster:
+        for wait_s in (0, 61, 0):
+            assert await cluster[0].actor(Account, "ann").pay(9) == 9
+            await asyncio.sleep(wait_s)
+    assert effects == ["cents", "", "", "cents", ""]
