@@ -1,14 +1,17 @@
 """Sets up what observes a node: the hooks in its process, the bridge to OpenTelemetry, and the ring of recent spans."""
 
 import asyncio
+import concurrent.futures
+import functools
 import logging
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 from fdn.messages.observers import Observer, combined
 from fdn.messages.spans import SpanRing
 from fdn.metrics.interpreter_pauses import GC
 from fdn.parts import PARTS
+from fdn.runner.current_node import current_run_var
 from fdn.runtime.diagnostics.loaded_code import LOADED
 from fdn.runtime.diagnostics.log_ring import LOG_RING
 from fdn.scopes.tracing import carry_into_executor
@@ -31,7 +34,18 @@ def install_hooks(
     LOADED.watch(hooks)
     LOG_RING.start(settings.section("debug").log_lines_max, hooks)
     GC.start(hooks)
-    hooks.wrap_method(loop, "run_in_executor", carry_into_executor)
+    hooks.wrap_method(loop, "run_in_executor", _run_in_executor)
+
+
+def _run_in_executor(run_in_executor: Callable[..., Any], executor: Any, func: Callable[..., Any], *args: Any) -> Any:
+    """Carry the scope into an executor. In a task or a step, also track a thread that may outlive the run."""
+    is_thread_pool = executor is None or type(executor) is concurrent.futures.ThreadPoolExecutor
+    if (run := current_run_var.get()) is None or not is_thread_pool or asyncio._get_running_loop() is None:
+        return carry_into_executor(run_in_executor, executor, func, *args)
+    from fdn.runner.thread_run import track_thread
+
+    submit = functools.partial(carry_into_executor, run_in_executor, executor)
+    return track_thread(submit, functools.partial(func, *args), run.threads)
 
 
 def with_opentelemetry(observer: Observer | None, settings: Settings) -> Observer | None:

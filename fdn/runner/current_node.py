@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
+    from fdn.runner.thread_run import ThreadRun
     from fdn.runtime.loops.fork import ForkGuard
 
 __all__ = ("CurrentNode", "CurrentRun", "current_node", "current_run_var")
@@ -32,10 +33,12 @@ class CurrentRun(NamedTuple):
     Attributes:
         node: Its node, or None on a client.
         unstored: The tasks that it has submitted from the loop, and whose storing is in flight or has failed.
+        threads: The calls of `asyncio.to_thread` that still run although their await was cancelled.
     """
 
     node: CurrentNode | None
     unstored: set[asyncio.Task[None]]
+    threads: "set[ThreadRun]"
 
 
 current_run_var = contextvars.ContextVar[CurrentRun | None]("fdn_current_run", default=None)

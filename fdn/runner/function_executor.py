@@ -111,8 +111,12 @@ class FunctionExecutor:
             run = run._copy()._note(call=(function, args, kwargs))
         current = None
         if run is not None and run.kind in _DURABLE_KINDS:
-            current_run_var.set(current := CurrentRun(self._runner.node, set()))
-        result = await self._begin(run, function, args, kwargs, limits)
+            current_run_var.set(current := CurrentRun(self._runner.node, set(), set()))
+        try:
+            result = await self._begin(run, function, args, kwargs, limits)
+        finally:
+            if current is not None and current.threads and (task := asyncio.current_task()) and task.cancelling():
+                self._abandon_threads(limits)
         if (
             current is not None and current.unstored
         ):  # a run succeeds only after the tasks that it has submitted are stored
@@ -192,13 +196,19 @@ class FunctionExecutor:
         timer = RunTimeout(seconds, limits.holding, functools.partial(limit.reschedule, 0))
         try:
             async with limit:
-                return await work
+                result = await work
         except TimeoutError:
             if not limit.expired():
                 raise
             raise self._report_to_hooks(run, self._timeout_error(limits)) from None
         finally:
             timer.cancel()
+            if limit.expired():
+                self._abandon_threads(limits)
+        # Only the function knows whether it has finished its work since, so its result stands.
+        if limit.expired():
+            _log.warning("%s has caught the cancellation at its timeout, so its result may be partial", self.name)
+        return result
 
     async def _in_process(
         self, pool: "WorkerPool", run: FunctionRun | None, call: tuple[Any, ...], limits: RunLimits
@@ -289,9 +299,17 @@ class FunctionExecutor:
             _log.warning("a thread of %s is blocked past its timeout; only processes= can end it", self.name)
         raise self._report_to_hooks(run, late)
 
+    def _abandon_threads(self, limits: RunLimits) -> None:
+        """Abandon the threads that an interrupted coroutine has awaited, as with `asyncio.to_thread`."""
+        if limits.holding is not None and (current := current_run_var.get()) is not None:
+            while current.threads:
+                call = current.threads.pop()
+                call.name = self.name
+                self._abandon(call, limits.holding)
+
     def _abandon(self, call: ThreadRun, holding: HeldSlots) -> None:
         """Stop waiting for a thread. It keeps its slots, and is tracked as abandoned until it ends."""
-        holding.blocked = call.ended
+        holding.keep_until(call.ended)
         call.abandoned_at = call.ended.get_loop().time()
         self._runner.abandoned.add(call)
         call.ended.add_done_callback(lambda _: self._runner.abandoned.discard(call))

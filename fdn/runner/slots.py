@@ -155,6 +155,10 @@ class HeldSlots:
             self._lent.remove(slots)
             slots.lent -= 1
 
+    def keep_until(self, ended: "asyncio.Future[Any]") -> None:
+        """Add the end of a thread to `blocked`."""
+        self.blocked = ended if self.blocked is None or self.blocked.done() else asyncio.gather(self.blocked, ended)
+
     def release(self, _: object = None) -> None:
         """Release all slots: now, or when `blocked` resolves. The unused argument lets it be a done callback."""
         if self.blocked is not None and not self.blocked.done():

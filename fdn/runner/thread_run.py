@@ -14,7 +14,7 @@ from fdn.values.text import indented
 from fdn.values.units import format_duration
 from fdn.warnings.problems import Problem
 
-__all__ = ("GRACE_S", "ThreadRun", "blocked_problems")
+__all__ = ("GRACE_S", "ThreadRun", "blocked_problems", "track_thread")
 
 GRACE_S: Final = 1.0  # how long a thread may take to end after its run has timed out or was cancelled
 _FRAMES_MAX: Final = 8
@@ -84,6 +84,26 @@ class ThreadRun:
             self._error = error
         GIL.on_run(self.name, began)
 
+    def run_plainly(self) -> Any:
+        """Run the call as a job of `loop.run_in_executor`, which has no context and is never interrupted."""
+        with self._lock:
+            if self._is_interrupted:
+                return None
+            self.thread = threading.get_ident()
+        try:
+            return self._call()
+        finally:
+            with self._lock:
+                self.thread = 0
+                if self._is_interrupted:
+                    self.notify_ended()
+
+    def withdraw(self) -> bool:
+        """Keep `run_plainly` from beginning the call. Return whether the call runs; only then `ended` resolves."""
+        with self._lock:
+            self._is_interrupted = True
+            return bool(self.thread)
+
     def notify_ended(self) -> None:
         """Resolve `ended`, from the call's thread."""
         with contextlib.suppress(RuntimeError):  # an abandoned thread may outlive the loop
@@ -120,6 +140,22 @@ class ThreadRun:
         if len(shown) > _FRAMES_MAX:  # the outermost frames are the user's
             shown[_FRAMES_MAX // 2 : -_FRAMES_MAX // 2] = ["..."]
         return " < ".join(shown)
+
+
+def track_thread(
+    submit: Callable[[Callable[[], Any]], "asyncio.Future[Any]"], job: Callable[[], Any], threads: set[ThreadRun]
+) -> "asyncio.Future[Any]":
+    """Submit a job to a thread pool. If its future is cancelled, list the job in `threads` for as long as it runs."""
+
+    def on_done(future: "asyncio.Future[Any]") -> None:
+        if future.cancelled() and call.withdraw():
+            threads.add(call)
+            call.ended.add_done_callback(lambda _: threads.discard(call))
+
+    call = ThreadRun("", job, asyncio.get_running_loop())
+    future = submit(call.run_plainly)
+    future.add_done_callback(on_done, context=contextvars.Context())
+    return future
 
 
 def blocked_problems(abandoned: Collection[ThreadRun], node: str) -> Iterator[Problem]:

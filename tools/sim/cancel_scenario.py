@@ -2,11 +2,13 @@
 
 A seed draws steps with `undo=`, and what cancels them: an operator, a parent, a race, a time limit of `asyncio`, or a
 sibling's error. It runs one workflow for each *point*: the start, the middle and the end of each attempt. Some seeds
-also kill or stop the node. An outside service, which knows effects by their stable keys, is the oracle:
+also kill or stop the node, or cancel the workflow during an undo. An outside service, which knows effects by their
+stable keys, is the oracle:
 
 - An effect is undone, or the workflow's record and a problem name its step. A result that a succeeded workflow has
   received is never undone.
 - Without a fault, only a step that hangs is named, and no undo runs twice.
+- Without a crash, no short step and no undo is interrupted and repeated.
 - No attempt begins after a cancellation, and the winner of a race goes on at once.
 """
 
@@ -48,6 +50,8 @@ class _Story:
     point: tuple[int, int, str]  # a step, an attempt and a moment
     iterations: int  # of the event loop, between the point and the cancellation
     reached: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
+    undoing: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
+    starts: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)  # of succeeding attempts
     effects: dict[str, int] = dataclasses.field(default_factory=dict)
     undos: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
     timed_out: set[int] = dataclasses.field(default_factory=set)  # the steps whose timeout the code has received
@@ -74,12 +78,14 @@ class _Cancellations:
             for attempt in range(step.failures + 1)
             for moment in (("start", "middle") if step.seconds == _HANG_S else ("start", "middle", "end"))
         ]
+        self._cancels_undo = self._ending == "raise" and rng.random() < 0.5
 
     async def _act(self, index: int, number: int, task: fdn.TaskContext) -> tuple[int, str]:
         story, step = self._stories[index], self._steps[number]
         story.last_start_at = self._now()
         if task.attempt > step.failures:
             story.effects[task.id] = number
+            story.starts[task.id] += step.seconds != _HANG_S
         first_s = min(step.seconds / 2, 0.5)
         for moment, seconds in (("start", first_s), ("middle", step.seconds - first_s), ("end", 0)):
             if story.point == (number, task.attempt, moment):
@@ -90,6 +96,9 @@ class _Cancellations:
         return index, task.id
 
     async def _undo(self, effect: tuple[int, str], task: fdn.TaskContext) -> None:
+        if task.attempt > self._undo_failures:
+            self._stories[effect[0]].starts[task.id] += 1
+            self._stories[effect[0]].undoing.set()
         await asyncio.sleep(0.3)
         if task.attempt <= self._undo_failures:
             raise ConnectionRefusedError
@@ -163,6 +172,10 @@ class _Cancellations:
                 with contextlib.suppress(TimeoutError):  # a step's timeout may end the workflow before its point
                     await asyncio.wait_for(self._await_point(index), _PATIENCE_S)
                 await run.cancel()
+            elif self._cancels_undo:
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._stories[index].undoing.wait(), 5)
+                    await run.cancel()
             with contextlib.suppress(fdn.Error):
                 await run.result()
             with contextlib.suppress(fdn.Error):
@@ -207,9 +220,12 @@ class _Cancellations:
                 require(not story.undos[key], f"needless: the received result of act{number} was undone")
             elif story.undos[key]:
                 verdicts.append("undone")
-            elif number not in story.timed_out:  # such a step has failed before any cancellation
+            # The code has handled the timeout, unless that has failed the workflow.
+            elif number not in story.timed_out or f"step act{number} has passed" in (info.error or ""):
                 require(f"act{number}" in told and f"act{number}" in problems, f"lost: act{number} keeps its effect")
                 verdicts.append("named")
+        if self._fault != "kill":
+            require(max(story.starts.values(), default=0) <= 1, "needless: a short step or an undo has begun twice")
         if not self._fault:
             for number, step in enumerate(self._steps):
                 require(step.seconds == _HANG_S or f"act{number}" not in told, f"needless: act{number} is named")

@@ -29,11 +29,13 @@ class SingletonTimer:
     Args:
         name: The timer's name, for the log.
         election: Creates the election, once the node runs.
+        is_draining: Returns whether the node drains, and so gives up its lease on purpose.
     """
 
-    def __init__(self, name: str, election: Callable[[], Election]) -> None:
+    def __init__(self, name: str, election: Callable[[], Election], is_draining: Callable[[], bool]) -> None:
         self._name = name
         self._election = election
+        self._is_draining = is_draining
         self._hold: Hold | None = None
         self._campaign: asyncio.Task[None] | None = None
         self._runs: set[asyncio.Task[Any]] = set()
@@ -80,7 +82,8 @@ class SingletonTimer:
                 self._hold = hold
                 await hold.wait_lost()
                 self._end_runs()
-                _log.warning("this node no longer runs the singleton timer %s; another node may take over", self._name)
+                text = "this node no longer runs the singleton timer %s; another node may take over"
+                _log.log(logging.INFO if self._is_draining() else logging.WARNING, text, self._name)
                 await hold.release()
 
         def on_failure(error: Error) -> None:

@@ -84,6 +84,7 @@ class ActorTurn(msgspec.Struct, eq=False):
         number: A random id, which identifies the turn in `ActorCall.chain`.
         budget_s: The time that the call had left when it arrived on this node.
         is_brief: Whether the turn took less than `_BRIEF_S`.
+        is_overdue: Whether the method was cancelled at its deadline.
     """
 
     method: str
@@ -98,6 +99,7 @@ class ActorTurn(msgspec.Struct, eq=False):
     budget_s: float = 0.0
     is_alone: bool = False  # the call has not waited in any queue, so it is never refused
     is_brief: bool = False
+    is_overdue: bool = False
 
 
 class Activation:
@@ -313,8 +315,12 @@ class Activation:
 
     async def _await_turn(self, turn_task: "asyncio.Task[None]") -> None:
         """Wait for a turn whose method has suspended, and cancel the method at its deadline."""
+
+        def interrupt(turn: ActorTurn) -> None:
+            turn.is_overdue = turn_task.cancel()
+
         if self.running is not None:
-            timer = self._loop.call_at(self.running.context.deadline_at, turn_task.cancel)
+            timer = self._loop.call_at(self.running.context.deadline_at, interrupt, self.running)
             try:
                 with contextlib.suppress(asyncio.CancelledError):  # the method may have cancelled its own task
                     await turn_task
@@ -495,6 +501,9 @@ class Activation:
             given.is_constrained = self.record.alarms[turn.alarm].is_constrained
         try:
             effects = await contain_exits(self._instance(given))
+            # The method has caught the cancellation, but its caller has an error. No caller waits for an alarm.
+            if turn.is_overdue and not turn.alarm:
+                raise asyncio.CancelledError
         except asyncio.CancelledError:
             raise Cancelled(f"{self.actor}.{turn.method} was cancelled, or has missed its deadline") from None
         except (Corrupt, VersionMismatch) as error:

@@ -102,7 +102,10 @@ class TasksPart(Part):
             warnings=kernel.warnings,
             takes_retry_arguments=lambda: self.may_use("0.5.0"),
             takes_retry_files=lambda: self.may_use("0.6.0"),
+            is_draining=lambda: kernel.node._draining,
+            begins_steps=lambda: not kernel.node._hands_over and kernel.loop.time() < self._steps_end_at,
         )
+        self._steps_end_at = math.inf
         self._definitions: dict[str, TaskDefinition] = {}
         self._runners: dict[str, TaskRunner] = {}
         self._pacer = MaintenancePacer()
@@ -220,6 +223,10 @@ class TasksPart(Part):
         return sum(runner.held for runner in self._runners.values())
 
     async def drain(self) -> None:
+        # Without a successor, a short workflow may still finish here. Without a disk, no later start continues it.
+        settings = self.kernel.settings
+        if settings.data_dir:
+            self._steps_end_at = min(self._steps_end_at, self.kernel.loop.time() + settings.drain_timeout_s / 2)
         await asyncio.gather(*(runner.drain() for runner in self._runners.values()))
 
     async def leave(self) -> None:

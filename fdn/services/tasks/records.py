@@ -514,6 +514,7 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
         races: The tags of the races around the entry, with a race's own tag last.
         until: The end of a sleep as a time, which replaces the duration that a run sends as `due_at`; or 0.
         is_too_large: Whether a child has succeeded, and its entry has failed because the result is too large to store.
+        is_last_run: Set only in the leader's reply to a run: the workflow is revoked, so no further call may start.
     """
 
     key: str
@@ -541,6 +542,7 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
     races: str = ""
     until: float = 0.0
     is_too_large: bool = False
+    is_last_run: bool = False
 
     @property
     def title(self) -> tuple[str, str]:
@@ -573,8 +575,8 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
 
     @property
     def outlasts_cancellation(self) -> bool:
-        """Whether the entry is a step with an undo, or the undo of an abandoned step. Both may finish."""
-        return self.kind == "step" and (self.has_undo or self.key.startswith(UNDO))
+        """Whether the entry is a step with an undo, or an undo. Both may finish."""
+        return self.key.startswith(UNDO) or (self.kind == "step" and self.has_undo)
 
     def is_lost_with(self, race: str) -> bool:
         """Return whether the entry still waits inside a race, and so loses when that race is decided."""

@@ -423,7 +423,8 @@ class TaskLeader:
                 for step in message.steps:
                     if step.kind == "child":
                         self._authorize(sender, "call", f"fdn.task.{step.name}")
-                return workflows.record(record.id, message, now, record.is_constrained)
+                rows = workflows.record(record.id, message, now, record.is_constrained)
+                return [msgspec.structs.replace(it, is_last_run=True) for it in rows] if record.is_last_run else rows
             case messages.DeliverSignal():
                 self._authorize(sender, "call", f"fdn.task.{name}")
                 if (refusal := self._table.refusal) is not None:

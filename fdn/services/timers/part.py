@@ -47,7 +47,7 @@ class TimersPart(Part):
         from fdn.services.timers.singleton_progress import TimerProgress
 
         kernel, schedule = self.kernel, options["schedule"]
-        leader = SingletonTimer(name, lambda: kernel.node.election(f"fdn.every/{name}"))
+        leader = SingletonTimer(name, lambda: kernel.node.election(f"fdn.every/{name}"), lambda: kernel.node._draining)
         options |= {"handler": leader.bound(options["handler"]), "may_run": leader.may_run}
         due = schedule.first(kernel.wall())
         # `first(t)` is the next due time after `t`, so the difference spans two periods.

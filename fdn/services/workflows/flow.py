@@ -37,7 +37,7 @@ from fdn.services.workflows.call_identity import Call, digests_of, tag_of
 from fdn.services.workflows.call_types import typed_as_child, typed_as_race, typed_as_step
 from fdn.services.workflows.rehearsal import Rehearsal
 from fdn.services.workflows.step_errors import ErrorClasses, pack_error, pop_classes, replaced_arguments, unpack_error
-from fdn.services.workflows.steps import StepWorkers, define_step, step_signature, with_replaced
+from fdn.services.workflows.steps import StepWithheld, StepWorkers, define_step, step_signature, with_replaced
 from fdn.services.workflows.visibility import display_arguments
 from fdn.services.workflows.workflow_pass import Undo, WorkflowPass, is_broken_code
 from fdn.values.durations import Duration, refuse_months, to_seconds
@@ -564,7 +564,10 @@ class Flow:
         try:
             values = with_replaced(step, values, replaced)
             result = await self._call(row, step, own_copies(values) if step.retries else values)
+        except StepWithheld:
+            raise
         except Exception as error:
+            assert self._workers is not None  # only a rehearsal has no workers
             row.state, row.packed = "failed", pack_error(error, raises)
             # The function has run, but its result could not leave the worker process.
             if step.pool.processes and isinstance(error, BadRequest) and error.facts.get("bad_result"):
@@ -572,8 +575,7 @@ class Flow:
                     row.state, row.packed = "succeeded", b""
                 elif undo is not None:
                     park_reason = f"the result of the step {row.name} cannot leave its worker, so its undo cannot run"
-            elif step.retry_rule(row.attempts - 1).should_retry(type(error)):
-                assert self._workers is not None  # only a rehearsal has no workers
+            elif await self._workers.should_retry(row, step, error):
                 self._workers.plan_retry(row, step, error, replaced, raises)
         else:
             _store_result(row, step, result, self._replay.warn)
@@ -593,8 +595,11 @@ class Flow:
             detail = "flow.step calls the function directly, without the limits of its @app.task"
             self._replay.warn(STEP_IGNORES_LIMITS, f"step {step.name}", detail)
         assert self._workers is not None  # only a rehearsal has no workers
-        on_start = functools.partial(self._replay.note_started, row) if row.has_undo else None
-        return await self._workers.call(step, *signature.call_with(values), context, on_start)
+        on_start = functools.partial(self._replay.begin_step, row)
+        has_undo_before = BEFORE + row.key in self._history.steps
+        on_blocked = functools.partial(self._replay.note_blocked, row) if row.has_undo or has_undo_before else None
+        args, kwargs = signature.call_with(values)
+        return await self._workers.call(step, args, kwargs, context, on_start, on_blocked, has_undo_before)
 
     async def _undo_at_once(self, row: StepRow, undo: TaskDefinition, result: Any) -> str:
         """Undo a step whose result cannot be stored, while that result is still in memory.

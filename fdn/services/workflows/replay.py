@@ -5,6 +5,7 @@ is idle, and takes the first case that applies:
 
 - Writes are queued: store a batch.
 - An abandoned step has succeeded: start its undo; see `fdn.services.workflows.unsettled_steps`.
+- The node drains, or the workflow is revoked: start no step, wait for the running steps, and stop the run.
 - The code has ended, restarts, must be undone or is to be parked: wait for the running steps, and then finish.
 - The workflow's timeout has expired: wait for the running steps with an undo, and stop the run.
 - New calls are queued: check and start them, once the cancelled steps have cleaned up.
@@ -56,8 +57,8 @@ from fdn.services.workflows.history_cursor import FlowCursor
 from fdn.services.workflows.pending_timers import has_timer
 from fdn.services.workflows.rehearsal import Rehearsal
 from fdn.services.workflows.step_errors import unpack_error
-from fdn.services.workflows.steps import name_of
-from fdn.services.workflows.unsettled_steps import GRACE_S, UnsettledSteps
+from fdn.services.workflows.steps import GRACE_S, StepWithheld, interrupt_step, name_of
+from fdn.services.workflows.unsettled_steps import UnsettledSteps
 from fdn.services.workflows.waits import OpenWaits
 from fdn.services.workflows.warning_reporter import FlowWarningReporter
 from fdn.services.workflows.workflow_pass import Body, Undo, Work, WorkflowPass, is_cause
@@ -142,6 +143,9 @@ class Replay(WorkflowPass):
         self._has_cleanup = False  # whether the unloaded code has called a step
         self._is_final = False  # whether the workflow ends or restarts, so no later pass continues this one
         self._tickets: list[ClaimTicket] = []  # the locks that the code has taken outside steps
+        self._begins_steps: Callable[[], bool]  # set by `run`
+        self._has_withheld = False  # whether a step has not begun, because this run must end first
+        self._is_last_run = False  # whether the end of this run cancels the workflow
 
     # -- called by the workflow's tasks
 
@@ -178,7 +182,7 @@ class Replay(WorkflowPass):
                 if step.key in self._unsettled.running:
                     self._unsettled.interrupt_later(task, step)
                 else:
-                    task.cancel()
+                    interrupt_step(task)
                 if not step.races:
                     self._stopping.add(task)
             raise
@@ -201,8 +205,16 @@ class Replay(WorkflowPass):
             detail = "the history has no room for another cancellation, so a replay may run the step"
             self.warn(CANCELLED_STEP_RUNS, f"step {call.row.name}", detail)
 
-    def note_started(self, step: StepRow) -> None:
-        self._unsettled.on_start(step)
+    def begin_step(self, step: StepRow) -> None:
+        must_stop = self._is_last_run or not self._begins_steps()
+        # An undo that runs at once, or beside the code, has another entry than its task, and is never withheld.
+        if must_stop and (task := asyncio.current_task()) and self._step_tasks.get(task) is step:
+            raise StepWithheld
+        if step.has_undo:
+            self._unsettled.on_start(step)
+
+    def note_blocked(self, step: StepRow) -> None:
+        self._unsettled.on_blocked(step)
 
     def abandon(self, call: Call) -> None:
         key, unsettled = call.row.key, self._unsettled
@@ -240,13 +252,15 @@ class Replay(WorkflowPass):
         if task.cancelled():
             future.cancel()
         elif (error := task.exception()) is not None:
-            if not future.done():
+            if isinstance(error, StepWithheld):
+                self._has_withheld = True
+            elif not future.done():
                 future.set_exception(error)
         elif park_reason := task.result():
             self.request_park(
                 park_reason, "remove the cause and resume, which repeats the step with its key", is_mismatch=False
             )
-        elif not step.outlasts_cancellation:
+        elif not step.outlasts_cancellation or (step.kind == "undo" and step.state != "succeeded"):
             self._writes.append((step, None, future))
         elif step.state == "succeeded":
             self._unstored[step.key] = step
@@ -262,12 +276,13 @@ class Replay(WorkflowPass):
 
     # -- called by the runner
 
-    async def run(self, body: Body, is_node_stopping: Callable[[], bool]) -> Any:
+    async def run(self, body: Body, is_node_stopping: Callable[[], bool], begins_steps: Callable[[], bool]) -> Any:
         """Return the workflow's result. After an error or a cancellation, run the compensations first.
 
         Raises:
             RunInterrupted: The workflow waits, is parked, restarts, or was cancelled.
         """
+        self._begins_steps = begins_steps
         is_expired = has_undone = False
         # `_body` is the task of the workflow's function. It already exists if a cached workflow is resumed.
         if (code := self._body) is None:
@@ -299,6 +314,7 @@ class Replay(WorkflowPass):
                 hint = hint if error is None else f"mend the code's {error!r:.200}, and {hint}"
                 error = Error("the workflow had begun its undos before its code changed", hint=hint)
             if causes := self._causes(error):
+                self._unsettled.on_workflow_failure(map(self.history.steps.get, causes))
                 await self._record(causes=causes)
             self._is_undoing = True
             self._park_reason = ""
@@ -354,10 +370,9 @@ class Replay(WorkflowPass):
         """Unload the code unless it stays cached, and give the leader the last news of the steps with an undo."""
         unsettled = self._unsettled
         unsettled.announced.clear()
-        spared = (
-            [] if is_node_stopping() else [it for it, row in self._step_tasks.items() if row.key in unsettled.running]
-        )
-        if not (unsettled.running or self._unstored or unsettled.needs_record(self.history.steps)):
+        lasting = (it for it, row in self._step_tasks.items() if row.key in unsettled.running or row.kind == "undo")
+        spared = [] if is_node_stopping() else [*lasting]
+        if not (spared or unsettled.running or self._unstored or unsettled.needs_record(self.history.steps)):
             if not self.is_loaded:
                 await self._unload(*code, *self._step_tasks)
             return
@@ -370,7 +385,8 @@ class Replay(WorkflowPass):
                 await asyncio.wait([settling])
             except asyncio.CancelledError:
                 if is_node_stopping():
-                    cancel(settling, *spared)
+                    for task in (settling, *spared):
+                        interrupt_step(task)
                     raise
         settling.result()
 
@@ -378,11 +394,13 @@ class Replay(WorkflowPass):
         """Let the steps in `spared` finish if the workflow is being cancelled, and store their results."""
         if spared:
             for task in filter(self._step_tasks.__contains__, spared):
-                self._unsettled.interrupt_later(task, self._step_tasks[task])
+                if self._step_tasks[task].kind != "undo":  # the next run would only repeat an interrupted undo
+                    self._unsettled.interrupt_later(task, self._step_tasks[task])
             with contextlib.suppress(TimeoutError, Error):
                 # After any other revocation, another node may already repeat the steps.
                 if not (await asyncio.wait_for(self._load_page(_AFTER_ALL_KEYS), GRACE_S)).head.is_cancelling:
-                    cancel(*spared)
+                    for task in spared:
+                        interrupt_step(task)
         if not self.is_loaded:
             await self._unload(*code, *self._step_tasks)
         if self._unstored or self._unsettled.needs_record(self.history.steps):
@@ -534,6 +552,10 @@ class Replay(WorkflowPass):
                 self._undo_abandoned()
             if self._writes:
                 await self._flush()
+            elif self._has_withheld or (self._is_last_run and not task.done()):
+                if not self._step_tasks:
+                    raise RunInterrupted(RunReport(self._token, "stopped"))
+                await self._changed.wait()
             elif task.done() or is_replayed or restarts or self._park_reason:
                 if self._step_tasks:
                     await self._changed.wait()
@@ -616,9 +638,8 @@ class Replay(WorkflowPass):
         The code must have matched its whole history and still be running. Nothing may be waiting to be stored, and the
         history must have space.
         """
-        continues = not (
-            self._has_ended() or self._park_reason or self._must_undo or self._is_undoing or self._has_timed_out
-        )
+        must_stop = self._park_reason or self._has_timed_out or self._is_last_run
+        continues = not (self._has_ended() or must_stop or self._must_undo or self._is_undoing)
         is_due = self._writes or self._stopping or self._may_have_changes() or self._scheduler.timers.unsent
         return continues and not (is_due or self._unsettled.abandoned or self.history.unmatched or self._is_full(added))
 
@@ -756,7 +777,9 @@ class Replay(WorkflowPass):
         if (reply := await self._send_request(message)) is None:  # the grant is revoked
             raise RunInterrupted(RunReport(self._token, "stopped"))
         self._unsettled.confirm()
-        return msgspec.convert(reply, _ROWS)
+        if (rows := msgspec.convert(reply, _ROWS)) and rows[0].is_last_run:
+            self._is_last_run = True
+        return rows
 
 
 def _note_hold(tickets: list[ClaimTicket], ticket: ClaimTicket) -> None:

@@ -3,8 +3,10 @@
 import asyncio
 import functools
 import inspect
+import logging
+import weakref
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest, Error, from_wire, to_wire
 from fdn.messages.interceptors import FunctionRun
@@ -24,7 +26,32 @@ from fdn.services.workflows.step_errors import ErrorClasses, pack_error
 if TYPE_CHECKING:
     from fdn.services.tasks.worker.task_runner import RunnerHost
 
-__all__ = ("StepWorkers", "define_step", "name_of", "step_signature", "with_replaced")
+__all__ = (
+    "GRACE_S",
+    "StepWithheld",
+    "StepWorkers",
+    "define_step",
+    "interrupt_step",
+    "name_of",
+    "step_signature",
+    "with_replaced",
+)
+
+GRACE_S: Final = 30.0  # how long an undo waits for the end of its step
+_log = logging.getLogger("fdn.services.workflows.replay")
+# The context of each running step whose function takes one, by the step's asyncio task.
+_contexts: "weakref.WeakKeyDictionary[asyncio.Task[Any], TaskContext]" = weakref.WeakKeyDictionary()
+
+
+class StepWithheld(Exception):
+    """Raised in place of a step's start, because the workflow's run must end first."""
+
+
+def interrupt_step(task: "asyncio.Task[Any]") -> bool:
+    """Cancel a step's task, and set `is_cancelled` for a thread that polls it. Return False if the task has ended."""
+    if (context := _contexts.pop(task, None)) is not None and not task.done():
+        context.is_cancelled = True
+    return task.cancel()
 
 
 def define_step(function: Callable[..., Any], name: str, **options: Any) -> TaskDefinition:
@@ -104,9 +131,20 @@ class StepWorkers:
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
         context: TaskContext,
-        on_start: Callable[[], None] | None = None,
+        on_start: Callable[[], None],
+        on_blocked: Callable[[], None] | None,
+        awaits_thread: bool,
     ) -> Any:
-        """Return a step's result, or raise its error. When a worker is free, `on_start` and the timeout begin."""
+        """Return a step's result, or raise its error. When a worker is free, `on_start` and the timeout begin.
+
+        Args:
+            on_blocked: Called if a thread of the step outlives this call.
+            awaits_thread: Whether such a thread first gets `GRACE_S` to end, so that an undo comes after its effect.
+        """
+        task = asyncio.current_task()
+        assert task is not None
+        if step_signature(step.name, step.function).supplied:
+            _contexts[task] = context
         # `context.id` is the step's stable key, its idempotency key. Wait for the thread of an earlier attempt.
         if context.id in self._blocked and self._workflow.limits.concurrency:
             await asyncio.wait([self._blocked[context.id]])
@@ -124,11 +162,10 @@ class StepWorkers:
             if self._host.runner.hooks:
                 supplied = tuple(step_signature(step.name, step.function).supplied)
                 about._note(rule=step.retry_rule(context.attempt - 1), supplied=supplied)
-            if on_start is not None:
-                on_start()
+            on_start()
             return await contain_exits(executor.run(about, step.function, args, kwargs, limits))
         except asyncio.CancelledError as error:
-            if (task := asyncio.current_task()) is None or task.cancelling():
+            if task.cancelling():
                 raise
             # The step has raised `CancelledError` itself. Convert it, so that it does not cancel the workflow.
             raise from_wire(to_wire(error)) from error
@@ -140,7 +177,16 @@ class StepWorkers:
                 thread.add_done_callback(lambda _: self._blocked.pop(context.id, None))
                 # the workflow also keeps its share of the limits until the thread ends
                 if workflow_holding is not None:
-                    workflow_holding.blocked = asyncio.gather(thread, workflow_holding.blocked or thread)
+                    workflow_holding.keep_until(thread)
+                if awaits_thread and not (await asyncio.wait([thread], timeout=GRACE_S))[0]:
+                    _log.warning("a thread of the step %s goes on, so its undo_before= may come too early", step.name)
+                if on_blocked is not None and not thread.done():
+                    on_blocked()
+
+    async def should_retry(self, row: StepRow, step: TaskDefinition, error: Exception) -> bool:
+        """Return whether a failed attempt is repeated: by the step's options, or because the node's stop caused it."""
+        rule = step.retry_rule(row.attempts - 1)
+        return rule.should_retry(type(error)) or await self._host.is_caused_by_stop(error)
 
     def plan_retry(
         self, row: StepRow, step: TaskDefinition, error: Exception, replaced: bytes, raises: ErrorClasses

@@ -10,17 +10,17 @@ within `GRACE_S`, and is then undone while the workflow goes on.
 import asyncio
 import contextvars
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from fdn.errors import DeadlineExceeded, from_wire
 from fdn.messages.payloads import PLAIN
 from fdn.services.tasks.records import UNDO, StepRow
 from fdn.services.workflows.call_identity import Call
+from fdn.services.workflows.steps import GRACE_S, interrupt_step
 
-__all__ = ("GRACE_S", "UnsettledSteps")
+__all__ = ("UnsettledSteps",)
 
-GRACE_S: Final = 30.0
 _KEYS_MAX: Final = 100  # each record rewrites the keys, so further steps are listed once for each name
 _log = logging.getLogger("fdn.services.workflows.replay")
 
@@ -44,6 +44,7 @@ class UnsettledSteps:
         self.begun: dict[str, str] = {}
         self.running: set[str] = set()
         self.abandoned: dict[str, Call] = {}
+        self._blocked: set[str] = set()  # the keys of the steps whose thread has outlived an attempt
         self._sent: dict[str, str] = {}
         self._is_confirmed = True
 
@@ -58,17 +59,27 @@ class UnsettledSteps:
         self.begun[step.key] = step.name
         self.running.add(step.key)
 
+    def on_blocked(self, step: StepRow) -> None:
+        """Record that a thread outlives a step's attempt, so that the effect may come at any time."""
+        self.begun[step.key] = step.name
+        self._blocked.add(step.key)
+
+    def on_workflow_failure(self, causes: Iterable[StepRow | None]) -> None:
+        """Unsettle each step with an undo whose timeout fails the workflow, because no code has handled it."""
+        for step in causes:
+            if step and step.has_undo and (step.kind, step.state) == ("step", "failed") and _is_timeout(step):
+                self.begun[step.key] = step.name
+
     def on_failure(self, step: StepRow, *, is_cancelled: bool) -> None:
         """Settle a step that has raised. A timeout leaves the effect unknown, unless the workflow's code gets it."""
-        is_timeout = isinstance(from_wire(PLAIN.decode(step.packed)), DeadlineExceeded)
-        if not (is_timeout and (is_cancelled or step.state == "waiting")):
+        if step.key not in self._blocked and not (_is_timeout(step) and (is_cancelled or step.state == "waiting")):
             self.begun.pop(step.key, None)
 
     def interrupt_later(self, task: "asyncio.Task[str]", step: StepRow) -> None:
         """Cancel a running step after the grace period."""
 
         def interrupt() -> None:
-            if not task.cancelling() and task.cancel():
+            if not task.cancelling() and interrupt_step(task):
                 text = "workflow %s interrupts its cancelled step %s after %g s; the step's effect may remain"
                 _log.warning(text, self._title, step.name, GRACE_S)
 
@@ -106,6 +117,10 @@ class UnsettledSteps:
         listed = [*(self.begun | self.announced).items()]
         further = {name: key for key, name in listed[_KEYS_MAX:]}
         return dict(listed[:_KEYS_MAX]) | {key: name for name, key in further.items()}
+
+
+def _is_timeout(step: StepRow) -> bool:
+    return isinstance(from_wire(PLAIN.decode(step.packed)), DeadlineExceeded)
 
 
 def _has_succeeded(steps: Mapping[str, StepRow], key: str) -> bool:

@@ -27,6 +27,7 @@ from fdn.services.workflows.deterministic_scheduler import Scheduler, owner_var
 from fdn.services.workflows.external_awaits import EXTERNAL_AWAIT_S_MAX, ExternalAwait, ExternalAwaitTracker
 from fdn.services.workflows.history_cursor import FlowCursor
 from fdn.services.workflows.pending_timers import has_timer
+from fdn.services.workflows.steps import interrupt_step
 from fdn.services.workflows.visibility import VisibleState
 from fdn.values.exception_reports import message_of
 from fdn.warnings import WarningKind
@@ -200,8 +201,11 @@ class WorkflowPass:
     def note_cancelled(self, call: Call) -> None:
         """Record that a step was cancelled before the code received its outcome."""
 
-    def note_started(self, step: StepRow) -> None:
-        """Record that the function of a step with an undo is being called."""
+    def begin_step(self, step: StepRow) -> None:
+        """Record that a step's function is being called, or raise `StepWithheld`."""
+
+    def note_blocked(self, step: StepRow) -> None:
+        """Record that a thread outlives the attempt of a step with an undo."""
 
     def abandon(self, call: Call) -> None:
         """Arrange the undo of a step whose result the code will never receive."""
@@ -338,7 +342,9 @@ class WorkflowPass:
         if not self._is_unloaded:
             self._is_unloaded = True
             self._scheduler.close()
-            for each in (*tasks, *self._futures, *self._branches()):
+            for task in tasks:
+                interrupt_step(task)
+            for each in (*self._futures, *self._branches()):
                 each.cancel()
 
     def _branches(self) -> "list[asyncio.Task[Any]]":

@@ -91,8 +91,10 @@ class WorkflowRunner(TaskRunner):
             self._name, run.grant, self._build, settings, self._send_request, self._reporter, self._definition.limit_s
         )
         try:
-            return await replay.run(play, lambda: self._is_leaving or self._is_closed)
+            return await replay.run(play, lambda: self._is_leaving or self._is_closed, self._host.begins_steps)
         finally:
+            if not self._host.begins_steps():  # otherwise the workflow returns to this node at once
+                self.stop_pulling()
             # Cache the pass, unless the node drains, a step's thread still runs, or the run follows a crash.
             if replay.is_loaded and self._takes_more and run.holding.blocked is None and run.probation is None:
                 self._cache.put(replay, run)

@@ -244,7 +244,7 @@ class WorkflowStore:
         return stored
 
     def record_late(self, task_id: str, message: messages.RecordSteps, now: float) -> bool:
-        """Store the steps with an undo that have succeeded in a cancelled run, and the undos of abandoned steps.
+        """Store the steps with an undo and the undos that have succeeded in a cancelled run.
 
         Return whether an entry was new.
         """

@@ -383,20 +383,19 @@ class Tasks(TaskNameMethods):
     async def _change_all(
         self, kind: type[CancelTasks | RetryTasks], name: Callable[..., Any] | str, filters: Sequence[_TaskFilters]
     ) -> int:
-        count = skipped = 0
+        changed, skipped = set[tuple[str, str]](), 0
         for each, selection in itertools.product(await self._queue_names(name) if name else [""], filters):
             # `failed` applies only if the filters name no state, which happens only in `retry_all`.
             query = self._query(each, selection, ("failed",), PAGE_MAX)
-            changed, newly_skipped = await cancel_or_retry_all(
-                self._sender.send_request, kind, query, self._port.wall()
+            _, newly_skipped = await cancel_or_retry_all(
+                self._sender.send_request, kind, query, self._port.wall(), changed=changed
             )
-            count += changed
             skipped += newly_skipped
         if skipped:
             _log.warning("%s has %s", "cancel_all" if kind is CancelTasks else "retry_all", skipped_text(skipped))
-        elif not count:
+        elif not changed:
             await self._warn_if_unknown(name)
-        return count
+        return len(changed)
 
     async def _warn_if_unknown(self, name: Callable[..., Any] | str) -> None:
         """Log a warning for a task name that the cluster does not know, and that may be misspelt.

@@ -18,17 +18,22 @@ async def cancel_or_retry_all(
     query: ListTasks,
     now: float,
     pages_max: float = math.inf,
+    changed: set[tuple[str, str]] | None = None,
 ) -> tuple[int, int]:
     """Cancel or retry each task that `query` lists.
 
     A cancellation proceeds page by page. A retry first reads all pages, because the tasks must become ready in the
     order of their submission. `query.before` stays set if `pages_max` has cut the search short.
 
+    `changed` collects the name and id of each changed task, and such a task is left alone. A cancelled workflow stays
+    unfinished during its undos, so a later query lists it again, and a second cancellation could skip those undos.
+
     Returns:
         The number of changed tasks, and the number of listed tasks that were skipped by `TaskTimeFilter.skips`.
     """
     found = collections.defaultdict[str, list[tuple[float, int, str]]](list)
     time_filter = TaskTimeFilter(query.since, query.until, now)
+    changed = set() if changed is None else changed
     count = skipped = pages = 0
     while True:
         page = await send_request(query)
@@ -37,13 +42,15 @@ async def cancel_or_retry_all(
         for info in page.tasks:
             if time_filter.skips(info):
                 skipped += 1
-            else:
+            elif (info.name, info.id) not in changed:
                 found[info.name].append((info.submitted_at, -len(found[info.name]), info.id))
         is_last = not page.next or pages >= pages_max
         while found and (is_last or kind is CancelTasks):
             name, tasks = found.popitem()
             ids = [task_id for _, _, task_id in sorted(tasks)]
             for start in range(0, len(ids), query.limit):
-                count += len(await send_request(kind(name, ids[start : start + query.limit])))
+                done = await send_request(kind(name, ids[start : start + query.limit]))
+                changed.update((name, it) for it in done)
+                count += len(done)
         if is_last:
             return count, skipped

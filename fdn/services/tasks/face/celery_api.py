@@ -145,7 +145,8 @@ class AsyncResult(Generic[_R]):
     ) -> None:
         """Cancel the task, and return when that is stored. As in Celery, only `terminate=True` stops a running task.
 
-        Otherwise the present run ends, and no retry follows. The other parameters are Celery's, and have no effect.
+        Otherwise the present run ends, and no retry follows. A workflow begins no further step. The other parameters
+        are Celery's, and have no effect.
         """
         run = self._run()
         if terminate:

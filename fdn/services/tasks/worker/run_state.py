@@ -5,7 +5,10 @@ import dataclasses
 import functools
 import math
 import random
+import signal
+import subprocess
 from collections.abc import Awaitable, Callable, Mapping
+from typing import Final
 
 from fdn.errors import (
     Conflict,
@@ -23,6 +26,10 @@ from fdn.services.tasks.settings import TaskSettings
 from fdn.warnings.log import WarningLog
 
 __all__ = ("HeldRun", "RunInterrupted", "RunnerHost", "upgrade_required")
+
+# The return codes of a process that a stop signal has ended: as `subprocess` reports them, and as a shell does.
+_STOPPED_CODES: Final = (-signal.SIGTERM, -signal.SIGINT, 128 + signal.SIGTERM, 128 + signal.SIGINT)
+_SIGNAL_LAG_S: Final = 0.5  # a subprocess may die of such a signal before the node has handled it
 
 
 def upgrade_required(feature: str) -> Error:
@@ -49,6 +56,8 @@ class RunnerHost:
         takes_retry_arguments: Returns whether every node reads the new arguments of a retry, as version 0.5.0 does.
         takes_retry_files: Returns whether every node reads those arguments from a file, as version 0.6.0 does.
         worker: The client worker that has declared a runner's options, as the access rules name it; or empty.
+        is_draining: Returns whether the node drains.
+        begins_steps: Returns whether a step or an undo of a workflow may begin on this node.
     """
 
     node: str
@@ -68,6 +77,16 @@ class RunnerHost:
     worker: str = ""
     takes_retry_arguments: Callable[[], bool] = lambda: True
     takes_retry_files: Callable[[], bool] = lambda: True
+    is_draining: Callable[[], bool] = lambda: False
+    begins_steps: Callable[[], bool] = lambda: True
+
+    async def is_caused_by_stop(self, error: BaseException) -> bool:
+        """Return whether an error tells that the signal which stops this node has also ended a run's subprocess."""
+        causes = (error, error.__cause__, error.__context__)
+        if not any(isinstance(it, subprocess.CalledProcessError) and it.returncode in _STOPPED_CODES for it in causes):
+            return False
+        await asyncio.sleep(0 if self.is_draining() else _SIGNAL_LAG_S)
+        return self.is_draining()
 
     @functools.cached_property
     def slots(self) -> Slots | None:

@@ -521,6 +521,8 @@ class TaskRunner:
             holding_var.set(run.holding)
             is_called = True
             result = await self._invoke(run, scope, values, packed)
+            if run.is_ending:  # the function has caught its cancellation, so its result may be partial
+                return RunReport(grant.token, "stopped")
             is_called, has_returned = False, True
             self._sample(result)
             report = await self._result_report(grant.token, pack_value(f"the result of task {self._name}", result))
@@ -529,7 +531,7 @@ class TaskRunner:
         except BaseException as error:
             if not isinstance(error, asyncio.CancelledError) and ends_task(error):
                 raise
-            if run.is_ending or self._is_closed:
+            if run.is_ending or self._is_closed or await self._host.is_caused_by_stop(error):
                 return RunReport(grant.token, "stopped")
             if is_decoding and isinstance(error, BadRequest):
                 return self._mismatch_report(grant, error)

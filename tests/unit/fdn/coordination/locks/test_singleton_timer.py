@@ -97,3 +97,17 @@ async def test_a_run_that_is_due_while_no_node_can_lead_is_made_up(outage) -> No
             cluster.heal()
         await cluster.advance(59 - cluster.now.second)
         assert len(runs) == 1
+
+
+@virtual
+async def test_an_orderly_stop_of_the_timers_node_logs_no_warning(caplog) -> None:
+    app, runs = fdn.App(), []
+    app.every(1, singleton=True)(lambda: runs.append(1))
+    caplog.set_level("INFO", "fdn.coordination.duty")
+
+    cluster = Cluster(1, app=app)
+    cluster.use_latencies()  # so that the node outlives its lease
+    async with cluster:
+        await until(lambda: runs, "it runs")
+        await cluster.stop(0)
+    assert [it.levelname for it in caplog.records if "no longer runs" in it.message] == ["INFO"]
