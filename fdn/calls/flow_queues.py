@@ -41,7 +41,8 @@ __all__ = ("INTAKE", "FlowKeys", "FlowQueues", "WaitingMessage")
 _DEPARTED_BYTES_MAX: Final = 256 * 1024 * 1024  # the limit of the queued bytes of all ended sessions together
 _MESSAGE_BYTES: Final = 512  # the memory of a queued message, in addition to its body
 _SENDS_PER_PASS_MAX: Final = 1024
-_ROUTING_WAIT_S: Final = 1.0  # a node that cannot route, for lack of the streams, still confirms the receipt
+# A node that has routed nothing for this long, for lack of the streams, still confirms the receipt.
+_ROUTING_WAIT_S: Final = 1.0
 _STOPPED: Final = "the node has stopped"
 _DEPARTED: Final = "the receiver had no room, and too much of departed clients waited (links.sessions_max)"
 
@@ -250,7 +251,15 @@ class FlowQueues:
         async def on_turn(_: WaitingMessage) -> None:
             send_reply()
 
-        timer = self._loop.call_later(_ROUTING_WAIT_S, send_reply)
+        def reply_if_stalled(former_head: WaitingMessage) -> None:
+            nonlocal timer
+            if intake and intake[0] is not former_head:
+                timer = self._loop.call_later(_ROUTING_WAIT_S, reply_if_stalled, intake[0])
+            else:
+                send_reply()
+
+        intake = self.backlogs[session].queues[INTAKE.path[0]]
+        timer = self._loop.call_later(_ROUTING_WAIT_S, reply_if_stalled, intake[0])
         message = WaitingMessage(INTAKE, ping, ticket, on_turn)
         self.put(session, message)
 

@@ -8,6 +8,7 @@ import re
 import pytest
 
 import fdn
+from fdn.events.gateway import EventGateway
 from fdn.settings import DataSettings
 from fdn.testing import Cluster, virtual
 
@@ -495,3 +496,21 @@ async def test_a_flushed_burst_is_routed_before_a_later_unsubscription(how, queu
         await writer.flush()
         await getattr(subscription, how)()
     assert len(handled) + (dropped(caplog) if how == "close" else 0) == count
+
+
+@pytest.mark.parametrize("reader", [0, 1])
+@virtual
+async def test_a_flush_waits_for_a_node_that_routes_slowly(reader, monkeypatch):
+    async def route_slowly(gateway, *arguments):
+        await asyncio.sleep(0.03)
+        await route(gateway, *arguments)
+
+    route, handled = EventGateway._process_intake, []
+    monkeypatch.setattr(EventGateway, "_process_intake", route_slowly)
+    async with Cluster(2) as cluster, cluster.client(0) as writer, cluster.client(reader) as client:
+        subscription = await client.subscribe("a.*", handled.append)
+        for number in range(100):
+            await writer.publish(f"a.{number}", number)
+        await writer.flush()
+        await subscription.drain()
+        assert [it.payload for it in handled] == list(range(100))
