@@ -23,6 +23,9 @@ from fdn.values.progress import EXHAUSTED
 __all__ = ("ClientEventQueue",)
 
 _BURST_WINDOWS: Final = 2
+_LATEST_QUEUES: Final = (
+    16  # with `latest=True`, a drop costs a subject's last value, and a client cannot raise `queue_max`
+)
 
 
 class ClientEventQueue(EventQueue):
@@ -30,7 +33,7 @@ class ClientEventQueue(EventQueue):
 
     Args:
         on_dropped: Called for each dropped at-most-once event.
-        is_latest: Whether the subscription has `latest=True`, and so has no grace period.
+        is_latest: Whether the subscription has `latest=True`, and so has a longer queue and no grace period.
 
     Attributes:
         has_grace: Whether the client gets a grace period whenever it has caught up.
@@ -42,7 +45,8 @@ class ClientEventQueue(EventQueue):
     def __init__(
         self, window: ClientWindow, settings: Settings, on_dropped: Callable[[], None], *, is_latest: bool = False
     ) -> None:
-        super().__init__(OverflowPolicy.DROP_OLDEST, settings.events.queue_max, settings.events.queue_bytes_max)
+        events_max = settings.events.queue_max * (_LATEST_QUEUES if is_latest else 1)
+        super().__init__(OverflowPolicy.DROP_OLDEST, events_max, settings.events.queue_bytes_max)
         self._window = window
         self._delivery = settings.delivery
         self._burst_bytes = _BURST_WINDOWS * settings.data.client_window_bytes

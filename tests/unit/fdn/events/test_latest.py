@@ -6,6 +6,7 @@ import pytest
 
 import fdn
 from fdn.client import latest_inbox
+from fdn.settings import EventSettings
 from fdn.testing import Cluster, virtual
 
 pytestmark = pytest.mark.timeout(120)
@@ -185,3 +186,14 @@ async def test_a_client_says_that_its_node_is_too_old(caplog):
         client._core.connection.links["events"].has_latest = False
         await client.subscribe("b", latest=True)
     assert "the subscription to b gets every event despite latest=True" in caplog.text
+
+
+@virtual
+async def test_a_client_keeps_the_newest_event_of_more_subjects_than_the_nodes_queue_max(monkeypatch):
+    monkeypatch.setattr(latest_inbox, "_BYTES_MAX", 0)
+    async with Cluster(1, events=EventSettings(queue_max=20)) as cluster, cluster.client() as client:
+        events = await client.subscribe("a.*", latest=True)
+        for price in (1, 2):
+            for n in range(200):
+                await cluster[0].publish(f"a.{n}", [price, bytes(10_000)])
+        assert {it.subject: it.payload[0] for it in await unread(events)} == {f"a.{n}": 2 for n in range(200)}
