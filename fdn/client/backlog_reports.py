@@ -25,7 +25,9 @@ class BacklogReports(collections.deque[tuple[int, int]]):
         return_mark: Queues a mark for sending back to the node.
         on_returned: Makes the driver send at once, because the next handler may block the event loop.
         find_holdup: Returns the run that blocks the receiver, given the number of messages that wait at the node.
-        reader: The task or thread that last began to wait for an event.
+        reader: The hash of the task or thread that last began to wait for an event. A cancelled task itself would keep
+            its abandoned subscription alive.
+        taken: The dequeued messages. They count only while marks wait, because the marks' positions are relative.
     """
 
     def __init__(self) -> None:
@@ -33,23 +35,23 @@ class BacklogReports(collections.deque[tuple[int, int]]):
         self.return_mark: Callable[[int], object] = lambda mark: None
         self.on_returned: Callable[[], object] = lambda: None
         self.find_holdup: Callable[[int], Holdup | None] = lambda waiting_at_node: None
-        self._taken = 0  # dequeued messages; counted only while marks wait, because their positions are relative
+        self.taken = 0
         self._taken_at_report = 0
-        self.reader: object = None
+        self.reader = 0
         self._clock = HoldupClock()
 
     def add_mark(self, mark: int, queued: int) -> None:
         """Send `mark` back to the node as soon as the `queued` messages before it have left the queue."""
         if queued:
-            self.append((self._taken + queued, mark))
+            self.append((self.taken + queued, mark))
         else:
             self.return_mark(mark)
 
     def on_taken(self) -> None:
         """Note that the oldest message has left the queue, and send back the newest mark that is due."""
-        self._taken += 1
+        self.taken += 1
         mark = None
-        while self and self[0][0] <= self._taken:
+        while self and self[0][0] <= self.taken:
             mark = self.popleft()[1]
         if mark is not None:
             self.return_mark(mark)
@@ -66,8 +68,8 @@ class BacklogReports(collections.deque[tuple[int, int]]):
         """
         holdup = self.find_holdup(at_node)
         held_s = self._clock.measure(holdup, now)
-        has_taken = self._taken != self._taken_at_report
-        self._taken_at_report = self._taken
+        has_taken = self.taken != self._taken_at_report
+        self._taken_at_report = self.taken
         if holdup is None:  # an iterator has no run, so it shows its progress as a holdup without duration
             return at_node if has_taken else 0, 0.0, ""
         line = holdup.locate() if held_s >= LASTING_S else ""

@@ -630,10 +630,10 @@ class Client(ClientMethods):
         if self._loop is not None and not self._loop.is_closed():
             self._loop.remove_reader(descriptor)
 
-    def _abandon(self, stream: Pending) -> None:
-        """Forget a stream from its finalizer, which may run on another thread."""
+    def _from_finalizer(self, function: Callable[[T], object], argument: T) -> None:
+        """Call a function of the core for a finalizer, which may run on another thread."""
         if self._loop is not None and not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._forget, stream)
+            self._loop.call_soon_threadsafe(self._run_now, function, argument)
 
     # -- handlers
 

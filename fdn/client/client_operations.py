@@ -464,7 +464,7 @@ class ClientOperations:
 
     def next_event(self, inbox: Inbox, until: float) -> Steps[ClientEvent | object | None]:
         """Return the next event, None at the time `until`, or `END` after a close or a drain."""
-        inbox.backlog.reader = self._sender()
+        inbox.backlog.reader = hash(self._sender())
         while not len(inbox):
             if inbox.closed or inbox.is_drained:
                 return END

@@ -74,7 +74,7 @@ class ClientStops:
 
     def _drain_reader(self, reader: Inbox, shared: "SharedInbox") -> Steps[None]:
         """Drain one reader of a shared subscription, which goes on for the other readers."""
-        reader.is_draining = True
+        reader.begin_drain()
         due = shared.barriers_begun + 1  # a running barrier has begun too early for this reader
         while reader.expects_messages and shared.barriers_passed < due:
             if shared.has_barrier:

@@ -26,7 +26,7 @@ from fdn.client.environment import (
     strict_of,
     warnings_off_of,
 )
-from fdn.client.pending import Pending, ReplyStream
+from fdn.client.pending import Pending
 from fdn.client.publish_operations import PublishOperations
 from fdn.client.scopes import has_own_expiry
 from fdn.client.serving import ClientJob, ServedName
@@ -73,7 +73,7 @@ class Driver:
         def _feed(self, pending: Pending, items: Any) -> Any: ...
         def _push(self) -> None: ...
         def _runners(self) -> dict[ClientJob, Any]: ...  # the task or thread of each running job, the oldest first
-        def _abandon(self, stream: ReplyStream) -> None: ...
+        def _from_finalizer(self, function: Callable[[_T], object], argument: _T) -> None: ...
         def _on_dropped(self) -> None: ...  # closes the client in the background, as soon as it is idle
         # Runs a coroutine function in a task or on a thread.
         def _in_background(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None: ...

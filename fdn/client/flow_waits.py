@@ -95,7 +95,7 @@ class FlowWaits:
             return (service,)
         sender = self._sender()
         inboxes = (it for it in self._core.receivers.all() if isinstance(it, Inbox) and sender is not None)
-        return [it.title for it in inboxes if any(each.backlog.reader == sender for each in it.readers)]
+        return [it.title for it in inboxes if any(each.backlog.reader == hash(sender) for each in it.readers)]
 
     def _name(self, link: ClientLink, handlers: Sequence[str], receiver: str) -> None:
         """Tell the node that the handlers wait for a receiver."""

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 __all__ = ("ClientEvent", "Inbox", "event_of", "events_of")
 
 _WAITING_MAX: Final = 8192
+_DRAINING_MAX: Final = 262_144  # the capacity of a draining iterator. Half of it holds a node's default backlog.
 # The value of `missed` after a reconnect, when the number of lost events is unknown.
 _UNKNOWN: Final = -1
 _STAMPS_MAX: Final = 65_536
@@ -165,6 +166,7 @@ class Inbox:
     shared: "SharedInbox | None" = None
     is_latest = False  # whether the subscription has `latest=True`
     is_barrier = False  # whether the subscription exists only for its drain, and has no reader
+    takes_backlog = False  # whether marks return before their events are read
     dropped_last = 1  # the events that `put` has dropped when it last returned False
     _reliable_mark = 0  # the last mark that has followed an at-least-once event
 
@@ -239,8 +241,21 @@ class Inbox:
         if is_reliable:
             self._reliable_mark = mark
         self.backlog.return_mark = answer
-        self.backlog.add_mark(mark, len(self._waiting))
+        self.backlog.add_mark(mark, 0 if self.takes_backlog and not self.is_backlogged else len(self._waiting))
         return 0
+
+    def begin_drain(self) -> None:
+        """Note that the program wants no further events. An iterator may read only later, so it takes the backlog."""
+        self.is_draining = True
+        if not self.has_handler:
+            self.takes_backlog = True
+            self.capacity = _DRAINING_MAX
+            if self.backlog:
+                self.backlog.return_mark(self.backlog[-1][1])
+
+    def release_stuck(self, now: float) -> "Collection[Inbox]":
+        """Stop waiting for the readers that hold back the others and read nothing. Return those readers."""
+        return ()
 
     def on_drained(self) -> None:
         """Note that the last event of a drain has arrived."""
@@ -380,6 +395,14 @@ class Inbox:
         self._missed = _sum(self._missed, 1, missed if isinstance(missed, int) else 0)
         self.on_gap()
 
+    def skip_taken(self, event: ClientEvent) -> None:
+        """Count an event that its reader has taken and cannot use, in the event that follows it."""
+        if self._waiting:
+            self._count_in_oldest(event)
+        else:
+            self._missed = _sum(event.missed, 1, self._missed)
+        self.on_gap()
+
     def put(self, event: ClientEvent) -> bool:
         """Queue an event. Return False if the queue was full, and has dropped its oldest event."""
         if event.missed:
@@ -408,7 +431,9 @@ class Inbox:
         """Drop the oldest event, and count it in the next one. There must be two."""
         self.dropped += 1
         self.on_gap()
-        dropped = self._pop()
+        self._count_in_oldest(self._pop())
+
+    def _count_in_oldest(self, dropped: ClientEvent) -> None:
         self._waiting[0] = self._waiting[0]._copy_with(missed=_sum(dropped.missed, 1, self._waiting[0].missed))
 
     def put_run(self, received: ReceivedEnvelope) -> int:

@@ -15,7 +15,7 @@ from fdn.client.core_notices import CLOSED, TOO_SLOW, UNSUBSCRIBED, CoreNotices
 from fdn.client.inbox import Inbox
 from fdn.client.serving import ServedName
 from fdn.errors import Conflict, Error, Unreachable, from_wire
-from fdn.messages.holdups import MARK
+from fdn.messages.holdups import LASTING_S, MARK
 from fdn.values.backoff import Backoff
 
 if TYPE_CHECKING:
@@ -178,7 +178,10 @@ class ReceiverTable:
         """
         if receiver.is_draining or not receiver.expects_messages:
             return
-        receiver.is_draining = True
+        if isinstance(receiver, Inbox):
+            receiver.begin_drain()
+        else:
+            receiver.is_draining = True
         link = self._connection.links[receiver.channel]
         if not link.ready:
             self.end_drain(receiver, now)
@@ -290,6 +293,11 @@ class ReceiverTable:
             link.send_queue.put(QueuedEnvelope(Kind.CORE, received.to, number, encode(body)))
 
         if received.to != MARK:
+            for reader in receiver.release_stuck(now) if isinstance(receiver, Inbox) else ():
+                self._notices.warn(
+                    f"{reader.title} has read none of its {len(reader)} events for {LASTING_S:g} s, so the others go "
+                    "on, and its full queue drops at-least-once events; close a subscription that no task reads"
+                )
             reporter = receiver.reporter if isinstance(receiver, Inbox) else receiver.backlog
             answer(reporter.report_holdup(receiver.title, received.body, now, self._notices.warn))
         elif isinstance(receiver, Inbox):

@@ -5,6 +5,7 @@ The second subscription to a pattern puts a `SharedInbox` in the place of the fi
 
 The fastest reader returns the node's marks, so a slow reader delays no other: its full queue drops events instead.
 At-least-once events must not be dropped. They get a longer queue, and the marks wait while that is half full.
+A reader that then reads nothing for `LASTING_S` is *stuck*: until it reads again, its queue drops any event.
 """
 
 import copy
@@ -17,6 +18,7 @@ from fdn.client.codec import ReceivedEnvelope
 from fdn.client.inbox import ClientEvent, Inbox, events_of
 from fdn.client.signals import Signal
 from fdn.errors import Error
+from fdn.messages.holdups import LASTING_S
 
 __all__ = ("SharedInbox",)
 
@@ -50,6 +52,8 @@ class SharedInbox(Inbox):
         self._return_mark = first.backlog.return_mark
         self._readers: dict[Inbox, None] = {}
         self._laggards: dict[Inbox, None] = {}  # the readers for which the marks wait
+        self._last_reads: dict[Inbox, tuple[int, float]] = {}  # each laggard's `_reads`, and since when it is the same
+        self._stuck: dict[Inbox, int] = {}  # each stuck reader's `_reads`
         self.add(first)
 
     @property
@@ -98,6 +102,8 @@ class SharedInbox(Inbox):
     def remove(self, reader: Inbox) -> None:
         """Forget a reader. Idempotent."""
         self._readers.pop(reader, None)
+        self._stuck.pop(reader, None)
+        self._last_reads.pop(reader, None)
         self.has_handler = reader.has_handler
         reader.backlog.clear()
         self._on_passed(reader, 0 if any(not it.is_drained for it in self._readers) else self.marked)
@@ -131,7 +137,7 @@ class SharedInbox(Inbox):
         readers, dropped = self._receiving(), 0
         for reader in readers:
             if is_reliable or self._has_reliable(reader):
-                reader.capacity = _RELIABLE_MAX
+                reader.capacity = max(reader.capacity, _RELIABLE_MAX)
             if self._must_wait_for(reader):
                 self._laggards[reader] = None
         for reader in readers:
@@ -139,15 +145,31 @@ class SharedInbox(Inbox):
             while self._lag(reader) > _BYTES_MAX and len(reader) > 1 and not self._has_reliable(reader):
                 reader.drop_oldest()
                 dropped += 1
-        if not readers:
+        if not readers or any(it.takes_backlog for it in readers):
             self._on_passed(self, mark)
         return dropped
+
+    def release_stuck(self, now: float) -> Collection[Inbox]:
+        former, self._last_reads = self._last_reads, {}
+        for reader in self._laggards:
+            reads, since = former.get(reader, (None, now))
+            self._last_reads[reader] = _reads(reader), since if reads == _reads(reader) else now
+        stuck = {reader: reads for reader, (reads, since) in self._last_reads.items() if now >= since + LASTING_S}
+        if all(it in stuck or self._is_stuck(it) for it in self._receiving()):
+            return ()  # they hold back no other reader
+        self._stuck.update(stuck)
+        for reader in stuck:
+            self._on_passed(reader, 0)
+        return stuck
+
+    def _is_stuck(self, reader: Inbox) -> bool:
+        return self._stuck.get(reader) == _reads(reader)
 
     def _lag(self, reader: Inbox) -> int:
         return self.marked - reader.backlog[0][1] if reader.backlog else 0
 
     def _has_reliable(self, reader: Inbox) -> bool:
-        return bool(reader.backlog) and reader.backlog[0][1] <= self._reliable_mark
+        return bool(reader.backlog) and reader.backlog[0][1] <= self._reliable_mark and not self._is_stuck(reader)
 
     def _must_wait_for(self, reader: Inbox) -> bool:
         return self._has_reliable(reader) and (reader.is_backlogged or 2 * self._lag(reader) >= _BYTES_MAX)
@@ -170,6 +192,11 @@ class SharedInbox(Inbox):
         super().on_confirmed(unaware)
         for reader in self._readers:
             reader.on_confirmed(unaware)
+
+    def begin_drain(self) -> None:
+        self.is_draining = True
+        for reader in self._receiving():
+            reader.begin_drain()
 
     def on_drained(self) -> None:
         super().on_drained()
@@ -199,6 +226,11 @@ class SharedInbox(Inbox):
     def skip(self, missed: Any) -> None:
         for reader in self._receiving():
             reader.skip(missed)
+
+
+def _reads(reader: Inbox) -> int:
+    """Return a number that changes when the program reads an event, while marks wait."""
+    return reader.backlog.taken - reader.dropped
 
 
 def _own_copy(event: ClientEvent) -> ClientEvent:

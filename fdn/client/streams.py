@@ -218,7 +218,7 @@ class ClientStream(Generic[Decoded]):
 
     def __del__(self) -> None:
         if not self._closed and self._stream is not None:
-            self._client._abandon(self._stream)
+            self._client._from_finalizer(self._client._core.forget, self._stream)
 
     async def _begin(self) -> ReplyStream | None:
         """Send the call, unless it was sent or the stream is closed. Return the reply stream, or None."""
@@ -234,6 +234,8 @@ class ClientStream(Generic[Decoded]):
 
 class BaseSubscription(EventReader[ClientEvent[Decoded]]):
     """The logic that the subscriptions of both clients share: reading, converting and reporting events."""
+
+    _reader: Any  # the task or thread that has read last; falsy before the first read
 
     def __init__(
         self,
@@ -260,6 +262,11 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
 
     def __repr__(self) -> str:
         return f"<subscription {self.pattern!r} queue={self.queue!r} pending={self.pending}>"
+
+    def __del__(self) -> None:
+        """End an iterator that its reader has abandoned, unless the program may still work on its last event."""
+        if self._reader and not (self._inbox.has_handler or self._inbox.closed or self._inbox.unreported):
+            self._client._from_finalizer(self._client._core.receivers.unsubscribe, self._inbox)
 
     @property
     def unaware(self) -> tuple[str, ...]:
@@ -342,7 +349,7 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
             payload = self._convert(event.payload)
         except BadRequest as error:
             self._client._core.notices.warn(f"dropped an event of {event.subject}: {error.message}")
-            self._inbox.on_gap()
+            self._inbox.skip_taken(event)
             self._client._core.receivers.report_handled(self._inbox)
             return None
         return event if payload is event.payload else event._copy_with(payload=payload)

@@ -29,7 +29,6 @@ from fdn.client.codec import Encoded, encode
 from fdn.client.connection import Phase
 from fdn.client.core import StartJob
 from fdn.client.driver import DROPPED_POLL_S
-from fdn.client.pending import Pending
 from fdn.client.receivers import closed_meanwhile
 from fdn.client.signals import Wait
 from fdn.errors import Error
@@ -161,10 +160,10 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
         else:
             self._run_now(function, *arguments)
 
-    def _abandon(self, stream: Pending) -> None:
-        """Forget a stream from its finalizer."""
+    def _from_finalizer(self, function: Callable[[T], object], argument: T) -> None:
+        """Call a function of the core for a finalizer, which may have interrupted the client."""
         if self._pid == os.getpid():
-            self._postpone(functools.partial(self._core.forget, stream))
+            self._postpone(functools.partial(function, argument))
 
     def _postpone(self, work: Callable[[], object]) -> None:
         self._postponed.append(work)

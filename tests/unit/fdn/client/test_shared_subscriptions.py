@@ -1,10 +1,12 @@
 """A client's subscriptions to one pattern share one at the node, and each has its own queue."""
 
 import asyncio
+import gc
 
 import pytest
 
 import fdn
+from fdn.settings import DataSettings
 from fdn.testing import Cluster, virtual
 
 
@@ -157,3 +159,57 @@ async def test_a_burst_waits_for_a_busy_reader_beside_a_stuck_one(monkeypatch):
         await asyncio.sleep(5)
         assert stuck.dropped
         assert got == list(range(4000))
+
+
+@virtual
+async def test_the_subscription_of_a_cancelled_task_ends_when_it_is_collected():
+    async def read():
+        async for _ in await client.subscribe("room"):
+            pass
+
+    async with Cluster(1) as cluster, cluster.client() as client:
+        before = at_node(cluster[0])
+        readers = [asyncio.create_task(read()) for _ in range(2)]
+        for left in (1, 0):
+            await asyncio.sleep(1)
+            readers.pop().cancel()
+            await asyncio.sleep(1)
+            gc.collect()
+            await asyncio.sleep(1)
+            assert at_node(cluster[0]) == before + left
+
+
+@virtual
+async def test_a_reader_that_reads_nothing_is_named_and_stops_no_other(monkeypatch, caplog):
+    monkeypatch.setattr("fdn.client.inbox._WAITING_MAX", 400)
+    monkeypatch.setattr("fdn.client.shared_inbox._RELIABLE_MAX", 400)
+    monkeypatch.setattr("fdn.calls.client_window._EVENTS_MAX", 64)
+    monkeypatch.setattr("fdn.events.client_subscriptions.CLIENT_RUN_BYTES_MAX", 16)
+    async with Cluster(1) as cluster, cluster.client() as client:
+        got = []
+        stuck = await client.subscribe("room")
+        await client.subscribe("room", got.append)
+        for number in range(1000):
+            await cluster[0].publish("room", number, delivery="at_least_once")
+        await asyncio.sleep(15)
+        assert len(got) < 400
+        await asyncio.sleep(15)
+        assert [it.payload for it in got] == list(range(1000))
+        assert caplog.text.count("the subscription to room has read none of its") == 1
+        events = await unread(stuck)
+        assert 0 < events[0].missed == 1000 - len(events)
+
+
+@pytest.mark.parametrize("others", ["none", "draining", "idle", "closed"])
+@pytest.mark.parametrize(("delivery", "size"), [("at_least_once", 1), (None, 100_000)])
+@virtual
+async def test_an_iterator_drains_a_backlog_beyond_its_window_before_it_reads(others, delivery, size, monkeypatch):
+    monkeypatch.setattr("fdn.calls.client_window._EVENTS_MAX", 64)
+    async with Cluster(1, data=DataSettings(client_window_bytes=2**20)) as cluster, cluster.client() as client:
+        reader, *rest = [await client.subscribe("room") for _ in range(1 if others == "none" else 2)]
+        if others == "closed":
+            await rest[0].close()
+        for number in range(120):
+            await cluster[0].publish("room", [number, bytes(size)], delivery=delivery)
+        await (client if others == "draining" else reader).drain()
+        assert [event.payload[0] async for event in reader] == list(range(120))

@@ -180,3 +180,18 @@ async def test_a_drain_ends_when_its_node_is_lost(caplog):
         await client.flush()
         assert "the drain of a has lost its connection" in caplog.text
         assert [event async for event in events] == []
+
+
+@pytest.mark.parametrize("pause_s", [0, 1])
+@virtual
+async def test_missed_counts_the_events_that_do_not_fit_the_payload_type(pause_s):
+    async def publish():
+        for payload in (1, "a", "b", 2, 3):
+            await client.publish("a", payload)
+            await asyncio.sleep(pause_s)
+
+    async with Cluster(1) as cluster, cluster.client() as client:
+        subscription = await client.subscribe("a", payload=int)
+        publishing = asyncio.create_task(publish())
+        assert [(await subscription.next(5)).missed for _ in range(3)] == [0, 2, 0]
+        await publishing
