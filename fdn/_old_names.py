@@ -49,6 +49,7 @@ _REGROUPED: Final = {
     ),
     ("fdn.runtime", "fdn.runtime.parts"): ("backup_hooks hand_over part part_host part_stats trends"),
     ("fdn.services", "fdn.registry"): ("balancing resilience system"),
+    ("fdn.services.schema", "fdn.messages.json_forms"): ("json_schema pydantic_schemas scalar_schemas"),
     ("fdn.services.streams", "fdn.services.log"): (
         "batch_table catalog catch_up checksums disk hand_over incidents leader_requests messages placement "
         "problems records replication settings store"

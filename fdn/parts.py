@@ -683,17 +683,14 @@ PARTS: Final = [
             )
         },
         requests=Requests("fdn.schema.", "fdn.services.schema.requests"),
-        exports=(
-            "fdn.services.schema.signature_document",
-            "fdn.services.schema.json_schema",
-            "fdn.services.schema.requests",
-        ),
+        exports=("fdn.services.schema.signature_document", "fdn.services.schema.requests"),
     ),
     PartOf(
         "gateway",
         "fdn.services.gateway.part:GatewayPart",
         needed=lambda kernel: "gateway" in kernel.settings.parts and kernel.settings.section("gateway").listen,
         settings=("fdn.services.gateway.settings:GatewaySettings",),
+        requests=Requests("fdn.gateway.", "fdn.services.gateway.requests"),
         drains_before="calls",
     ),
     PartOf(

@@ -14,12 +14,13 @@ from fdn.calls.proxy import make_proxy
 from fdn.client.unpacking import keep_marks
 from fdn.errors import BadRequest
 from fdn.messages.decodability import undecodable_class
+from fdn.messages.encoding import encode_inline
 from fdn.messages.payloads import decode, decoder_for, encode, received_form
 from fdn.messages.post_decode import with_validators
 from fdn.registry.match_expressions import parse_match
 from fdn.runtime.membership.view import Member
 from fdn.values.tables import TableTuple
-from fdn.values.unset_marks import with_unset_keys
+from fdn.values.unset_marks import is_from_json, with_json_mark, with_unset_keys
 from fdn.warnings.kinds import Warn
 
 __all__ = ("converter_for", "converters_for", "make_proxy", "members_of", "parse_match")
@@ -36,10 +37,17 @@ def _converter(decoder: Any) -> Callable[[Any], Any]:
     # The type holds pydantic models, which must know the fields that the sender has left unset.
     if getattr(decoder, "models", None) is not None:
         keep_marks()
-        return lambda value: decode(received_form(encode(with_unset_keys(value))), decoder)
+        return lambda value: decode(_with_marks(value), decoder)
     # A scalar that already has the wanted type needs no conversion.
     unchanged = decoder.type if decoder.type in (bytes, str, int, float, bool) else None
     return lambda value: value if type(value) is unchanged else decode(received_form(encode(value)), decoder)
+
+
+def _with_marks(value: Any) -> Any:
+    """Encode a received value again, with the marks that it had."""
+    if is_from_json(value):
+        return msgspec.Raw(with_json_mark(encode_inline(value)))
+    return received_form(encode(with_unset_keys(value)))
 
 
 def converters_for(

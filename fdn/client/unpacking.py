@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgpack
 
-from fdn.values.unset_marks import copy_marks, may_have_marks
+from fdn.values.unset_marks import copy_json_marks, copy_marks, may_have_json_marks, may_have_marks
 
 __all__ = ("UNDECODABLE", "elements", "keep_marks", "unpack")
 
@@ -20,7 +20,7 @@ _keeps_marks = False
 
 
 def keep_marks() -> None:
-    """Make `unpack` preserve the marks of unset fields (`fdn.values.unset_marks`) from now on.
+    """Make `unpack` preserve the marks of unset fields and of JSON (`fdn.values.unset_marks`) from now on.
 
     It is off at first, so that a process whose clients receive no pydantic model does not pay for it.
     """
@@ -34,8 +34,11 @@ def unpack(packed: bytes | memoryview, ext_hook: Callable[[int, bytes], Any]) ->
         value = msgpack.unpackb(packed, strict_map_key=False, timestamp=3, ext_hook=ext_hook)
     except TypeError:
         value = msgpack.unpackb(packed, strict_map_key=False, timestamp=3, ext_hook=ext_hook, object_pairs_hook=_map)
-    if _keeps_marks and may_have_marks(packed):
-        copy_marks(packed, value)
+    if _keeps_marks and may_have_json_marks(packed):  # the mark of an unset field passes this test too
+        if may_have_marks(packed):
+            copy_marks(packed, value)
+        if b"\xdd\x00\x00" in (data := bytes(packed)) or b"\xdf\x00\x00" in data:  # array 32 or map 32
+            copy_json_marks(data, value)
     return value
 
 

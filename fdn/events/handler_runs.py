@@ -19,6 +19,7 @@ from fdn.messages.message_metrics import MeterTable, RunTimer
 from fdn.messages.payloads import Signature
 from fdn.runtime.data.data_plane import Ticket
 from fdn.scopes.process_exits import from_signal
+from fdn.values.unset_marks import has_json_mark, may_have_json_marks
 
 __all__ = ("HandlerRuns",)
 
@@ -131,13 +132,20 @@ class HandlerRuns:
         await self._function(*self._signature.arguments(body))
 
     def _decode(self, packed: msgspec.Raw) -> list[Any] | None:
-        """Return the payloads of a run, or None if one of them is invalid."""
+        """Return the payloads of a run, or None if one of them is invalid, or needs a conversion from JSON."""
         try:
+            # Only a model accepts an unconverted value.
+            if self._has_models and may_have_json_marks(packed) and any(map(has_json_mark, _unpack(packed))):
+                return None
             return self._decode_all(packed)
         except BaseException as error:  # a payload's `__post_init__` may raise anything
             if from_signal(error):
                 raise
             return None
+
+    @functools.cached_property
+    def _has_models(self) -> bool:
+        return getattr(self._signature.single, "models", None) is not None
 
     @functools.cached_property
     def _decode_all(self) -> Callable[[msgspec.Raw], list[Any]]:

@@ -4,15 +4,19 @@ An interceptor may wait, change a message or refuse it, so it turns the inline p
 Code that only watches belongs in `fdn.messages.observers`.
 """
 
+import dataclasses
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any, Literal, Self
 
 import msgspec
 
 from fdn._dataclass import dataclass
+from fdn.messages.encoding import encode_inline
+from fdn.messages.payloads import PLAIN
 from fdn.runtime.data.send_options import SendOptions
 from fdn.scopes.context import Context
 from fdn.values import annotations
+from fdn.values.unset_marks import has_json_mark, with_json_mark
 
 __all__ = (
     "Dispatch",
@@ -186,10 +190,22 @@ def sees_messages(interceptor: Interceptor) -> bool:
 
 def compose_send(interceptors: Sequence[Interceptor], last: Send) -> Send:
     """Return `last` wrapped in each interceptor's `on_send`, the first interceptor outermost."""
-    chain = last
+
+    def marking(out: Outgoing) -> Any:
+        return last(dataclasses.replace(out, payload=msgspec.Raw(with_json_mark(encode_inline(out.payload)))))
+
+    def send(out: Outgoing) -> Any:
+        # The gateway's payload is encoded already. The interceptors get its value.
+        if type(out.payload) is msgspec.Raw and has_json_mark(out.payload):
+            return marking_chain(dataclasses.replace(out, payload=PLAIN.decode(out.payload)))
+        return chain(out)
+
+    chain: Send = last
+    marking_chain: Send = marking
     for interceptor in reversed(interceptors):
         chain = _around_send(interceptor, chain)
-    return chain
+        marking_chain = _around_send(interceptor, marking_chain)
+    return send if interceptors else last
 
 
 def compose_one_way(

@@ -170,7 +170,8 @@ def decoder_of(kind: Any, *, checks: bool = False) -> "msgspec.msgpack.Decoder[A
     """
     if kind is Any:
         return PLAIN
-    return completing(msgspec.msgpack.Decoder(decodable(kind), ext_hook=on_ext, dec_hook=load_model), checks=checks)
+    decoder = msgspec.msgpack.Decoder(decodable(kind), ext_hook=on_ext, dec_hook=load_model)
+    return completing(decoder, checks=checks, reads_json_forms=True)
 
 
 @functools.lru_cache(maxsize=1024)

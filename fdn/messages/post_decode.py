@@ -34,6 +34,7 @@ from fdn.messages.validators import (
     plain_form,
 )
 from fdn.values.imported_modules import imported
+from fdn.values.unset_marks import has_json_mark, is_long_text
 from fdn.warnings.kinds import Warn
 from fdn.warnings.values import CONSTRAINT_SKIPPED, VALIDATOR_RESULT_UNUSED
 
@@ -59,26 +60,66 @@ class _Refusal(ValueError):
 class CompletingDecoder:
     """A msgspec decoder whose values are completed. `complete` may change its argument, and raises `ValueError`."""
 
-    def __init__(self, decoder: Any, complete: _Completion, models: ModelDecoder | None) -> None:
+    def __init__(self, decoder: Any, decode: _Completion, complete: _Completion, models: ModelDecoder | None) -> None:
         self.type = decoder.type
         self.complete = complete
         self.models = models
         self.is_judged = False  # whether the type has checks whose findings `decode_validated` could report
-        decode = (models or decoder).decode
         self.decode: _Completion = decode if complete is _identity else lambda data: complete(decode(data))
 
 
-def completing(decoder: _D, *, checks: bool = False) -> _D:
-    """Return a decoder that completes its values, or `decoder` itself if they need nothing."""
+def completing(decoder: _D, *, checks: bool = False, reads_json_forms: bool = False) -> _D:
+    """Return a decoder that completes its values, or `decoder` itself if they need nothing.
+
+    With `reads_json_forms`, the decoder converts a value that is marked as coming from JSON.
+    """
     description = describe(decoder.type)
     complete = _CompletionBuilder(checks).build(description)
     models = ModelDecoder(decoder, description) if imported("pydantic") else None
     models = models if models and models.is_needed else None
-    if complete is None and models is None:
+    decode = (models or decoder).decode
+    if reads_json_forms and models is not None and models.has_models:
+        decode = _converting_first(decoder, decode)
+    elif reads_json_forms and any(map(_has_json_form, types_in(description))):
+        decode = _converting_if_refused(decoder, decode)
+    elif complete is None and models is None:
         return decoder
-    made = CompletingDecoder(decoder, complete or _identity, models)
+    made = CompletingDecoder(decoder, decode, complete or _identity, models)
     made.is_judged = checks and any(map(_is_checked, types_in(description)))
     return typing.cast(_D, made)
+
+
+def _has_json_form(kind: kinds.Type) -> bool:
+    """Return whether JSON writes a type in a form that msgspec refuses in MessagePack."""
+    if isinstance(kind, kinds.DictType):
+        return not isinstance(kind.key_type, kinds.StrType | kinds.AnyType)
+    return isinstance(kind, kinds.BytesType | kinds.ByteArrayType | kinds.MemoryViewType | kinds.CustomType)
+
+
+def _converting_first(decoder: Any, decode: _Completion) -> _Completion:
+    """Convert a value from JSON before it is decoded, because a model would take base64 text as UTF-8."""
+    decode = _converting_if_refused(decoder, decode)
+    return lambda data: decode(_converted(data, decoder) if has_json_mark(data) else data)
+
+
+def _converting_if_refused(decoder: Any, decode: _Completion) -> _Completion:
+    """Convert a value from JSON only after msgspec has refused it, so that no other value pays for the test."""
+
+    def decode_or_convert(data: Any) -> Any:
+        try:
+            return decode(data)
+        except msgspec.ValidationError:
+            if not (has_json_mark(data) or is_long_text(data)):
+                raise
+        return decode(_converted(data, decoder))
+
+    return decode_or_convert
+
+
+def _converted(data: Any, decoder: Any) -> Any:
+    from fdn.messages.json_forms.conversion import convert_packed  # most programs get no value from JSON
+
+    return convert_packed(data, decoder)
 
 
 def with_validators(decoder: _D, warn: Warn, place: str) -> _D:

@@ -8,6 +8,10 @@ would refuse it. A mark therefore changes only how a key is represented, and nev
 - In a decoded map, that key is one particular `str` object, which `is_unset` recognises by identity. An untyped
   receiver thus gets a plain dict of plain keys.
 
+A second mark of that kind says that a whole value comes from JSON, so that its bytes may be base64 text. The value's
+outermost text, array or map then has the 32-bit format. In a client's decoded value, the first key of each map is
+another particular `str` object.
+
 Apply `without_marks` before computing a digest of the bytes, so that it equals the digest of an older release.
 """
 
@@ -17,7 +21,21 @@ import sys
 from collections.abc import Iterator
 from typing import Any, Final
 
-__all__ = ("SCALARS", "UnsetKey", "copy_marks", "is_unset", "may_have_marks", "with_unset_keys", "without_marks")
+__all__ = (
+    "SCALARS",
+    "UnsetKey",
+    "copy_json_marks",
+    "copy_marks",
+    "has_json_mark",
+    "is_from_json",
+    "is_long_text",
+    "is_unset",
+    "may_have_json_marks",
+    "may_have_marks",
+    "with_json_mark",
+    "with_unset_keys",
+    "without_marks",
+)
 
 SCALARS: Final = frozenset((type(None), bool, int, float, str, bytes))  # the plain types that contain no other values
 _MARK: Final = b"\xdb\x00\x00\x00"  # the type byte of str 32, and the three high bytes of a length below 256
@@ -34,14 +52,23 @@ _SIZED_TOKENS: Final = {
     0xDA: (2, 3),
     0xDB: (4, 5),
 }
+# The shorter formats of str 32, array 32 and map 32: the first byte of the format that holds its length in that byte,
+# the mask of that length, and the size of the length in the other formats, by their first byte.
+_HEADS: Final = {0xDB: (0xA0, 0x1F, {0xD9: 1, 0xDA: 2}), 0xDD: (0x90, 0x0F, {0xDC: 2}), 0xDF: (0x80, 0x0F, {0xDE: 2})}
 _CONTAINERS: Final = frozenset((dict, list))
 _KEYS_MAX: Final = 65536
 _BUFFER_BYTES: Final = 16 * 1024
 # reusable unpackers, at most one for each thread; creating one costs more than reading a small model
 _idle_readers: list[Any] = []
 _keys: dict[str, str] = {}  # by key: the one `str` object that marks this key as unset
+_json_keys: dict[str, str] = {}  # by key: the one `str` object that marks this key's map as coming from JSON
+_BODY_DEPTH_MAX: Final = 3  # the arrays around a body: a batch, an envelope and a run
 
 may_have_marks: Final = re.compile(_MARK).search  # some numbers and bytes cause false positives
+_JSON_MARK: Final = re.compile(rb"[\xdb\xdd\xdf]\x00\x00")  # str 32, array 32 or map 32, with a length below 65,536
+has_json_mark: Final = _JSON_MARK.match
+may_have_json_marks: Final = _JSON_MARK.search  # for several values in one buffer
+is_long_text: Final = re.compile(rb"\xdb").match  # from 64 KiB on, every text has the format of the mark
 
 
 class UnsetKey:
@@ -84,7 +111,7 @@ def copy_marks(packed: Any, value: Any) -> None:
                 raise ValueError("a map repeats a key")
             entries = {}
             for key, inner in item.items():
-                entries[_unset_key(key) if data.startswith(_MARK, reader.tell() - start) else key] = inner
+                entries[_marked_key(_keys, key) if data.startswith(_MARK, reader.tell() - start) else key] = inner
                 reader.skip()
                 mark_keys(inner)
             item.clear()
@@ -105,6 +132,47 @@ def copy_marks(packed: Any, value: Any) -> None:
         _idle_readers.append(reader)
 
 
+def copy_json_marks(packed: Any, value: Any) -> None:
+    """Copy the JSON marks of the bodies in a frame to its decoded form `value`, in place."""
+    data = bytes(packed)
+    reader = _reader_of(data)
+    start = reader.tell()
+
+    def mark_bodies(item: Any, depth: int) -> None:
+        if has_json_mark(data, reader.tell() - start):
+            _mark_maps(item)
+        elif type(item) is list and depth < _BODY_DEPTH_MAX and not _CONTAINERS.isdisjoint(map(type, item)):
+            reader.read_array_header()
+            for inner in item:
+                mark_bodies(inner, depth + 1)
+            return
+        reader.skip()
+
+    mark_bodies(value, 0)
+    if len(data) <= _BUFFER_BYTES:
+        _idle_readers.append(reader)
+
+
+def _mark_maps(value: Any) -> None:
+    waiting = [value]
+    while waiting:
+        if type(item := waiting.pop()) is list:
+            waiting += item
+        elif type(item) is dict and item:
+            (first, inner), *others = item.items()
+            item.clear()  # an assignment would keep the old key object
+            item.update([(_marked_key(_json_keys, first) if type(first) is str else first, inner), *others])
+            waiting += item.values()
+
+
+def is_from_json(value: Any) -> bool:
+    """Return whether `copy_json_marks` has marked a decoded map, or a map in a decoded array."""
+    if type(value) is list:
+        return bool(_json_keys) and any(map(is_from_json, value))
+    first = next(iter(value), None) if type(value) is dict else None
+    return type(first) is str and _json_keys.get(first) is first
+
+
 def with_unset_keys(value: Any) -> Any:
     """Return a plain value with its marked keys wrapped in `UnsetKey`, so that encoding it again keeps the marks."""
     if type(value) is dict:
@@ -113,8 +181,28 @@ def with_unset_keys(value: Any) -> Any:
     return [*map(with_unset_keys, value)] if is_nested else value
 
 
+def with_json_mark(packed: bytes) -> bytes:
+    """Return the MessagePack of a value with the mark that it comes from JSON. A number or nil gets no mark."""
+    for wide, (short, mask, sized) in _HEADS.items():
+        if packed[0] & ~mask == short:
+            return bytes([wide]) + (packed[0] & mask).to_bytes(4) + packed[1:]
+        if length_bytes := sized.get(packed[0]):
+            return bytes([wide]) + bytes(4 - length_bytes) + packed[1:]
+    return packed
+
+
+def _without_json_mark(packed: bytes) -> bytes:
+    short, mask, sized = _HEADS[packed[0]]
+    if (length := int.from_bytes(packed[1:_MARK_BYTES])) <= mask:
+        return bytes([short | length]) + packed[_MARK_BYTES:]
+    first, length_bytes = next(it for it in sized.items() if length < 256 ** it[1])
+    return bytes([first]) + length.to_bytes(length_bytes) + packed[_MARK_BYTES:]
+
+
 def without_marks(packed: bytes) -> bytes:
-    """Return MessagePack with each marked key in its shortest format. Invalid MessagePack is returned unchanged."""
+    """Return MessagePack with each marked token in its shortest format. Invalid MessagePack stays invalid."""
+    if has_json_mark(packed) and len(packed) >= _MARK_BYTES:
+        packed = _without_json_mark(packed)
     if _MARK not in packed:
         return packed
     import msgpack
@@ -190,11 +278,11 @@ def _reader_of(packed: bytes) -> Any:
     return reader
 
 
-def _unset_key(name: str) -> str:
-    """Return the `str` object that marks `name` as unset.
+def _marked_key(keys: dict[str, str], name: str) -> str:
+    """Return the `str` object that marks `name`, from the table `keys`.
 
     No decoder can return that object: `join` creates a new one, and a different, equal object is interned.
     """
-    if len(_keys) >= _KEYS_MAX:
-        _keys.clear()
-    return _keys.get(name) or (name and _keys.setdefault(sys.intern(name), "".join((name, ""))))
+    if len(keys) >= _KEYS_MAX:
+        keys.clear()
+    return keys.get(name) or (name and keys.setdefault(sys.intern(name), "".join((name, ""))))

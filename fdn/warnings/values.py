@@ -58,8 +58,9 @@ NUMBER_BECOMES_NULL: Final = WarningKind(
 )
 SECRET_IN_ANSWER: Final = WarningKind(
     id="secret_in_answer",
-    harm="A result has a `SecretStr` or `SecretBytes`. The gateway answers with its real value.",
-    remedy="give the field exclude=True, or annotate it as str if the HTTP caller may read it",
+    harm="A result has a `SecretStr` or `SecretBytes`, or a subclass's field that its annotation does not declare. "
+    "The gateway answers with the real value.",
+    remedy="give the field exclude=True, return the annotated class, or declare a plain field if callers may read it",
 )
 PUT_WITHOUT_VALUE: Final = WarningKind(
     id="put_without_value",

@@ -28,6 +28,11 @@ def request_line(text):
     read_query(find_route(method, path)[0], dict(urllib.parse.parse_qsl(query)))
 
 
+def read_tokens(text):
+    if faults := parse_tokens(text)[1]:
+        raise ValueError(faults)
+
+
 SAMPLES = {
     body: (
         fdn.BadRequest,
@@ -41,7 +46,7 @@ SAMPLES = {
         "GET /v1/tasks/a/%C3%A4%2F?wait_s=5",
         "POST /v1/events/a?key=b&durable=true",
     ),
-    parse_tokens: (ValueError, f"# tokens\nshop {'ab' * 12}  # one\nweb-2 {'c=' * 12}\n"),
+    read_tokens: (ValueError, f"# tokens\nshop {'ab' * 12}  # one\nweb-2 {'c=' * 12}\n"),
 }
 
 

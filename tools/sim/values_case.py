@@ -5,6 +5,7 @@ A border is an interface at which values are encoded or validated, such as HTTP,
 
 import contextlib
 import dataclasses
+import decimal
 import http.client
 import io
 import random
@@ -36,6 +37,8 @@ async def echo(value: T) -> T:
 async def keep(value: T) -> T:
     received.append(value)
     return value
+
+async def remote() -> T: ...
 
 class Box:
     state: list[T]
@@ -182,6 +185,8 @@ class ValueCase:
                 with self._at("typescript"):
                     self._compare("typescript", value, client.call("relay", value, returns=kind))
         self._by_command(borders, self._samples[0].json, self._values[0])
+        if self._returns:
+            self._by_http_worker(borders, self._samples[0].json, self._values[0])
         self._break_constraints(borders)
         self._mutate(borders)
         if self._validates:
@@ -276,6 +281,15 @@ class ValueCase:
             if why := oracle.validation_error(answer, borders.schema(self.path, "result")):
                 self._fault("schema_disagrees", "http", f"the answer does not fit: {why}")
 
+    def _by_http_worker(self, borders: Borders, sent: Any, value: Any) -> None:
+        """No member has the task's signature, so the typed caller converts the result."""
+        name = f"remote{self.seed}"
+        with self._at("http_worker"):
+            task = borders.client.submit(fdn.task_stub(name=name)(self._module.remote))
+            _, leased = borders.ask("POST", f"/v1/workers/tasks/{name}", {})
+            borders.ask("POST", f"/v1/runs/{leased['run']}/result", _with_text_decimals(sent))
+            self._compare("http_worker", value, task.result(timeout=30))
+
     def _by_command(self, borders: Borders, sent: Any, value: Any) -> None:
         """The command line knows no types, so it may refuse bytes and keys. A model takes text as bytes."""
         if self._has_models and "bytes" in self.source:
@@ -338,6 +352,15 @@ class ValueCase:
 
     def _fault(self, kind: str, border: str, reason: object) -> None:
         self.faults.append(ValueFault(self.seed, kind, border, str(reason)))
+
+
+def _with_text_decimals(sent: Any) -> Any:
+    """Return JSON with each `Decimal` as text, which the manual demands where the gateway has no signature."""
+    if isinstance(sent, dict):
+        return {key: _with_text_decimals(it) for key, it in sent.items()}
+    if isinstance(sent, list):
+        return [*map(_with_text_decimals, sent)]
+    return str(sent) if isinstance(sent, decimal.Decimal) else sent
 
 
 def _without_alias(sent: Any) -> Any:

@@ -10,8 +10,8 @@ from typing import Any, Final
 import msgspec
 
 import fdn
+from fdn.messages.json_forms.json_schema import Schema, TypeDescriber, rename_references
 from fdn.services.gateway.routes import ROUTES, GatewayRoute, RunFailure
-from fdn.services.schema.json_schema import Schema, TypeDescriber, rename_references
 from fdn.services.schema.signature_document import SECTIONS, merge, published
 from fdn.services.tasks.requests import STATES
 

@@ -13,19 +13,29 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from fdn.calls.client_workers import WorkerGone
-from fdn.errors import BadRequest, Denied, Error, from_wire
+from fdn.errors import BadRequest, Denied, Error, Unreachable, from_wire
 from fdn.events.queue import Gap
 from fdn.handlers.services import valid_name
 from fdn.keys.request_permissions import is_audited
+from fdn.messages.json_forms.json_schema import Schema, references
 from fdn.messages.payloads import decode
 from fdn.messages.subject_matching import valid_pattern, valid_subject
 from fdn.parts import DURABLE_PREFIX, TASK_PREFIX
 from fdn.scopes.context import current_scope
-from fdn.services.gateway.bodies import base64_as_text, from_json, has_secret, input_of, write_json
+from fdn.services.gateway.bodies import (
+    base64_as_text,
+    from_json,
+    has_secret,
+    input_of,
+    read_json,
+    rounded_number,
+    undeclared_field,
+    write_json,
+)
 from fdn.services.gateway.openapi import openapi_of
+from fdn.services.gateway.requests import ForwardReport, ReportKind
 from fdn.services.gateway.routes import RunFailure
-from fdn.services.gateway.workers import LeasedRun, PollingWorkers
-from fdn.services.schema.json_schema import Schema
+from fdn.services.gateway.workers import LeasedRun, PollingWorkers, node_of_run, unknown_run
 from fdn.services.schema.requests import DescribeCluster
 from fdn.services.schema.signature_document import merge
 from fdn.services.tasks.face.definition import valid_task_name
@@ -43,7 +53,8 @@ from fdn.services.tasks.requests import (
 from fdn.services.tasks.value_encoding import pack_arguments, pack_value
 from fdn.system_requests.typed import Request
 from fdn.transports.wire.handshake import Role
-from fdn.warnings.values import SECRET_IN_ANSWER
+from fdn.values.unset_marks import with_json_mark
+from fdn.warnings.values import SECRET_IN_ANSWER, TYPE_LOST
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
@@ -67,6 +78,7 @@ class GatewayRequest:
     Attributes:
         requester: The name of the token's key, or empty without tokens.
         identify: Looks the token up again in the current tokens file. It returns the key's name, or raises.
+        written: The body as it has arrived.
         rules: The permissions, as action and subject, that the request has needed. A stream ends when one is revoked.
     """
 
@@ -76,6 +88,7 @@ class GatewayRequest:
     body: Any
     idempotency_key: str
     identify: Callable[[], str]
+    written: bytes = b""
     rules: list[tuple[str, str]] = dataclasses.field(default_factory=list)
 
     @property
@@ -130,7 +143,7 @@ class GatewayOperations:
     async def call(self, incoming: GatewayRequest) -> Any:
         target = self._target(incoming)
         name = target.partition("@")[0]
-        payload = await self._convert_body("services", name, incoming.body)
+        payload = await self._payload("services", name, incoming.body)
         try:
             return self._convert_result(
                 "services", name, await self._node.call(target, payload, timeout=incoming.query.timeout_s)
@@ -142,7 +155,7 @@ class GatewayOperations:
 
     async def stream(self, incoming: GatewayRequest) -> Events:
         target = self._target(incoming)
-        payload = await self._convert_body("streams", name := target.partition("@")[0], incoming.body)
+        payload = await self._payload("streams", name := target.partition("@")[0], incoming.body)
         async with self._node.stream(target, payload, timeout=incoming.query.timeout_s) as items:
             async for item in items:
                 yield "item", self._convert_result("streams", name, item)
@@ -155,7 +168,7 @@ class GatewayOperations:
         # "true" and "false" become flags, and any other text is passed on as it is
         task.unique = {"true": True, "false": False}.get(incoming.query.unique, task.unique)
         request = self._authorize(incoming, SubmitTasks(name, [task]))
-        task.packed = pack_arguments(name, *_arguments(await self._convert_body("tasks", name, incoming.body)))
+        task.packed = pack_arguments(name, *await self._arguments("tasks", name, incoming.body))
         if (scope := current_scope()) is not None:
             task.trace = scope.trace_id + scope.span_id
         [task_id] = await self._kernel.parts.respond("tasks", request)
@@ -190,9 +203,8 @@ class GatewayOperations:
     async def signal(self, incoming: GatewayRequest) -> dict[str, str]:
         path = incoming.path
         signal_id = incoming.idempotency_key or new_task_id()
-        request = SignalWorkflow(
-            path["name"], path["id"], path["signal"], signal_id, pack_value("the signal", incoming.body)
-        )
+        packed = pack_value("the signal", self._marked(incoming.body, f"the signal {path['signal']}"))
+        request = SignalWorkflow(path["name"], path["id"], path["signal"], signal_id, packed)
         await self._kernel.parts.respond(
             # The round trip through the payload validates the request's fields.
             "tasks",
@@ -205,7 +217,7 @@ class GatewayOperations:
         if not method.isidentifier() or method.startswith("_"):
             raise BadRequest(f"{method!r:.100} is not a public method")
         self.check(incoming, ("call", target := valid_name(f"{name}.{method}")))
-        args, kwargs = _arguments(await self._convert_body("actors", target, incoming.body))
+        args, kwargs = await self._arguments("actors", target, incoming.body)
         actor = self._node.actor(
             name, incoming.path["key"], timeout=incoming.query.timeout_s, id=incoming.idempotency_key
         )
@@ -216,9 +228,9 @@ class GatewayOperations:
         self.check(incoming, ("publish", subject))
         pattern = next((it for it in (await self._schema())["events"] if _matches(it, subject)), "")
         options = {"key": incoming.query.key, "id": incoming.idempotency_key or None, "durable": incoming.query.durable}
-        published = await self._node.publish(
-            subject, await self._convert_body("events", pattern, incoming.body), **options
-        )
+        # One signature does not speak for every subscriber, so an event always gets the mark.
+        payload = await self._convert_body("events", pattern, incoming.body)
+        published = await self._node.publish(subject, self._marked(payload, f"the event {subject}"), **options)
         return {"duplicate": getattr(published, "duplicate", False)}
 
     async def subscribe(self, incoming: GatewayRequest) -> Events:
@@ -261,27 +273,72 @@ class GatewayOperations:
         return {"run": leased.id, "lease_s": leased.lease_s, **leased.body}
 
     async def renew(self, incoming: GatewayRequest) -> dict[str, bool]:
+        return {"cancelled": await self._report("lease", incoming)}
+
+    async def succeed(self, incoming: GatewayRequest) -> dict[str, bool]:
+        return {"cancelled": await self._report("result", incoming)}
+
+    async def fail(self, incoming: GatewayRequest) -> dict[str, bool]:
+        return {"cancelled": await self._report("error", incoming)}
+
+    async def take_forwarded(self, report: ForwardReport) -> bool:
+        """Apply a report whose token another gateway has checked. Return whether the run was cancelled."""
+        incoming = GatewayRequest(
+            requester=report.requester,
+            path={"run": report.run},
+            query=None,
+            body=read_json(report.body, self._kernel.settings.section("gateway").nesting_max),
+            idempotency_key="",
+            identify=lambda: report.requester,
+        )
+        return await self._apply(report.kind, incoming)
+
+    async def _report(self, kind: ReportKind, incoming: GatewayRequest) -> bool:
+        """Apply a worker's report at the gateway that gave the run. Return whether the run was cancelled."""
+        run = incoming.path["run"]
+        if (node := node_of_run(run)) in ("", self._kernel.identity.node):
+            return await self._apply(kind, incoming)
+        self.check(incoming)
+        report = ForwardReport(run=run, kind=kind, requester=incoming.requester, body=incoming.written)
+        part = await self._kernel.load("gateway")
+        replies = await part.ask_all(report, members=lambda it: it.node == node)
+        for name, why in replies.missing.items():
+            if why.reason not in ("dead", "left"):
+                raise Unreachable(f"the run's gateway {name} has not taken the report: {why.detail}", hint="try again")
+        if not replies.answers:
+            raise unknown_run(run)
+        [outcome] = map(report.read_reply, replies.answers.values())
+        if outcome.error is not None:
+            raise from_wire(outcome.error)
+        return outcome.is_cancelled
+
+    async def _apply(self, kind: ReportKind, incoming: GatewayRequest) -> bool:
+        if kind == "result":
+            await self._schema()
         leased = self._leased(incoming)
+        {"lease": self._renew, "result": self._succeed, "error": self._fail}[kind](leased, incoming)
+        return leased.is_cancelled
+
+    def _renew(self, leased: LeasedRun, incoming: GatewayRequest) -> None:
         if incoming.body:
             progress = msgspec.Raw(pack_value("the progress", _body_as(incoming, TaskProgress)))
             if leased.run.on_progress is not None and not leased.is_cancelled:
                 leased.run.on_progress(progress)
         leased.renew()
-        return {"cancelled": leased.is_cancelled}
 
-    async def succeed(self, incoming: GatewayRequest) -> dict[str, bool]:
-        document = await self._schema()
-        leased = self._leased(incoming)
-        schema = document["tasks"].get(leased.worker.name.removeprefix(TASK_PREFIX), {}).get("result")
-        leased.end(pack_value("the result", from_json(incoming.body, schema, document["$defs"])))
-        return {"cancelled": leased.is_cancelled}
+    def _succeed(self, leased: LeasedRun, incoming: GatewayRequest) -> None:
+        name = leased.worker.name.removeprefix(TASK_PREFIX)
+        if schema := self._document["tasks"].get(name, {}).get("result"):
+            result = from_json(incoming.body, schema, self._document["$defs"])
+        else:
+            result = self._marked(incoming.body, f"the result of {name}")
+        leased.end(pack_value("the result", result))
 
-    async def fail(self, incoming: GatewayRequest) -> dict[str, bool]:
-        leased, failure = self._leased(incoming), _body_as(incoming, RunFailure)
+    def _fail(self, leased: LeasedRun, incoming: GatewayRequest) -> None:
+        failure = _body_as(incoming, RunFailure)
         details = {"type": "Error", "no_retry": failure.no_retry, "retry_after_s": failure.retry_after_s}
         texts = {"message": failure.message[:_TEXT_MAX], "traceback": failure.traceback[-_TEXT_MAX:]}
         leased.end(from_wire({"code": "remote", **texts, "details": details}))
-        return {"cancelled": leased.is_cancelled}
 
     def _leased(self, incoming: GatewayRequest) -> LeasedRun:
         """Return the requester's leased run that the path names, if the key is still allowed to work on it."""
@@ -312,18 +369,45 @@ class GatewayOperations:
             )
         return request
 
+    async def _payload(self, section: str, name: str, body: Any) -> Any:
+        """Return the payload of a call. A method without parameters takes an empty object or array as no payload."""
+        if (signature := (await self._schema())[section].get(name)) is None:
+            return self._marked(body, f"the call of {name}")
+        is_empty = signature.get("parameters") == [] and body in ({}, [])
+        return None if is_empty else await self._convert_body(section, name, body)
+
+    async def _arguments(self, section: str, name: str, body: Any) -> tuple[list[Any], dict[str, Any]]:
+        """Return the positional and keyword arguments of a task or an actor's method."""
+        args, kwargs = _split_arguments(await self._convert_body(section, name, body))
+        if self._document[section].get(name, {}).get("input"):
+            return args, kwargs
+        place = f"an argument of {name}"
+        return [self._marked(it, place) for it in args], {key: self._marked(it, place) for key, it in kwargs.items()}
+
+    def _marked(self, value: Any, place: str) -> Any:
+        """Mark a value as coming from JSON, so that a typed receiver converts it. No mark keeps a number's digits."""
+        if rounded_number(value):
+            detail = "the gateway rounds a number to a float; send a Decimal as text"
+            self._kernel.warnings.warn(TYPE_LOST, place, detail)
+        if type(value) not in (dict, list, str):
+            return value
+        return msgspec.Raw(with_json_mark(pack_value(place, value)))
+
     async def _convert_body(self, section: str, name: str, body: Any) -> Any:
         """Convert a request's body to message form, by the signature of `name`."""
         document = await self._schema()
         return from_json(body, input_of(document[section].get(name, {}), body), document["$defs"])
 
     def _convert_result(self, section: str, name: str, result: Any) -> Any:
-        """Prepare a result for JSON, and warn if its signature contains a secret."""
+        """Prepare a result for JSON, and warn if it shows a secret, or a field that its class does not declare."""
+        schema = self._document[section].get(name, {}).get("result")
+        definitions = self._document["$defs"]
+        if references(schema) and (path := undeclared_field(result, schema, definitions)):
+            detail = f"the gateway shows `{path:.200}`, which the annotated class does not declare"
+            self._kernel.warnings.warn(SECRET_IN_ANSWER, f"the result of {name}", detail)
         if (section, name) in self._secrets:
             self._kernel.warnings.warn(SECRET_IN_ANSWER, f"the result of {name}", "the gateway shows a secret's value")
-        if not self._has_base64:
-            return result
-        return base64_as_text(result, self._document[section].get(name, {}).get("result"), self._document["$defs"])
+        return base64_as_text(result, schema, definitions) if self._has_base64 else result
 
     async def _schema(self) -> Schema:
         """Return the cluster's signatures, and fetch them first if a member has started since the last fetch.
@@ -361,7 +445,9 @@ class GatewayOperations:
                 if has_secret(it.get("result"), self._document["$defs"])
             }
         if missing and self._retry_at is None:
-            _log.warning("the gateway lacks signatures, and passes their bytes and arrays on as JSON: %s", missing)
+            _log.warning(
+                "the gateway lacks signatures, and leaves the conversion of values to their receivers: %s", missing
+            )
         self._described = members
         self._retry_at = self._kernel.loop.time() + _SCHEMA_RETRY_S if missing else None
 
@@ -373,7 +459,7 @@ def _body_as(incoming: GatewayRequest, kind: type[_B]) -> _B:
         raise BadRequest(f"the body does not fit: {error}") from None
 
 
-def _arguments(body: Any) -> tuple[list[Any], dict[str, Any]]:
+def _split_arguments(body: Any) -> tuple[list[Any], dict[str, Any]]:
     if isinstance(body, list):
         return body, {}
     if isinstance(body, dict) or body is None:

@@ -4,10 +4,13 @@ import dataclasses
 import logging
 from collections.abc import Iterator
 
-from fdn.errors import ConfigError
+from fdn.errors import ConfigError, Error, to_wire
+from fdn.runtime.control.request_dispatch import responds_to
 from fdn.runtime.parts.part import Part
+from fdn.services.gateway.requests import ForwardReport, ReportOutcome
 from fdn.services.gateway.server import GatewayServer
 from fdn.services.gateway.tokens import GatewayTokens
+from fdn.services.gateway.workers import unknown_run
 from fdn.services.http.ports import open_first_free
 from fdn.values.addresses import parse_listen
 from fdn.warnings.problems import Problem
@@ -59,6 +62,19 @@ class GatewayPart(Part):
         await open_first_free(self._server.listener.open, settings.listen)
         _log.info("node %s has its gateway at %s", kernel.identity.name, self._server.listener.address)
 
+    def on_ready(self) -> None:
+        if self._server is not None:
+            self._server.is_serving = True
+
+    @responds_to(ForwardReport)
+    async def _report(self, request: ForwardReport) -> ReportOutcome:
+        try:
+            if self._server is None:
+                raise unknown_run(request.run)
+            return ReportOutcome(await self._server.operations.take_forwarded(request))
+        except Error as error:
+            return ReportOutcome(error=to_wire(error))
+
     async def drain(self) -> None:
         if self._server is not None:
             await self._server.drain()
@@ -81,7 +97,7 @@ class GatewayPart(Part):
             self._tokens.refresh()
             if self._tokens.fault:
                 node = self.kernel.identity.name
-                sentence = f"the gateway of node {node} refuses every token"
+                sentence = f"the gateway of node {node} refuses tokens"
                 yield Problem(
                     kind="gateway_tokens", subject=node, sentence=sentence, reason=self._tokens.fault, node=node
                 )

@@ -14,6 +14,7 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
 from fdn.errors import BadRequest, Error, NotFound, Overloaded, Unreachable
+from fdn.metrics.error_share import is_handler_fault
 from fdn.scopes.background import as_future, cancel_all
 from fdn.scopes.tracing import trace
 from fdn.services.gateway.bodies import read_json, write_json, write_reply
@@ -64,6 +65,7 @@ class GatewayServer:
     Attributes:
         status_counts: The number of responses, by status.
         open: The task of each request in flight, with its route.
+        is_serving: Whether the node has started, and the gateway's own stage of a drain has not ended.
     """
 
     def __init__(self, kernel: "Kernel", settings: GatewaySettings, tokens: GatewayTokens | None) -> None:
@@ -79,15 +81,23 @@ class GatewayServer:
         )
         self.status_counts: dict[int, int] = {}
         self.open: dict[asyncio.Task[Any], GatewayRoute] = {}
+        self.is_serving = False
         self._kernel = kernel
         self._settings = settings
         self._tokens = tokens
-        self._operations = GatewayOperations(kernel, has_tokens=tokens is not None)
+        self.operations = GatewayOperations(kernel, has_tokens=tokens is not None)
         # open requests by `is_long` and requester
         self._open_counts: collections.Counter[tuple[bool, str]] = collections.Counter()
 
     async def drain(self) -> None:
-        """Cancel the reads and polls, which clients can retry elsewhere, and wait for the other requests."""
+        """Stop listening, so that a proxy uses another gateway, and wait for the open requests.
+
+        The reads and polls are cancelled, because clients can retry them elsewhere.
+        """
+        try:
+            await self.listener.stop_accepting()
+        finally:
+            self.is_serving = False
         for task, route in self.open.items():
             if route.method == "GET" or route.polls:
                 task.cancel()
@@ -97,7 +107,7 @@ class GatewayServer:
     async def close(self) -> None:
         """Close the connections, and take the workers' runs back."""
         await self.listener.close()
-        await self._operations.workers.close()
+        await self.operations.workers.close()
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         headers = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
@@ -112,7 +122,7 @@ class GatewayServer:
         except _Refused as refusal:
             response = _failure(refusal.error, headers, refusal.status)
         except Error as error:
-            response = _failure(error, headers, _STATUS.get(error.wire_code, 500))
+            response = _failure(error, headers, _status_of(error))
         except ConnectionError:
             raise
         except Exception:
@@ -127,6 +137,8 @@ class GatewayServer:
 
         Drop a client that does not read in time.
         """
+        if not self._kernel.is_ready():
+            response.force_close()  # so that the client's next request can choose another gateway
         try:
             async with asyncio.timeout(self._settings.io_timeout_s):
                 await response.prepare(request)
@@ -178,11 +190,20 @@ class GatewayServer:
         self._open_counts[is_long, requester] += 1
         try:
             identify = functools.partial(self._requester, request)
-            incoming = GatewayRequest(requester, path, query, await self._body(request), key, identify)
+            written = await self._body(request)
+            incoming = GatewayRequest(
+                requester=requester,
+                path=path,
+                query=query,
+                body=read_json(written, self._settings.nesting_max),
+                idempotency_key=key,
+                identify=identify,
+                written=written,
+            )
             parent = request.headers.get("traceparent")
             with trace(parent, request.headers.get("tracestate")) if parent else contextlib.nullcontext():
                 # an async generator for a streaming route, and otherwise a coroutine
-                work = getattr(self._operations, route.name)(incoming)
+                work = getattr(self.operations, route.name)(incoming)
                 if route.streams:
                     return await self._send_events(request, incoming, work, headers)
                 result = await work
@@ -206,7 +227,9 @@ class GatewayServer:
 
         One token may use the whole limit. Every other token then still gets its equal share, beyond the limit.
         """
-        if not self._kernel.is_ready() and not route.reports:
+        # A draining node serves until it stops listening. It gives no new run, and tells a health check of the drain.
+        needs_ready_node = route.polls or route.name == "describe" or not self.is_serving
+        if needs_ready_node and not self._kernel.is_ready() and not route.reports:
             raise Unreachable("this node starts or drains", hint="ask another node")
         limit = self._settings.streams_max if is_long else self._settings.requests_max
         count = sum(held for (kind, _), held in self._open_counts.items() if kind == is_long)
@@ -216,9 +239,9 @@ class GatewayServer:
                 raise Overloaded(f"{count} streams and polls are open (gateway.streams_max)")
             raise Overloaded(f"{count} requests are under way (gateway.requests_max)")
 
-    async def _body(self, request: web.BaseRequest) -> Any:
+    async def _body(self, request: web.BaseRequest) -> bytes:
         if not request.body_exists:
-            return None
+            return b""
         limit = self._settings.body_bytes_max
         body = bytearray()
         too_large = _Refused(413, "bad_request", f"the body exceeds {limit} bytes (gateway.body_bytes_max)")
@@ -238,7 +261,7 @@ class GatewayServer:
             raise _Refused(408, "bad_request", "the body has not come in time (gateway.io_timeout_s)") from None
         except (web.RequestPayloadError, HttpProcessingError):
             raise BadRequest("the body's framing is broken") from None
-        return read_json(bytes(body), self._settings.nesting_max)
+        return bytes(body)
 
     def _encode_result(self, incoming: GatewayRequest, value: Any) -> msgspec.Raw:
         """Encode a result as JSON, with a warning if a number is lost."""
@@ -261,7 +284,7 @@ class GatewayServer:
             while True:
                 await asyncio.wait([next_event], timeout=_HEARTBEAT_S)
                 incoming.requester = incoming.identify()
-                self._operations.check(incoming)
+                self.operations.check(incoming)
                 if not next_event.done():
                     # a comment line in server-sent events, which clients ignore
                     await write(b": alive\n\n")
@@ -278,6 +301,13 @@ class GatewayServer:
             await cancel_all(next_event)
             await events.aclose()
         return response
+
+
+def _status_of(error: Error) -> int:
+    # A 404 would say that no handler has run, although the handler itself has missed something.
+    if isinstance(error, NotFound) and is_handler_fault(error):
+        return 500
+    return _STATUS.get(error.wire_code, 500)
 
 
 def _idempotency_key(request: web.BaseRequest, route: GatewayRoute) -> str:

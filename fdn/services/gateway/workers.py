@@ -27,6 +27,7 @@ from fdn.calls.client_workers import RemoteWorker, WorkerGone, WorkerRun
 from fdn.errors import BadRequest, Error, NotFound, Overloaded
 from fdn.messages.encoding import encode_inline
 from fdn.messages.payloads import PLAIN
+from fdn.parts import TASK_PREFIX
 from fdn.scopes.background import TaskSet, cancel, cancel_all
 from fdn.scopes.context import current_scope
 from fdn.scopes.tracing import traceparent_of
@@ -35,10 +36,25 @@ from fdn.services.gateway.bodies import write_reply
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
 
-__all__ = ("LeasedRun", "PollingWorker", "PollingWorkers")
+__all__ = ("LeasedRun", "PollingWorker", "PollingWorkers", "node_of_run", "unknown_run")
 
 _OFFER_TIMEOUT_S: Final = 1.0  # how long a run waits for a poll before it is given back
 _IDLE_S: Final = 30.0  # a worker leaves after this long without a poll or a run
+_SECRET_DIGITS: Final = 32  # the random part of a run's id
+
+
+def node_of_run(run_id: str) -> str:
+    """Return the id of the node whose gateway gave a run, or "" if the run's id names none."""
+    try:
+        return bytes.fromhex(run_id[_SECRET_DIGITS:]).decode()
+    except ValueError:
+        return ""
+
+
+def unknown_run(run_id: str) -> NotFound:
+    """Return the error for a report on a run that has ended, or that another token has fetched."""
+    hint = "stop its work; report with the token of the poll, and renew the lease in time"
+    return NotFound(f"this token has no run {run_id!r:.100}", hint=hint)
 
 
 @dataclasses.dataclass(eq=False)
@@ -100,6 +116,11 @@ class PollingWorker(RemoteWorker):
         # the idle timer
         self._leaving: asyncio.TimerHandle | None = None
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether the worker has neither a waiting poll nor a run."""
+        return not self._polls and not self.running
+
     def capacity(self, slots: int) -> int:
         # `running` counts the runs without an outcome. Each waiting poll without an offered run adds one.
         return min(slots, self.running + max(0, self._polls - len(self._offered)))
@@ -138,7 +159,7 @@ class PollingWorker(RemoteWorker):
     async def run(self, run: WorkerRun) -> bytes:
         """Offer a run to the polls, and wait for the outcome that the HTTP worker reports."""
         try:
-            leased = LeasedRun(id=secrets.token_hex(16), worker=self, run=run, body=self._response_body(run))
+            leased = LeasedRun(id=self._workers.new_run_id(), worker=self, run=run, body=self._response_body(run))
         except Error as error:
             run.settle(is_begun=True)
             raise BadRequest(f"an HTTP worker cannot get this run: {error.message}", no_retry=True) from None
@@ -221,7 +242,7 @@ class PollingWorker(RemoteWorker):
 
     def _leave_when_idle(self) -> None:
         def leave() -> None:
-            if not self._polls and not self.running:
+            if self.is_idle:
                 self.leave()
 
         cancel(self._leaving)
@@ -253,6 +274,11 @@ class PollingWorkers:
             Overloaded: The gateway has too many workers.
         """
         key = name, peer, msgspec.json.encode(options, order="sorted")
+        # The newest worker sets a task's options. After a rollback, the earlier options must be the newest again.
+        siblings = [it for it in self._workers.values() if (it.name, it.peer) == (name, peer)]
+        is_superseded = key in self._workers and self._workers[key] is not siblings[-1]
+        if is_superseded and name.startswith(TASK_PREFIX) and self._workers[key].is_idle and siblings[-1].is_idle:
+            self._workers[key].leave()
         if key not in self._workers:
             limit = self._kernel.settings.calls.client_services_max
             own = sum(it.peer == peer for it in self._workers.values())
@@ -268,13 +294,16 @@ class PollingWorkers:
         """Return a run that this token has fetched.
 
         Raises:
-            NotFound: The run has ended, or belongs to another gateway or token.
+            NotFound: The run has ended, or belongs to another token.
         """
         leased = self.leased.get(run_id)
         if leased is None or leased.worker.peer != peer or leased.outcome.done():
-            hint = "stop its work; report to the gateway that gave the run, and renew the lease in time"
-            raise NotFound(f"this gateway has no run {run_id!r:.100}", hint=hint)
+            raise unknown_run(run_id)
         return leased
+
+    def new_run_id(self) -> str:
+        """Return an id that cannot be guessed, and from which `node_of_run` reads this node."""
+        return secrets.token_hex(_SECRET_DIGITS // 2) + self._kernel.identity.node.encode().hex()
 
     def forget(self, worker: PollingWorker) -> None:
         """Drop a worker that leaves."""

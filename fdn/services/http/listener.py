@@ -20,6 +20,7 @@ _protocol_log = logging.getLogger("fdn.services.http.service.protocol")  # aioht
 _protocol_log.setLevel(logging.CRITICAL)
 _CONNECTIONS_MAX: Final = 2048
 _FIRST_REQUEST_TIMEOUT_S: Final = 10.0  # a connection must send its first request within this time
+_LAST_REQUEST_S: Final = 0.05  # the time for the request of a connection that was accepted last
 _STATUS: Final = {"bad_request": 400, "denied": 403, "not_found": 404, "conflict": 409, "overloaded": 429}
 
 
@@ -57,6 +58,7 @@ class HttpListener:
 
         server: _Server = _Server(on_request, access_log=None, logger=_protocol_log, **options)
         server.connections_max = connections_max or _CONNECTIONS_MAX
+        self._server = server
         self._runner = web.ServerRunner(server, shutdown_timeout=0.1)
         self._setting = setting
         self.address = ""
@@ -85,6 +87,14 @@ class HttpListener:
         self.is_loopback = at.is_loopback
         port = self._runner.addresses[0][1]
         self.address = str(dataclasses.replace(at, port=port)).replace("tcp:", "http:", 1)
+
+    async def stop_accepting(self) -> None:
+        """Refuse new connections, and close the idle ones. The connections that were just accepted get a moment."""
+        for site in self._runner.sites:
+            await site.stop()
+        await asyncio.sleep(_LAST_REQUEST_S)
+        for handler in [*self._server.idle]:
+            handler.close()
 
     async def close(self) -> None:
         """Close the listener and its connections. Idempotent."""

@@ -5,7 +5,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from fdn.services.schema.json_schema import REF, Schema, references
+from fdn.messages.json_forms.json_schema import REF, Schema, references
 
 __all__ = ("to_python",)
 

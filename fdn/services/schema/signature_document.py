@@ -12,8 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from fdn.declarations import AppContents
-from fdn.services.code.contracts import Contract, contracts_of
-from fdn.services.schema.json_schema import (
+from fdn.messages.json_forms.json_schema import (
     REF,
     Schema,
     TypeDescriber,
@@ -21,6 +20,7 @@ from fdn.services.schema.json_schema import (
     rename_references,
     summary_of,
 )
+from fdn.services.code.contracts import Contract, contracts_of
 from fdn.values import annotations
 
 __all__ = ("SECTIONS", "describe_apps", "merge", "mixed_names", "published")

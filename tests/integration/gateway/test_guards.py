@@ -132,7 +132,7 @@ def test_the_description_shows_only_what_the_token_may_use(guarded):
     assert all(name.startswith("Fdn") for name in document["components"]["schemas"])
 
 
-def test_a_removed_token_ends_its_stream_and_a_broken_file_admits_no_token(guarded, keys):
+def test_a_removed_token_ends_its_stream_and_an_invalid_line_spares_the_other_tokens(guarded, keys, caplog):
     try:
         with guarded.open("GET /v1/events/news.eu.*", None, bearer("guest")) as response:
             news = events(response)
@@ -140,8 +140,9 @@ def test_a_removed_token_ends_its_stream_and_a_broken_file_admits_no_token(guard
             write_tokens(keys[0], "keyless")
             guarded.node.publish("news.eu.a", "secret")
             assert [(kind, it["code"]) for kind, it in news] == [("error", "denied")]
-        keys[0].write_text(f"guest {'guest' * 5}\nshort secret\n")
-        assert guarded.ask(ADD, [1, 2], bearer("guest"))[0] == 401
+        keys[0].write_text(f"guest {'guest' * 5}\nshort secret\na {'twice' * 5}\nb {'twice' * 5}\n")
+        assert [guarded.ask(ADD, [1, 2], bearer(it))[0] for it in ("guest", "twice")] == [200, 401]
+        assert caplog.text.count("line 2") == 1
         [problem] = [it for it in guarded.node.problems.ls() if it.kind == "gateway_tokens"]
         assert "line 2" in problem.reason
         assert "secret" not in problem.reason

@@ -9,8 +9,8 @@ import pydantic
 import pytest
 
 import fdn
+from fdn.messages.json_forms.json_schema import TypeDescriber
 from fdn.messages.payloads import decode, decoder_of, encode, received_form, signature_of
-from fdn.services.schema.json_schema import TypeDescriber
 from fdn.services.tasks.decisions import task_assignment
 from fdn.testing import Cluster, virtual
 from tools.sim.values import play_seeds
@@ -209,7 +209,7 @@ def test_generated_values_cross_every_border_unchanged():
 def test_generated_values_cross_the_borders_that_need_only_python():
     summary = play_seeds(range(25, 30), uses_mypy=False, uses_typescript=False)
     assert summary["faults"] == []
-    assert summary["reached"].keys() >= {"python", "http", "reload", "stub"}
+    assert summary["reached"].keys() >= {"python", "http", "http_worker", "reload", "stub"}
 
 
 @virtual

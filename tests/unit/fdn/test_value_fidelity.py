@@ -22,10 +22,10 @@ import fdn
 from fdn.cli.call_payloads import items_of
 from fdn.events.patterns.pattern_file import named_sentence
 from fdn.messages.encoding import encode_inline
+from fdn.messages.json_forms.json_schema import TypeDescriber
 from fdn.messages.payloads import decode, decoder_of, encode, received_form, signature_of
 from fdn.services.actors.state_codec import LoadedState, StateCodec
 from fdn.services.gateway import bodies
-from fdn.services.schema.json_schema import TypeDescriber
 from fdn.services.tasks.commands.argument_lines import read_argument_lines
 from fdn.services.tasks.decisions import task_assignment
 from fdn.services.workflows.call_identity import digests_of
@@ -369,7 +369,7 @@ async def test_a_signal_and_an_update_that_break_a_constraint_warn(caplog):
 
 def test_the_gateway_scores_no_member_that_a_tag_excludes(monkeypatch):
     describer, rows = TypeDescriber(), [{"kind": "dog", "x": 1.0}, {}, {"x": 1}]
-    monkeypatch.delattr(bodies._SchemaWalker, "_score")
+    monkeypatch.delattr(bodies.SchemaWalker, "_score")
     read = bodies.from_json(rows, describer.describe(list[Cat | Dog]), describer.definitions)
     assert repr(read) == repr([{"kind": "dog", "x": 1}, {}, {"x": 1}])
 

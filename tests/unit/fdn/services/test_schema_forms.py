@@ -3,8 +3,8 @@ import re
 
 import pytest
 
+from fdn.messages.json_forms.scalar_schemas import choice, enum_of, keys_of
 from fdn.services.schema.python_stubs import to_python
-from fdn.services.schema.scalar_schemas import choice, enum_of, keys_of
 
 
 @pytest.mark.parametrize("boundary", enum.FlagBoundary)

@@ -152,7 +152,10 @@ function* compose(value: unknown): Generator<Uint8Array> {
 
 /** Returns the header of a map or an array, in its shortest or its longest form. */
 function header(short: number, long: number, count: number): Uint8Array {
-  return count < 16 ? Uint8Array.of(short | count) : Uint8Array.of(long, count >> 24, count >> 16, count >> 8, count);
+  if (count < 16) return Uint8Array.of(short | count);
+  // The 32-bit form of a shorter container would mark it as coming from JSON.
+  if (count < 2 ** 16) return Uint8Array.of(long - 1, count >> 8, count);
+  return Uint8Array.of(long, count >> 24, count >> 16, count >> 8, count);
 }
 
 function revive(type: number, data: Buffer, left: (Uint8Array | undefined)[]): unknown {

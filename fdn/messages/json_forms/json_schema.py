@@ -1,6 +1,6 @@
 """Converts Python annotations to JSON Schema, and follows and renames references to `$defs`.
 
-`fdn.services.schema.scalar_schemas` defines the schemas of scalars, and fdn's extra keywords.
+`fdn.messages.json_forms.scalar_schemas` defines the schemas of scalars, and fdn's extra keywords.
 """
 
 import inspect
@@ -12,11 +12,11 @@ from typing import Any, Final
 
 import msgspec.inspect as kinds
 
+from fdn.messages.json_forms import scalar_schemas
+from fdn.messages.json_forms.scalar_schemas import REF, Schema
 from fdn.messages.meta_bounds import outline_of
 from fdn.messages.pydantic_models import is_model, is_path
 from fdn.messages.type_descriptions import Constrained, RecordType, alias_paths, describe
-from fdn.services.schema import scalar_schemas
-from fdn.services.schema.scalar_schemas import REF, Schema
 from fdn.values.arrays import is_array_type
 
 __all__ = ("REF", "Schema", "TypeDescriber", "referenced_definitions", "references", "rename_references", "summary_of")
@@ -91,33 +91,44 @@ def _reference(value: Schema) -> str:
     return reference.removeprefix(REF) if isinstance(reference, str) and reference.startswith(REF) else ""
 
 
+def _fingerprint(name: str, definitions: Mapping[str, Schema], classes: Mapping[str, str]) -> str:
+    """Return the JSON of a definition and of all definitions that it refers to, whatever numbers their names have."""
+    reached = {name: definitions[name]} | referenced_definitions(definitions[name], definitions)
+    places = {it: str(at) for at, it in enumerate(reached)}
+    bodies = [rename_references(body, places) | {"title": classes.get(it, it)} for it, body in reached.items()]
+    return json.dumps(bodies, default=repr)
+
+
 class TypeDescriber:
     """Describes types, and collects the classes that they name. Equal definitions share a name.
 
     Attributes:
         definitions: The `$defs` of the schemas so far.
+        classes: The class name of each definition, without the number that makes the definition's name unique.
     """
 
     def __init__(self) -> None:
         self.definitions: dict[str, Schema] = {}
-        self._names: dict[str, str] = {}  # by the JSON of a definition and of all definitions that it refers to
+        self.classes: dict[str, str] = {}
+        self._names: dict[str, str] = {}  # by the `_fingerprint` of a definition
 
     def describe(self, annotation: Any, *, is_result: bool = False) -> Schema:
         """Return the schema of an annotation. A type that no message can hold gets the empty schema."""
         writer = _SchemaWriter(is_result)
         try:
             # This `describe` is the imported function, which returns msgspec's description of a type.
-            return self.adopt(writer.schema(describe(annotation)), writer.describer.definitions)
+            return self.adopt(
+                writer.schema(describe(annotation)), writer.describer.definitions, writer.describer.classes
+            )
         except (TypeError, NameError):
             return {}
 
-    def adopt(self, schema: Schema, definitions: Mapping[str, Schema]) -> Schema:
+    def adopt(self, schema: Schema, definitions: Mapping[str, Schema], classes: Mapping[str, str]) -> Schema:
         """Add a schema's definitions to `definitions`, and return the schema with their new names."""
         names = {}
-        for name, body in definitions.items():
-            whole = json.dumps([name, body, referenced_definitions(body, definitions)], default=repr)
-            if whole not in self._names:
-                self._names[whole] = self.reserve(name)
+        for name in definitions:
+            if (whole := _fingerprint(name, definitions, classes)) not in self._names:
+                self._names[whole] = self.reserve(classes.get(name, name))
             names[name] = self._names[whole]
         for name, body in definitions.items():
             self.definitions[names[name]] = rename_references(body, names) | {"title": names[name]}
@@ -130,6 +141,7 @@ class TypeDescriber:
         while name in self.definitions:
             name = f"{wanted}{(number := number + 1)}"
         self.definitions[name] = {}
+        self.classes[name] = wanted
         return name
 
 
@@ -148,7 +160,7 @@ class _SchemaWriter:
             return plain | bounds | _lengths(kind, "Length")
         match kind:
             case Constrained():
-                from fdn.services.schema.pydantic_schemas import constraints_of
+                from fdn.messages.json_forms.pydantic_schemas import constraints_of
 
                 return constraints_of(kind, self.schema(kind.type))
             case kinds.Metadata():
@@ -174,10 +186,10 @@ class _SchemaWriter:
             case kinds.CustomType() if outline := outline_of(kind):
                 return self.schema(outline)
             case kinds.CustomType() if is_model(kind.cls):
-                from fdn.services.schema.pydantic_schemas import schema_of
+                from fdn.messages.json_forms.pydantic_schemas import schema_of
 
                 model = getattr(kind.cls, "original", kind.cls)
-                return self.describer.adopt(*schema_of(model, is_result=self._is_result))
+                return self.describer.adopt(*schema_of(model, is_result=self._is_result), {})
             case kinds.CustomType() if is_path(kind.cls):
                 return {"type": "string"}
             case kinds.CustomType() if is_array_type(getattr(kind.cls, "__origin__", kind.cls)):

@@ -7,10 +7,10 @@ from typing import Annotated, Any, Literal
 import pydantic
 from pydantic.json_schema import GenerateJsonSchema
 
+from fdn.messages.json_forms import scalar_schemas
+from fdn.messages.json_forms.scalar_schemas import REF, Schema
 from fdn.messages.pydantic_models import adapter_of, reads_own_aliases
 from fdn.messages.type_descriptions import Constrained
-from fdn.services.schema import scalar_schemas
-from fdn.services.schema.scalar_schemas import REF, Schema
 
 __all__ = ("constraints_of", "schema_of")
 
@@ -61,7 +61,7 @@ class _Generator(GenerateJsonSchema):
     """Pydantic's schema generator, adjusted to fdn's encoding.
 
     fdn dumps a model in pydantic's Python mode and for a round trip. It then writes scalars as
-    `fdn.services.schema.scalar_schemas` describes.
+    `fdn.messages.json_forms.scalar_schemas` describes.
     """
 
     ignored_warning_kinds = {"skipped-choice", "non-serializable-default"}  # noqa: RUF012
