@@ -520,8 +520,8 @@ class Assembly:
     def _build_client_lists(self) -> "ClientLists":
         from fdn.assembly.client_list import ClientLists
 
-        def own_clients(name: str) -> list[str]:
-            return [] if self._clients.built is None else self._clients.built.services.clients_of(name)
+        def own_clients(name: str, match: str) -> list[str]:
+            return [] if self._clients.built is None else self._clients.built.services.clients_of(name, match)
 
         return ClientLists(self._control, self._host, own_clients)
 

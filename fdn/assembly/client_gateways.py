@@ -88,7 +88,7 @@ class ClientGateways:
             announce,
             arrivals.of_service,
             kernel.data.give_up,
-            self._is_offered_elsewhere,
+            kernel.directory.index,
             kernel.data.flows.is_backlogged,
             self._make_workers,
         )
@@ -156,9 +156,6 @@ class ClientGateways:
             before, progress = sent.get(session, 0), window.progress
             sent[session] = None if before is None or progress is None else before + progress
         return sent
-
-    def _is_offered_elsewhere(self, name: str) -> bool:
-        return any(it.node != self._kernel.identity.node for it in self._kernel.directory.index.serving(name))
 
     def _make_workers(self) -> "ClientWorkers":
         from fdn.calls.client_workers import ClientWorkers

@@ -27,22 +27,22 @@ class ClientLists:
     Use it on the user's loop.
 
     Args:
-        own_clients: Returns the ids of this node's clients that serve a name.
+        own_clients: Returns the ids of this node's clients that serve a name, and satisfy a match.
     """
 
-    def __init__(self, control: ControlPlane, host: PlaneHost, own_clients: Callable[[str], list[str]]) -> None:
+    def __init__(self, control: ControlPlane, host: PlaneHost, own_clients: Callable[[str, str], list[str]]) -> None:
         self._control = control
         self._host = host
         self._own_clients = own_clients
-        self._listings: weakref.WeakValueDictionary[tuple[str, str], _Listing] = weakref.WeakValueDictionary()
+        self._listings: weakref.WeakValueDictionary[tuple[str, str, str], _Listing] = weakref.WeakValueDictionary()
 
     def on_request(self, request: Any) -> list[str]:
         """Serve the request."""
         if not isinstance(request, dict) or not isinstance(name := request.get("service"), str):
             raise BadRequest("expected the name of a service", hint="send a map with the key service")
-        return self._own_clients(name)
+        return self._own_clients(name, match if isinstance(match := request.get("match"), str) else "")
 
-    async def fetch(self, node: str, name: str, timeout_s: float) -> list[str]:
+    async def fetch(self, node: str, name: str, match: str, timeout_s: float) -> list[str]:
         """Return a node's list, from a request that was sent after this call began.
 
         Raises:
@@ -50,13 +50,14 @@ class ClientLists:
             Error: The node is unreachable, or has refused the request.
         """
         if node == self._control.node:
-            return self._own_clients(name)
-        listing = self._listings.setdefault((node, name), _Listing())
+            return self._own_clients(name, match)
+        listing = self._listings.setdefault((node, name, match), _Listing())
         sent_before = listing.last_sent
         async with asyncio.timeout(timeout_s), listing.turn:
             if listing.last_replied <= sent_before:
                 listing.last_sent += 1
                 send = self._control.requests.request_retryable
-                listing.clients = await self._host.run(send(node, "fdn.node.clients", {"service": name}, timeout_s))
+                request = {"service": name, "match": match}
+                listing.clients = await self._host.run(send(node, "fdn.node.clients", request, timeout_s))
                 listing.last_replied = listing.last_sent
             return listing.clients

@@ -121,7 +121,7 @@ class FanOut:
         if instance.methods or instance.node not in kernel.view().members or self._hides_clients(instance):
             return []
         try:
-            return await kernel.client_lists.get().fetch(instance.node, self._target, self._left_s())
+            return await kernel.client_lists.get().fetch(instance.node, self._target, self._match or "", self._left_s())
         except TimeoutError:
             raise DeadlineExceeded(
                 f"node {instance.node_name} has not listed its instances of {self._target} in time",

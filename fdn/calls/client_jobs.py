@@ -30,7 +30,7 @@ module.
 import asyncio
 import collections
 import contextlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from fdn.calls.serving_clients import ServingClient, ServingClients
@@ -165,6 +165,10 @@ class ClientJobs(WorkerTasks):
         """The number of jobs that wait for a client."""
         return len(self._unsent) + self.queued
 
+    def waiting(self) -> Iterable[object]:
+        """See `WorkerTasks.waiting`."""
+        return [*(it.job for it in self._unsent), *self._jobs]
+
     def begin_local(
         self, call: SwitchedCall, here: Origin, envelope: Envelope, began: float, deadline_at: float
     ) -> Callable[[], object] | None:
@@ -247,7 +251,7 @@ class ClientJobs(WorkerTasks):
         if self._unsent and not self._is_refill_scheduled:
             self._is_refill_scheduled = True
             self._loop.call_soon(self._refill)
-        if not self._unsent or self._clients.waiters:
+        if not self._unsent or self._clients.waiters or provider.queued:
             self._clients.release(provider)
             return
         # Unlike `release`, this sends no single call into the free slot.
@@ -338,11 +342,16 @@ class ClientJobs(WorkerTasks):
 
     def _send(self, forwarded: _ForwardedJob, provider: ServingClient) -> bool:
         """Send a job at once. Return False if it needs a task."""
-        job, session = forwarded.job, provider.session
-        envelope, scope, now = forwarded.envelope, forwarded.scope, self._now()
+        job, envelope, scope, now = forwarded.job, forwarded.envelope, forwarded.scope, self._now()
         is_call = job is None or job.is_call
-        if len(self._clients.providers) > 1 and self._clients.needs_ping(provider, now):
+        # A call without a job has no send options.
+        if job is not None and envelope.meta and (selected := self._clients.select(envelope.meta)) is not None:
+            if (exchanged := self._clients.exchange(provider, selected)) is None:
+                return False
+            forwarded.provider = provider = exchanged
+        elif len(self._clients.providers) > 1 and self._clients.needs_ping(provider, now):
             return False
+        session = provider.session
         if scope.headers and NAMED_CLIENT in scope.headers:
             return False
         # True is `is_call`: it passes the scope's expiry on, here for casts too.

@@ -24,6 +24,7 @@ _PING: Final = "fdn.client.ping"
 _SILENCE_S: Final = 1.0
 _PINGS_PER_S: Final = 32  # the limit of periodic pings, for all clients of a node together
 _PING_TIMEOUT_S: Final = 0.5  # for a periodic ping
+_FROZEN_S: Final = 20.0  # a long handler blocks a client too, so its keys move only after this time
 _LATE_S: Final = 0.1  # a timer that fires this late shows that the node itself was stalled
 
 
@@ -44,6 +45,7 @@ class ClientLiveness:
     def __init__(self, session: Session, streams: StreamCaller, clients: Sized = ()) -> None:
         self.has_begun_feature = BEGUN in session.hello.features
         self.is_blocked = False
+        self._blocked_at = 0.0
         self.last_heard_at = 0.0
         self.watchers: set[Callable[[], None]] = set()
         self.unannounced: dict[int, Callable[[], None]] = {}
@@ -53,6 +55,11 @@ class ClientLiveness:
         self._loop = asyncio.get_running_loop()
         self._ping_task: asyncio.Task[None] | None = None
         self._watching = self._start(self._watch()) if self.has_begun_feature else None
+
+    @property
+    def is_frozen(self) -> bool:
+        """Whether the client has been blocked for a long time."""
+        return self.is_blocked and self._loop.time() >= self._blocked_at + _FROZEN_S
 
     async def ping(self, timeout_s: float) -> bool:
         """Ping the client, and return whether it replies in time. Otherwise it counts as blocked until it replies."""
@@ -97,5 +104,6 @@ class ClientLiveness:
     def _set_blocked(self, is_blocked: bool) -> None:
         if is_blocked != self.is_blocked:
             self.is_blocked = is_blocked
+            self._blocked_at = self._loop.time()
             for watcher in list(self.watchers):
                 watcher()

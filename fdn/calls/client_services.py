@@ -10,6 +10,8 @@ acknowledgement. A *holdup* is a running handler that blocks queued messages. Se
 
 import asyncio
 import contextlib
+import functools
+import itertools
 import logging
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from typing import TYPE_CHECKING, Any, Final
@@ -25,10 +27,13 @@ from fdn.calls.stream_calls import StreamCaller
 from fdn.errors import BadRequest, Error, Overloaded, Unreachable, to_wire
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.holdup_watch import WatchedReceiver
+from fdn.handlers.jobs import Job
 from fdn.handlers.services import Service
 from fdn.messages.holdups import Holdup
+from fdn.messages.offers import Offer, Variant
 from fdn.messages.payloads import encode
 from fdn.parts import DURABLE_PREFIX, TASK_PREFIX
+from fdn.registry.index import InstanceIndex
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import TaskSet, cancel, cancel_all, start_task
@@ -69,7 +74,7 @@ class ClientServices:
         announce: Announces this node's services to the cluster, and returns within the given timeout.
         arrived: Returns when the calls and casts that were routed to a name on this node have arrived.
         end_session: Ends a client's session, with a reason.
-        is_offered_elsewhere: Returns whether another member offers a name.
+        index: The instances of all members.
         is_backlogged: Returns whether the backlog of a name makes a sender wait.
         make_workers: Called for the first client that runs tasks or handles durable events.
     """
@@ -85,11 +90,12 @@ class ClientServices:
         announce: Callable[[float], Awaitable[object]],
         arrived: Callable[[str], Awaitable[None]],
         end_session: Callable[[Session, str], None],
-        is_offered_elsewhere: Callable[[str], bool],
+        index: InstanceIndex,
         is_backlogged: Callable[[str], bool],
         make_workers: "Callable[[], ClientWorkers]",
     ) -> None:
-        self._is_offered_elsewhere = is_offered_elsewhere
+        self._index = index
+        self._serials = itertools.count()
         self._is_backlogged = is_backlogged
         self._liveness: dict[Session, ClientLiveness] = {}
         self._make_workers = make_workers
@@ -122,9 +128,12 @@ class ClientServices:
         """Return the names that clients serve."""
         return self._served.keys()
 
-    def clients_of(self, name: str) -> list[str]:
-        """Return the ids of the clients that serve a name, also of the drained ones that may have moved."""
-        return sorted({session.peer for (session, _), served in self._by_number.items() if served == name})
+    def clients_of(self, name: str, match: str = "") -> list[str]:
+        """Return the ids of the matching clients that serve a name, also of the drained ones that may have moved."""
+        if (served := self._served.get(name)) is None:
+            return []
+        clients = (*served.providers, *served.finishing)
+        return sorted({it.session.peer for it in clients if not match or served.score(it, match) >= 0})
 
     def moving_names(self) -> set[str]:
         """Return the names of the clients that can move to another node without a failed call."""
@@ -194,9 +203,10 @@ class ClientServices:
             jobs = self._dispatcher.workers_of(name)
             waiting = jobs.unsent if isinstance(jobs, ClientJobs) else served.waiting
             for provider in list(served.providers):
-                if (holdup := provider.window.holdup(waiting)) is not None:
+                if (holdup := provider.window.holdup(waiting + provider.queued)) is not None:
                     yield WatchedReceiver(provider, name, is_service=True, client=provider.session.peer), holdup
-            if waiting and not served.make_progress() and self._is_backlogged(name):
+            is_awaited = waiting or any(it.queued for it in served.providers)
+            if is_awaited and not served.make_progress() and self._is_backlogged(name):
                 for provider in list(served.providers):
                     provider.window.waive_count()
 
@@ -253,11 +263,11 @@ class ClientServices:
         for name, served in self._served.items():
             is_blocked = bool(served.providers) and all(it.is_blocked for it in served.providers)
             is_any_blocked |= is_blocked
-            is_avoided = is_blocked and self._is_offered_elsewhere(name)
+            is_avoided = is_blocked and any(it.node != self._node for it in self._index.serving(name))
             reason = "the event loop or the handler of its client is blocked" if is_avoided else ""
-            is_changed |= (reason, served.is_draining) != (served.service.unhealthy_reason, served.service.is_draining)
+            before = served.service.offer
             served.service.unhealthy_reason = reason
-            served.service.is_draining = served.is_draining
+            is_changed |= _update_offer(served) != before
         if is_changed:
             self._start(self._announce_health())
         self._health_timer = self._loop.call_later(_HEALTH_CHECK_S, self._check_health) if is_any_blocked else None
@@ -293,25 +303,33 @@ class ClientServices:
             )
         served = self._served.get(name)
         if served is None:
-            served = self._offer(name, options)
+            served = self._offer(name)
         window = self._windows[session, number] = ClientWindow(session, number, self._window_bytes, self._loop)
         window.on_taken = served.wake_all
         window.on_stuck = self._on_liveness
-        served.providers.append(ServingClient(session, self._liveness_of(session), number, options.concurrency, window))
+        provider = ServingClient(
+            session=session,
+            liveness=self._liveness_of(session),
+            number=number,
+            concurrency=options.concurrency,
+            window=window,
+            variant=Variant(options.version, tuple(sorted(options.capabilities))),
+            hash_id=f"{session.peer}/{next(self._serials)}",
+        )
+        served.providers.append(provider)
         self._by_number[session, number] = name
         self._probe.watch(session)
         served.service.unhealthy_reason = ""
-        served.service.is_draining = False
+        _update_offer(served)
         served.wake_all()
 
-    def _offer(self, name: str, options: ClientServiceOptions) -> ServingClients:
+    def _offer(self, name: str) -> ServingClients:
         """Add a relayed service to the dispatcher, for the first provider of a name."""
-        served = ServingClients(self._streams, self._node, self._dispatcher.recorder.drops, self._end_session)
+        instance = functools.partial(self._index.get, self._node, name)
+        served = ServingClients(self._streams, self._node, self._dispatcher.recorder.drops, self._end_session, instance)
         service = served.service = Service(
             name,
             _placeholder_handler,
-            version=options.version,
-            capabilities=options.capabilities,
             concurrency=self._in_flight_max,
             mailbox_max=self._in_flight_max,
             relay=served.relay,
@@ -356,22 +374,22 @@ class ClientServices:
     async def _finish_drain(self, name: str, served: ServingClients, provider: ServingClient) -> None:
         """Send a client the jobs that no other client of this node takes, and then END."""
         while provider in served.providers:
-            if was_last := served.is_draining:
+            if announced := _extent_of_drain(served, provider):
                 await self._turn_callers_away(name, served)
             while True:
                 await asyncio.sleep(_DRAIN_POLL_S)  # also lets a job's new task take its first step
                 if provider not in served.providers or not self._has_jobs_for(name, served, provider):
                     break
             # The other clients may have begun to drain meanwhile. The last one waits for the members' messages.
-            if provider in served.providers and (was_last or not served.is_draining):
+            if provider in served.providers and _extent_of_drain(served, provider) <= announced:
                 served.providers.remove(provider)
                 served.finishing.append(provider)
                 served.wake_all()
         await self._send_end(served, provider)
 
     async def _turn_callers_away(self, name: str, served: ServingClients) -> None:
-        """Announce that a name takes no new work here, and wait for the messages that are on their way."""
-        served.service.is_draining = True
+        """Announce that a name or a variant takes no new work here, and wait for the messages on their way."""
+        _update_offer(served)
         with contextlib.suppress(Error):  # a record that is too large reaches no member
             await self._announce(self._announce_s)
         await self._arrived(name)
@@ -384,10 +402,14 @@ class ClientServices:
 
     def _has_jobs_for(self, name: str, served: ServingClients, provider: ServingClient) -> bool:
         """Return whether a draining client may still be sent a job."""
-        if not served.is_draining:
-            return provider.is_full or provider.opening > 0
         jobs = self._dispatcher.workers_of(name)
         assert jobs is not None
+        if not served.is_draining:
+            waiting = jobs.waiting() if served.is_irreplaceable(provider) else ()
+            is_selected = any(
+                provider in (served.select(it.envelope.meta) or ()) for it in waiting if isinstance(it, Job)
+            )
+            return is_selected or provider.is_full or provider.opening > 0 or provider.queued > 0
         return bool(served.sending or (jobs.unsent if isinstance(jobs, ClientJobs) else jobs.queued))
 
     def _remove(self, session: Session, number: int) -> None:
@@ -431,6 +453,25 @@ class ClientServices:
 
     def _fail(self, session: Session, number: int, error: Error) -> None:
         session.reply(Envelope(Kind.ERROR, "", number, 0, None, encode(to_wire(error, node=self._node))))
+
+
+def _update_offer(served: ServingClients) -> Offer:
+    """Describe the current clients in the service's offer, and return that offer."""
+    service, variants = served.service, served.variants
+    service.is_draining = served.is_draining
+    service.variants = tuple(variants) if len(variants) > 1 else ()
+    if variants:
+        # Callers before 0.6.0 see only these fields, which stay as they are while a client has them.
+        shown = Variant(service.version, service.capabilities)
+        shown = shown if shown in variants else variants[0]
+        service.version = shown.version
+        service.capabilities = shown.capabilities
+    return service.offer
+
+
+def _extent_of_drain(served: ServingClients, provider: ServingClient) -> int:
+    """Return what ends with a draining client: nothing (0), its variant (1), or also the name (2)."""
+    return served.is_irreplaceable(provider) + served.is_draining
 
 
 def _provider_of(served: ServingClients, session: Session, number: int) -> ServingClient:

@@ -7,13 +7,16 @@ spec 0001, section 4.7.
 
 A cast never waits for a ping while later jobs pass, because it would be late at any other client. It goes to a client
 that needs no ping. If no such client has capacity, all jobs wait behind the cast until a ping ends.
+
+A key, a match or the header `fdn-instance` *selects* some of the clients. Such a job waits in the queue of one selected
+client, so it keeps its order there, and delays no job for another client.
 """
 
 import asyncio
 import collections
 import contextvars
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -23,14 +26,17 @@ from fdn.calls.client_liveness import ClientLiveness
 from fdn.calls.client_window import ClientWindow
 from fdn.calls.reply_relay import relay
 from fdn.calls.stream_calls import OpenCall, StreamCaller
-from fdn.errors import Unreachable, to_wire
+from fdn.errors import BadRequest, Unreachable, to_wire
 from fdn.handlers.dispatch import no_longer_served
 from fdn.handlers.jobs import CallJob, Job
 from fdn.handlers.request_stream import RequestItems
 from fdn.handlers.services import Service
 from fdn.messages.drop_log import DropLog
+from fdn.messages.offers import Variant
 from fdn.messages.payloads import encode
 from fdn.messages.preferred_client import NAMED_CLIENT, PREFERRED_CLIENT
+from fdn.registry.instance import Instance, with_variant
+from fdn.runtime.data.send_options import key_of, rank_by
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import start_task
 from fdn.scopes.context import current_meta, current_scope, nested, set_scope
@@ -43,7 +49,10 @@ _YEAR_S: Final = 86_400.0 * 365
 _QUIET_S: Final = 0.1  # after this silence, a client must reply to a ping before it gets a call that another could take
 _PING_TIMEOUT_S: Final = 0.25  # for that ping
 _PING_GRACE_S: Final = 0.05  # the wait for further replies after the first one, so that the clients share a burst
-_TURN_POLL_S: Final = 0.005  # a switched reply frees a slot without a wake-up
+_SCORES_MAX: Final = 1024  # cached results of matches
+_NO_MATCH: Final = -1  # the score of a client that does not match
+_KEY: Final = int(MetaKey.PARTITION_KEY)
+_MATCH: Final = int(MetaKey.MATCH)
 _REFILL_CALLS_MIN: Final = 32  # a smaller batch costs both processes more than its head start gains
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 
@@ -54,12 +63,15 @@ class ServingClient:
 
     Attributes:
         number: The id of the client's SUBSCRIBE.
+        variant: Its version and capabilities.
+        hash_id: Its unique name in the rendezvous hashing of keys.
         running: The number of its open calls, plus the jobs that are being sent to it.
         calls: The calls that await its reply, except the switched ones.
         is_full: Whether a cast waits for capacity on its connection. No later job may overtake that cast.
         opening: The number of calls that wait for capacity on its connection.
         is_draining: Whether it gets jobs only while no other client of this node serves the name.
-        turn: Held by the oldest call that names this client, while it waits for a slot.
+        queued: The number of jobs that have selected this client, and wait for it. No later job may overtake them.
+        turn: Held by the oldest of the queued jobs.
         refill_at: The value of `running` at which waiting jobs are sent at once, or None. See `fdn.calls.client_jobs`.
     """
 
@@ -68,7 +80,10 @@ class ServingClient:
     number: int
     concurrency: int
     window: ClientWindow
+    variant: Variant
+    hash_id: str
     running: int = 0
+    queued: int = 0
     calls: set[OpenCall] = dataclasses.field(default_factory=set)
     is_full: bool = False
     refill_at: int | None = None
@@ -86,13 +101,15 @@ class ServingClient:
         return self.liveness.is_blocked or self.window.is_stuck
 
     @property
-    def has_reserved_slot(self) -> bool:
-        """Whether it can take a job that `running` already counts."""
-        return self.running <= self.concurrency and not (self.is_full or self.window.is_closed)
+    def has_free_slot(self) -> bool:
+        """Whether it can take the oldest job that waits for it."""
+        return self.running < self.concurrency and not (self.is_full or self.window.is_closed)
 
     def load(self) -> float:
-        """Return the used share of its concurrency; 1 if it takes no job now."""
-        return 1.0 if self.is_full or self.window.is_closed else self.running / self.concurrency
+        """Return the used share of its concurrency; at least 1 if it takes no job now."""
+        if self.is_full or self.queued or self.window.is_closed:
+            return 1.0 + self.queued / self.concurrency
+        return self.running / self.concurrency
 
 
 class ServingClients:
@@ -100,6 +117,7 @@ class ServingClients:
 
     Args:
         end_session: Ends a client's session, with a reason.
+        instance: Returns this node's instance of the name, as callers see it.
 
     Attributes:
         providers: The clients that get jobs.
@@ -113,7 +131,12 @@ class ServingClients:
     service: Service
 
     def __init__(
-        self, streams: StreamCaller, node: str, drops: DropLog, end_session: Callable[[Session, str], None]
+        self,
+        streams: StreamCaller,
+        node: str,
+        drops: DropLog,
+        end_session: Callable[[Session, str], None],
+        instance: Callable[[], Instance | None],
     ) -> None:
         self.providers: list[ServingClient] = []
         self.finishing: list[ServingClient] = []
@@ -127,6 +150,10 @@ class ServingClients:
         self.waiters: collections.deque[asyncio.Future[None]] = collections.deque()
         self._pings: dict[ServingClient, asyncio.Task[None]] = {}
         self._casts_awaiting_ping = 0
+        self._first_queued: dict[ServingClient, asyncio.Future[None]] = {}  # wakes each client's oldest queued job
+        self._instance = instance
+        self._scored_instance: Instance | None = None
+        self._scores: dict[tuple[str, Variant], int] = {}
 
     @property
     def waiting(self) -> int:
@@ -137,6 +164,59 @@ class ServingClients:
     def is_draining(self) -> bool:
         """Whether all clients drain, so that callers must choose other nodes."""
         return all(it.is_draining for it in self.providers)
+
+    @property
+    def variants(self) -> list[Variant]:
+        """The distinct variants that callers may select."""
+        return sorted({it.variant for it in _staying(self.providers)})
+
+    def is_irreplaceable(self, provider: ServingClient) -> bool:
+        """Return whether all clients with this client's variant drain."""
+        return all(it.is_draining for it in self.providers if it.variant == provider.variant)
+
+    def score(self, provider: ServingClient, match: str) -> int:
+        """Return the number of a match's preferences that a client fulfils. It is negative if the client fails."""
+        if (instance := self._instance()) is not self._scored_instance or len(self._scores) >= _SCORES_MAX:
+            self._scored_instance = instance
+            self._scores.clear()
+        if (score := self._scores.get((match, provider.variant))) is None:
+            instance = instance or Instance(self.service.name, self._node, self._node.rpartition("-")[0])
+            score = self._scores[match, provider.variant] = _score(with_variant(instance, provider.variant), match)
+        return score
+
+    def select(self, meta: Mapping[int, Any] | None, named: str = "") -> list[ServingClient] | None:
+        """Return the clients that a job selects, which may be none. Return None if any client may take the job."""
+        if named:
+            return [it for it in self.providers if it.session.peer == named][:1]
+        if not meta or (_KEY not in meta and _MATCH not in meta):
+            return None
+        clients, scores = self.providers, {}
+        if isinstance(match := meta.get(_MATCH), str):
+            scores = {it: self.score(it, match) for it in clients}
+            clients = [it for it in clients if scores[it] != _NO_MATCH]
+        key = key_of(meta) if len(clients) > 1 else None
+        if key is None and len(clients) == len(self.providers) and len(set(scores.values())) <= 1:
+            return None
+        clients = _staying(clients)
+        clients = [it for it in clients if not (it.is_blocked if key is None else it.liveness.is_frozen)] or clients
+        if scores and clients:
+            best = max(scores[it] for it in clients)
+            clients = [it for it in clients if scores[it] == best]
+        if key is None:
+            return clients
+        rank = rank_by(key)
+        return [max(clients, key=lambda it: rank(it.hash_id))]
+
+    def exchange(self, acquired: ServingClient, selected: list[ServingClient]) -> ServingClient | None:
+        """Move the count of `acquire` to a selected client. Return None if the job must wait for that client."""
+        acquired.running -= 1
+        provider = min(selected, key=ServingClient.load, default=acquired)
+        is_ready = bool(selected) and provider.load() < 1 and not self._must_ping(provider, selected)
+        if not is_ready:
+            acquired.running += 1
+            return None
+        self._take_slot(provider)
+        return provider
 
     def make_progress(self) -> bool:
         """Return whether any client makes progress."""
@@ -150,7 +230,7 @@ class ServingClients:
         provider = providers[0]
         if len(providers) > 1:
             provider = min(self._candidates(), key=ServingClient.load)
-        if provider.running >= provider.concurrency or provider.is_full or provider.window.is_closed:
+        if provider.running >= provider.concurrency or provider.is_full or provider.queued or provider.window.is_closed:
             return None
         if provider is not providers[-1]:  # move it to the end, so that clients with equal loads take turns
             providers.remove(provider)
@@ -165,6 +245,8 @@ class ServingClients:
 
     def wake_all(self) -> None:
         """Let all waiting jobs choose again."""
+        for provider in list(self._first_queued):
+            self._wake_first(provider)
         while self.waiters and not self._casts_awaiting_ping:
             self._wake_one()
         self._loop.call_soon(self.on_capacity)  # after the woken tasks, whose jobs are older
@@ -200,15 +282,26 @@ class ServingClients:
 
     async def _send(self, job: Job, provider: ServingClient | None) -> tuple[ServingClient | None, OpenCall | None]:
         """Send a job to a client. For a call, return that client, which still counts the job, and the open call."""
-        scope = current_scope()
+        scope, named = current_scope(), ""
         if isinstance(job, CallJob) and scope is not None and NAMED_CLIENT in (headers := scope.headers or {}):
             # The client gets no such header, because it may forward its headers to other services.
             set_scope(nested(scope, headers={name: it for name, it in headers.items() if name != NAMED_CLIENT}))
-            if provider is not None:
-                self.release(provider)
-            return await self._send_to_named(job, headers[NAMED_CLIENT])
-        # `finally` clears `provider`, so each further pass chooses again. The loop ends when no client is left.
-        while provider := provider or await self._wait_acquire():
+            named = headers[NAMED_CLIENT]
+        # Each pass gives its provider back, so the next pass chooses again.
+        while provider is not None or self.providers:
+            if (selected := self.select(job.envelope.meta, named)) is not None:
+                if provider is not None:
+                    provider.running -= 1
+                    provider = None
+                    self._loop.call_soon(self._wake_one)  # after this job has taken its place in a queue
+                if not selected:
+                    break
+                if (sent := await self._send_in_turn(job, min(selected, key=ServingClient.load), named)) is not None:
+                    return sent
+                continue
+            if (provider := provider or self.acquire()) is None:
+                await self._wait_capacity()
+                continue
             call = None
             is_cast_unsent = not job.is_call
             now = self._loop.time()
@@ -240,7 +333,8 @@ class ServingClients:
                 elif call is None:
                     self.release(provider)
                 provider = None
-        gone = f"no client serves {job.envelope.to!r} any more"
+        server = f"client {named[:200]} does not serve" if named else "no client serves"
+        gone = f"{server} {job.envelope.to!r} any more" + (" with this match" if self.providers and not named else "")
         if job.is_call:
             raise no_longer_served(gone)
         if job.receipt is None:
@@ -249,30 +343,67 @@ class ServingClients:
             job.receipt.give_back()
         return None, None
 
-    async def _send_to_named(self, job: CallJob, client: str) -> tuple[ServingClient, OpenCall]:
-        """Send a call to one client, when that has a free slot. Other calls do not wait behind it."""
-        named = next((it for it in self.providers if it.session.peer == client), None)
-        if named is not None:
-            async with named.turn:
-                named.running += 1  # reserves the next free slot
+    async def _send_in_turn(
+        self, job: Job, provider: ServingClient, named: str
+    ) -> tuple[ServingClient | None, OpenCall | None] | None:
+        """Send a job through a client's queue. Return the result of `_send`, or None if the job must select again."""
+        provider.queued += 1
+        try:
+            async with provider.turn:
+                if not await self._wait_slot(job, provider, named):
+                    return None
+                self._take_slot(provider)
                 call = None
                 try:
-                    while named in self.providers and not named.has_reserved_slot:  # noqa: ASYNC110
-                        await asyncio.sleep(_TURN_POLL_S)
-                    if named in self.providers:
-                        call = await self._open(named, job)
-                        return named, call
-                except _Untaken:
-                    self._end_session(named.session, "it accepts no messages")
-                    raise Unreachable(f"client {client} accepts no messages", hint="call again") from None
+                    if isinstance(job, CallJob):
+                        call = await self._open(provider, job)
+                        return provider, call
+                    await self._forward_cast(provider, job)
+                    return None, None
                 finally:
                     if call is None:
-                        self.release(named)
-        raise no_longer_served(f"client {client[:200]} does not serve {job.envelope.to!r} any more")
+                        self.release(provider)
+        except _Untaken:
+            self._end_session(provider.session, "it accepts no messages")
+            if named:
+                raise Unreachable(f"client {named} accepts no messages", hint="call again") from None
+            return None
+        finally:
+            provider.queued -= 1
+            if not provider.queued:
+                self.wake_all()
+
+    async def _wait_slot(self, job: Job, provider: ServingClient, named: str) -> bool:
+        """Wait until a client can take its oldest queued job. Return False if the job selects other clients now."""
+        while provider in (selected := _or_all(self.select(job.envelope.meta, named), self.providers)):
+            if not provider.has_free_slot:
+                self._first_queued[provider] = self._loop.create_future()
+                try:
+                    await self._first_queued[provider]
+                finally:
+                    self._first_queued.pop(provider, None)
+            elif self._must_ping(provider, selected):
+                await provider.liveness.ping(_PING_TIMEOUT_S)
+            else:
+                return True
+        return False
+
+    def _must_ping(self, provider: ServingClient, selected: list[ServingClient]) -> bool:
+        return len(selected) > 1 and not provider.is_blocked and self.needs_ping(provider, self._loop.time())
+
+    def _take_slot(self, provider: ServingClient) -> None:
+        """Count a job for a selected client, and move that client to the end, as `acquire` does."""
+        provider.running += 1
+        self.providers.remove(provider)
+        self.providers.append(provider)
+
+    def _wake_first(self, provider: ServingClient) -> None:
+        if not (first := self._first_queued.pop(provider)).done():
+            first.set_result(None)
 
     def _candidates(self) -> list[ServingClient]:
         """Return the clients that may get the next job. A draining or blocked client is the last resort."""
-        staying = [it for it in self.providers if not it.is_draining] or self.providers
+        staying = _staying(self.providers)
         return [it for it in staying if not it.is_blocked] or staying
 
     async def _find_responsive(self, chosen: ServingClient) -> ServingClient | None:
@@ -324,20 +455,21 @@ class ServingClients:
         named = [it for it in self.providers if it.session.peer == headers.get(PREFERRED_CLIENT)]
         return next((it for it in reversed(named) if it is chosen or it.load() < 1), None)
 
-    async def _wait_acquire(self) -> ServingClient | None:
-        """Return the result of `acquire` once a client has capacity, or None if no client is left."""
-        while (provider := self.acquire()) is None and self.providers:
-            freed = self._loop.create_future()
-            self.waiters.append(freed)
-            try:
-                await freed
-            except asyncio.CancelledError:
-                if freed.done() and not freed.cancelled():
-                    self._wake_one()  # pass the unused wake-up on to the next waiter
-                raise
-        return provider
+    async def _wait_capacity(self) -> None:
+        """Wait until a client may have capacity."""
+        freed = self._loop.create_future()
+        self.waiters.append(freed)
+        try:
+            await freed
+        except asyncio.CancelledError:
+            if freed.done() and not freed.cancelled():
+                self._wake_one()  # pass the unused wake-up on to the next waiter
+            raise
 
     def _wake_one(self) -> None:
+        if self._first_queued:
+            for provider in [it for it in self._first_queued if it.has_free_slot]:
+                self._wake_first(provider)
         if self._casts_awaiting_ping:  # a woken task would lose its place
             return
         while self.waiters:
@@ -404,6 +536,24 @@ class ServingClients:
 
 class _Untaken(Exception):
     """A job could not be sent to its client, so another client may take it."""
+
+
+def _staying(clients: list[ServingClient]) -> list[ServingClient]:
+    return [it for it in clients if not it.is_draining] or clients
+
+
+def _or_all(selected: list[ServingClient] | None, clients: list[ServingClient]) -> list[ServingClient]:
+    return clients if selected is None else selected
+
+
+def _score(instance: Instance, match: str) -> int:
+    from fdn.registry.match_expressions import parse_match  # imported late, because few programs need it
+
+    try:
+        wanted = parse_match(match, is_routed=True)
+    except BadRequest:
+        return _NO_MATCH
+    return wanted.score(instance) if wanted.test(instance) else _NO_MATCH
 
 
 def _meta_of(job: Job) -> dict[int, Any]:

@@ -185,7 +185,7 @@ class LocalReceivers:
         self, target: SendTarget, event: Envelope, deadline_at: float, client: ClientSender | None
     ) -> list[SendTarget]:
         """Deliver an event to the local subscriptions that have space. Return a target for each one that must wait."""
-        target.here = self._subscriptions_of(event.to, target)
+        target.here = self._subscriptions_of(event, target)
         ready, waiting = [], []
         for subscription in target.here:
             if subscription._blocks(event, self._node, target.is_acknowledged) or (
@@ -203,7 +203,7 @@ class LocalReceivers:
         kind = SoftDeadline if target.is_acknowledged else AtMostOnceDeadline
         ends_at = send_deadline(self._loop.time(), self._timeout_s, kind)
         # `here` is empty after a failover from another member of the group
-        for subscription in target.here or self._subscriptions_of(event.to, target):
+        for subscription in target.here or self._subscriptions_of(event, target):
             blocks = functools.partial(subscription._blocks, event, self._node, target.is_acknowledged)
             try:
                 await self.waits.wait(subscription, event.to, blocks, ends_at)
@@ -211,10 +211,13 @@ class LocalReceivers:
                 raise too_slow("a subscription on this node took nothing in", target, event) from None
             self.deliver((subscription,), target, event, deadline_at)
 
-    def _subscriptions_of(self, subject: str, target: SendTarget) -> Sequence[Subscription[Any]]:
-        local = self._here.of(subject)
+    def _subscriptions_of(self, event: Envelope, target: SendTarget) -> Sequence[Subscription[Any]]:
+        local = self._here.of(event.to)
         groups = [group for group in target.groups if group.name in local.groups]
-        return (*(local.plain if target.plain else ()), *(local.groups[group.name].next() for group in groups))
+        return (
+            *(local.plain if target.plain else ()),
+            *(local.groups[group.name].next(event.meta) for group in groups),
+        )
 
     def deliver(
         self, subscriptions: Sequence[Subscription[Any]], target: SendTarget, event: Envelope, deadline_at: float
@@ -226,6 +229,7 @@ class LocalReceivers:
         # A target with `issue` is for one queue group, so it has only one subscription.
         if target.issue is not None and subscriptions and not subscriptions[0].closed:
             delivery.receipt = target.issue(envelope, subscriptions[0].queue, deadline_at)
+            self._here.pins.add(subscriptions[0], delivery.receipt)
         for subscription in subscriptions:
             subscription.deliver(delivery, _NO_TICKET)
         if delivery.is_refused:

@@ -6,27 +6,38 @@ An *interest* is a subscribed pattern with its queue group. In a queue group, on
 import bisect
 import collections
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from fdn.events.event_runs import SharedRun
 from fdn.events.subscriptions import Subscription
+from fdn.messages.delivery_receipt import Receipt
 from fdn.messages.offers import Interest
 from fdn.messages.subject_matching import PatternTrie
+from fdn.runtime.data.send_options import Key, key_of, rank_by
 
 __all__ = ("LocalQueueGroup", "LocalSubscriptions", "SubjectSubscriptions")
 
 _SUBJECTS_MAX: Final = 4096  # subjects whose matching subscriptions are cached
+_PINS_MIN: Final = 16  # small, because an outdated pin holds its event in memory until the next sweep
 
 
 class LocalQueueGroup:
-    """A round-robin rotation over the subscriptions of one queue group on this node."""
+    """The subscriptions of one queue group on this node. They take turns, and a key is hashed to one of them.
 
-    __slots__ = ("_members", "_next")
+    Args:
+        members: Each member, with its name in the rendezvous hashing of keys.
+        pins: The keys that stay with a member.
+    """
 
-    def __init__(self, members: Sequence[Subscription[Any]], first: int = 0) -> None:
-        first %= len(members)
-        self._members = (*members[first:], *members[:first])
+    __slots__ = ("_hash_ids", "_members", "_next", "_pins")
+
+    def __init__(self, members: Mapping[Subscription[Any], str], pins: "KeyPins", first: int = 0) -> None:
+        self._hash_ids = members
+        self._pins = pins
+        order = tuple(members)
+        first %= len(order)
+        self._members = (*order[first:], *order[:first])
         self._next = itertools.cycle(self._members).__next__
 
     @property
@@ -47,13 +58,46 @@ class LocalQueueGroup:
             self._next()
         return [(member, run.with_bodies(bodies[place::count])) for place, member in enumerate(order[: len(bodies)])]
 
-    def next(self) -> Subscription[Any]:
-        """Return the next member whose queue has free space, or simply the next member if all are full."""
+    def next(self, meta: Mapping[int, Any] | None = None) -> Subscription[Any]:
+        """Return the member for an event with this meta.
+
+        A key gets its member even if that is full. Any other event gets the next member whose queue has free space, or
+        simply the next member if all are full.
+        """
+        if meta and len(self._members) > 1 and (key := key_of(meta)) is not None:
+            return self._member_of(key)
         for _ in self._members:
             member = self._next()
             if member.has_room:
                 return member
         return self._next()
+
+    def _member_of(self, key: Key) -> Subscription[Any]:
+        if (pinned := self._pins.member_of(self._members[0].queue, key)) in self._hash_ids:
+            return pinned
+        rank = rank_by(key)
+        return max(self._members, key=lambda it: rank(self._hash_ids[it]))
+
+
+class KeyPins:
+    """Keeps each key with the group member that has its unhandled at-least-once events, when further members join."""
+
+    def __init__(self) -> None:
+        self._newest: dict[tuple[str, Key], tuple[Subscription[Any], Receipt]] = {}
+        self._sweep_at = _PINS_MIN
+
+    def add(self, member: Subscription[Any], receipt: Receipt) -> None:
+        """Note that a member gets an event."""
+        if member.queue and (key := key_of(receipt.envelope.meta)) is not None:
+            self._newest[member.queue, key] = member, receipt
+            if len(self._newest) >= self._sweep_at:
+                self._newest = {pinned: it for pinned, it in self._newest.items() if it[1].open > 0}
+                self._sweep_at = max(_PINS_MIN, 2 * len(self._newest))
+
+    def member_of(self, group: str, key: Key) -> Subscription[Any] | None:
+        """Return the member that has yet to handle the newest event of a key, or None."""
+        pin = self._newest.get((group, key))
+        return pin[0] if pin is not None and pin[1].open > 0 else None
 
 
 class SubjectSubscriptions:
@@ -75,8 +119,8 @@ class LocalSubscriptions:
     """The subscriptions of one node, indexed by pattern."""
 
     def __init__(self) -> None:
-        # An ordered set.
-        self._all: dict[Subscription[Any], None] = {}
+        self._all: dict[Subscription[Any], int] = {}  # oldest first, each with a unique number
+        self.pins = KeyPins()
         # the number of announced subscriptions, by pattern and queue group
         self._interest_counts: collections.Counter[tuple[str, str]] = collections.Counter()
         self._interests: list[Interest] = []  # the keys of `_interest_counts`, sorted
@@ -101,7 +145,7 @@ class LocalSubscriptions:
 
     def add(self, subscription: Subscription[Any]) -> bool:
         """Add a subscription. Return whether the node has gained an interest."""
-        self._all[subscription] = None
+        self._all[subscription] = self._changes
         self._patterns.add(subscription.pattern, subscription)
         self._invalidate()
         return self._count(subscription, 1)
@@ -191,5 +235,6 @@ class LocalSubscriptions:
         # not favoured.
         group_rotation = self._groups.get(members)
         if group_rotation is None:
-            group_rotation = self._groups[members] = LocalQueueGroup(members, self._changes)
+            hash_ids = {it: str(self._all[it]) for it in members}
+            group_rotation = self._groups[members] = LocalQueueGroup(hash_ids, self.pins, self._changes)
         return group_rotation

@@ -286,7 +286,7 @@ class Events:
         if envelope.meta is None or _GROUPS not in envelope.meta:
             targets: Sequence[Subscription[Any]] = local.plain
         else:
-            targets = self._targets_of_groups(local, envelope.meta[_GROUPS])
+            targets = self._targets_of_groups(local, envelope.meta)
         if not targets:
             self._count_unwanted(envelope.to, 1, is_for_group=_GROUPS in (envelope.meta or ()))
         for subscription in targets:
@@ -344,8 +344,9 @@ class Events:
     ) -> DispatchOutcome:
         """Queue an event that needs an ACK at its subscriptions, and return the outcome."""
         local = self._local.of(envelope.to)
-        groups = None if envelope.meta is None else envelope.meta.get(MetaKey.GROUPS)
-        targets = local.plain if groups is None else self._targets_of_groups(local, groups)
+        meta = envelope.meta or {}
+        groups = meta.get(_GROUPS)
+        targets = local.plain if groups is None else self._targets_of_groups(local, meta)
         if not targets:
             self._n_unwanted += 1
             # A refusal makes the sender try another member of the group, or log the loss.
@@ -360,6 +361,7 @@ class Events:
         if receipt is not None:
             # the number of subscriptions that must finish the event before it counts as handled
             receipt.open = len(targets)
+            self._local.pins.add(targets[-1], receipt)
         delivery = Delivery(envelope, peer, deadline_at, receipt, is_acknowledged=True)
         for subscription in targets:
             deliver = subscription.deliver  # CPython calls a local faster than a function that is an attribute
@@ -470,13 +472,14 @@ class Events:
             timeout_s = self._drain_timeout_s if subscription._has_long_drain else self._settings.subscribe_timeout_s
             await self.flush_members(subscription.pattern, self._within_deadline(timeout_s))
 
-    def _targets_of_groups(self, local: SubjectSubscriptions, names: object) -> list[Subscription[Any]]:
+    def _targets_of_groups(self, local: SubjectSubscriptions, meta: dict[int, Any]) -> list[Subscription[Any]]:
         """Return the subscriptions that an envelope's list of groups selects: one member of each named group."""
+        names = meta[_GROUPS]
         if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
             self._n_malformed += 1
             return []
         targets = list(local.plain) if PLAIN_GROUP in names else []
-        targets += [local.groups[name].next() for name in dict.fromkeys(names) if name in local.groups]
+        targets += [local.groups[name].next(meta) for name in dict.fromkeys(names) if name in local.groups]
         return targets
 
     # -- announcing interests

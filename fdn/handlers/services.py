@@ -29,7 +29,7 @@ from fdn.handlers.injection import Construction
 from fdn.handlers.stats import ServiceCounts
 from fdn.handlers.worker_tasks import WorkerTasks
 from fdn.messages.conflation import Series
-from fdn.messages.offers import Offer
+from fdn.messages.offers import Offer, Variant
 from fdn.messages.payloads import Signature, is_async_handler, signature_of
 from fdn.messages.retries_argument import valid_retries
 from fdn.runner.call_admission import CallAdmission
@@ -260,6 +260,7 @@ class Service:
         self.is_draining = False  # whether callers must choose other instances, while this one finishes its backlog
         self.unhealthy_reason = ""  # if not empty, the reason why callers should prefer another instance
         self.capabilities = tuple(sorted(capabilities))
+        self.variants: tuple[Variant, ...] = ()  # of the clients that serve the name, if they differ
         self.concurrency = concurrency
         self.mailbox_max = mailbox_max
         for field, value, minimum in (
@@ -351,6 +352,7 @@ class Service:
             note=self.unhealthy_reason,
             idempotent=marked,
             ready=not self.is_draining,
+            variants=self.variants,
         )
 
     def close(self) -> None:

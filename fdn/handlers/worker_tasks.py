@@ -20,7 +20,7 @@ import asyncio
 import collections
 import contextvars
 import operator
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from fdn.handlers.callees import callees_var
@@ -301,6 +301,10 @@ class WorkerTasks:
 
         runs = self._running.values() if job is None else [self._running[job]]
         return next(filter(None, (wait_location(it._task) for it in runs if type(it) is _SuspendedJob)), "")
+
+    def waiting(self) -> Iterable[object]:
+        """Return the queued jobs and runs."""
+        return self._jobs
 
     def runs(self) -> list[CastRun]:
         """Return the queued runs."""

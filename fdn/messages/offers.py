@@ -13,6 +13,7 @@ __all__ = (
     "Interest",
     "Offer",
     "Offers",
+    "Variant",
     "decode_interests",
     "decode_offer",
     "decode_offers",
@@ -44,6 +45,18 @@ class Beyond(msgspec.Struct, frozen=True, omit_defaults=True):
         return len(self.clusters) + (_CUT_PENALTY if self.cut else 0)
 
 
+class Variant(msgspec.Struct, frozen=True, omit_defaults=True, order=True):
+    """The version and the capabilities with which a client serves a name.
+
+    Attributes:
+        version: The version of the service.
+        capabilities: Capabilities that callers can select with `match`.
+    """
+
+    version: str = ""
+    capabilities: tuple[str, ...] = ()
+
+
 class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
     """One service, as its node gossips it.
 
@@ -63,6 +76,7 @@ class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
         note: A human-readable reason for the health.
         beyond: The route to a federated service, or None. Instances in the local cluster take precedence.
         idempotent: The names of the idempotent handlers.
+        variants: The versions and capabilities of the node's serving clients, if they differ.
     """
 
     name: str
@@ -80,6 +94,7 @@ class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
     note: str = ""
     beyond: Beyond | None = None
     idempotent: tuple[str, ...] = ()
+    variants: tuple[Variant, ...] = ()
 
 
 class Interest(msgspec.Struct, frozen=True, omit_defaults=True):

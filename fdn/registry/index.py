@@ -104,6 +104,10 @@ class InstanceIndex:
             found = self._sorted[service] = TableTuple([held[node] for node in sorted(held)])
         return found
 
+    def get(self, node: str, service: str) -> Instance | None:
+        """Return a node's instance of a service, or None."""
+        return self._by_service.get(service, {}).get(node)
+
     def every(self) -> Iterable[Instance]:
         """Iterate over all instances, in no particular order."""
         return (instance for held in self._by_node.values() for instance in held.values())

@@ -6,10 +6,10 @@ from typing import Final
 
 import msgspec
 
-from fdn.messages.offers import Beyond, Offer
+from fdn.messages.offers import Beyond, Offer, Variant
 from fdn.runtime.membership.view import Member, NodeState
 
-__all__ = ("HEALTH_RANK", "Health", "Instance", "instance_of", "targets_of", "unavailable_reason")
+__all__ = ("HEALTH_RANK", "Health", "Instance", "instance_of", "targets_of", "unavailable_reason", "with_variant")
 
 
 class Health(enum.StrEnum):
@@ -51,6 +51,7 @@ class Instance(msgspec.Struct, frozen=True):
         note: A human-readable reason for the health.
         beyond: The route to a federated service, or None. Instances in the local cluster take precedence.
         idempotent: The names of the idempotent handlers.
+        variants: The versions and capabilities of the node's serving clients, if they differ. `match` tests each one.
     """
 
     service: str
@@ -71,6 +72,7 @@ class Instance(msgspec.Struct, frozen=True):
     note: str = ""
     beyond: Beyond | None = None
     idempotent: frozenset[str] = frozenset()
+    variants: tuple[Variant, ...] = ()
 
     _columns = ("service", "node_name", "version", "health", "ready", "load", "labels")
 
@@ -123,7 +125,14 @@ def instance_of(member: Member, offer: Offer) -> Instance:
         note=trouble or offer.note,
         beyond=offer.beyond,
         idempotent=frozenset([f"{offer.name}.{one}" if offer.methods else one for one in offer.idempotent]),
+        variants=offer.variants,
     )
+
+
+def with_variant(instance: Instance, variant: Variant) -> Instance:
+    """Return an instance as one of its serving clients offers it."""
+    capabilities = frozenset(variant.capabilities)
+    return msgspec.structs.replace(instance, version=variant.version, capabilities=capabilities, variants=())
 
 
 def targets_of(instance: Instance) -> tuple[str, ...]:

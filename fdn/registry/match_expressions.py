@@ -14,7 +14,7 @@ from fnmatch import translate
 from typing import Final
 
 from fdn.errors import BadRequest
-from fdn.registry.instance import HEALTH_RANK, Instance
+from fdn.registry.instance import HEALTH_RANK, Instance, with_variant
 from fdn.registry.versions import version_key
 
 __all__ = ("Match", "parse_match")
@@ -36,6 +36,7 @@ _FIELDS: Final[dict[str, _Read]] = {
     "node": lambda instance: instance.node_name,
     "service": lambda instance: instance.service,
 }
+_CHANGING_FIELDS: Final = frozenset({"weight", "load", "health", "status"})
 
 
 class Match:
@@ -43,14 +44,13 @@ class Match:
 
     Attributes:
         text: The expression.
-        test: Returns whether an instance matches.
     """
 
-    __slots__ = ("_preferences", "test", "text")
+    __slots__ = ("_preferences", "_test", "text")
 
     def __init__(self, text: str, test: _Test, preferences: tuple[_Test, ...]) -> None:
         self.text = text
-        self.test = test
+        self._test = test
         self._preferences = preferences
 
     @property
@@ -58,8 +58,17 @@ class Match:
         """Whether the expression has preferences, which rank some matching instances above others."""
         return bool(self._preferences)
 
+    def test(self, instance: Instance) -> bool:
+        """Return whether an instance matches, or any of its variants."""
+        if instance.variants:
+            return any(self._test(with_variant(instance, it)) for it in instance.variants)
+        return self._test(instance)
+
     def score(self, instance: Instance) -> int:
-        """Return the number of preferences that an instance fulfils."""
+        """Return the number of preferences that an instance fulfils, or its best matching variant."""
+        if instance.variants:
+            variants = (with_variant(instance, it) for it in instance.variants)
+            return max(map(self.score, filter(self._test, variants)), default=0)
         return sum([preference(instance) for preference in self._preferences])
 
     def rank(self, instance: Instance) -> tuple[int, int, int, float, str, str]:
@@ -75,20 +84,25 @@ class Match:
 
 
 @functools.lru_cache(_KEPT_MAX)
-def parse_match(text: str) -> Match:
+def parse_match(text: str, *, is_routed: bool = False) -> Match:
     """Parse an expression, with a cache.
+
+    Args:
+        is_routed: Whether a caller has already chosen the node. Terms on fields that change, such as `load`, then pass.
 
     Raises:
         BadRequest: The expression has a syntax error. A caret marks the position.
     """
-    return _Parser(text).read()
+    return _Parser(text, is_routed).read()
 
 
 class _Parser:
     """A recursive-descent parser over tokens of (kind, text, position)."""
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: str, is_routed: bool) -> None:
         self._text = text
+        self._is_routed = is_routed
+        self._is_negated = False
         if len(text) > _CHARACTERS_MAX:
             raise BadRequest(f"a match of {len(text)} characters", hint=f"expected at most {_CHARACTERS_MAX}")
         self._tokens = self._split()
@@ -135,7 +149,9 @@ class _Parser:
 
     def _term(self) -> _Test:
         if self._take("!"):
+            self._is_negated = not self._is_negated
             test = self._term()
+            self._is_negated = not self._is_negated
             return lambda instance: not test(instance)
         kind, found, position = self._tokens[self._at]
         if self._take("("):
@@ -160,6 +176,9 @@ class _Parser:
         if kind != "word":
             raise self._error(f"expected a value after {name}{sign}", position)
         self._at += 1
+        if self._is_routed and name in _CHANGING_FIELDS:
+            passes = not self._is_negated
+            return lambda instance: passes
         read: _Read = _FIELDS.get(name) or (lambda instance: instance.labels.get(name))
         if sign in _ORDER_OPERATORS:
             compare, bound = _ORDER_OPERATORS[sign], version_key(wanted)

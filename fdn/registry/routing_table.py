@@ -24,7 +24,7 @@ from fdn.errors import BadRequest, Error, NotFound, Unreachable
 from fdn.messages.offers import Offer, Offers, decode_offer, decode_offers, sections, split_offers
 from fdn.messages.route_directory import BalancingPolicy, Route
 from fdn.registry.index import Change, InstanceIndex
-from fdn.registry.instance import Instance, instance_of, targets_of, unavailable_reason
+from fdn.registry.instance import Instance, instance_of, targets_of, unavailable_reason, with_variant
 from fdn.registry.query_cache import QueryCache
 from fdn.registry.watching import Watches
 from fdn.runtime.membership.view import EMPTY_VIEW, Member, NodeState, View
@@ -268,6 +268,7 @@ class RegistryDirectory:
 
     def _no_match(self, target: str, match: str) -> NotFound:
         offered = self.index.serving(target)
+        offered = tuple(each for it in offered for each in [with_variant(it, one) for one in it.variants] or [it])
         can = sorted({word for instance in offered for word in (*instance.capabilities, *_pairs(instance))})
         return NotFound(
             f"none of the {len(offered)} that offer {target!r} matches {match!r}",

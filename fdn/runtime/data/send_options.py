@@ -1,6 +1,6 @@
 """The send options of one message: partition key, priority, conflation name, and whether to wait at a full queue.
 
-They travel as meta fields 2, 3, 23, 24 and 30 of the wire format. A message without options bypasses this module.
+They travel as meta fields 2, 3, 23, 24, 28 and 30 of the wire format. A message without options bypasses this module.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -45,7 +45,7 @@ class SendOptions:
         priority: -4 to 4. Higher priorities leave first.
         latest: The conflation name, which is also the default key.
         refuse: Raise `Overloaded` instead of waiting for a full queue.
-        match: The expression that selects instances.
+        match: The expression that selects instances. It travels on, because the node selects among its clients.
         clusters: The names of the clusters that the message passed through, in order.
         reply_ms: The deadline of a stream call if its handler returns a single reply; 0 for none.
         lends: Whether the sender lends its buffers until `flush`.
@@ -96,15 +96,17 @@ class SendOptions:
         return options
 
     def without_match(self) -> "SendOptions":
-        """Return these options without `match`, for an instance that is already chosen."""
+        """Return these options without `match`, for a node that is already chosen. The expression still travels."""
         if not self.match:
             return self
-        return SendOptions(self.key, self.priority, self.latest, self.refuse, "", self.clusters, self.reply_ms)
+        options = _RoutedOptions(self.key, self.priority, self.latest, self.refuse, "", self.clusters, self.reply_ms)
+        options.applied_match = self.match
+        return options
 
     def add_to(self, meta: dict[int, Any] | None) -> dict[int, Any] | None:
         """Return `meta` with the options that the receiver needs."""
         # `latest` needs no test here, because it implies a key.
-        if self.key is None and not self.priority and not self.clusters and not self.reply_ms:
+        if self.key is None and not self.priority and not self.clusters and not self.reply_ms and not self.match:
             return meta
         meta = {} if meta is None else meta
         if self.key is not None:
@@ -117,6 +119,8 @@ class SendOptions:
             meta[int(MetaKey.CLUSTERS)] = self.clusters
         if self.reply_ms:
             meta[int(MetaKey.REPLY_MS)] = self.reply_ms
+        if self.match:
+            meta[int(MetaKey.MATCH)] = self.match
         return meta
 
 
@@ -125,6 +129,16 @@ class ForwardOptions(SendOptions):
 
     __slots__ = ()
     is_counted = False
+
+
+class _RoutedOptions(SendOptions):
+    """Options whose match has chosen the node already."""
+
+    __slots__ = ("applied_match",)
+    applied_match: str
+
+    def add_to(self, meta: dict[int, Any] | None) -> dict[int, Any] | None:
+        return {**(super().add_to(meta) or {}), int(MetaKey.MATCH): self.applied_match}
 
 
 class _OptionsWithId(SendOptions):

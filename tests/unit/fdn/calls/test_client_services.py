@@ -259,11 +259,12 @@ async def test_a_slot_granted_to_a_just_cancelled_call_goes_to_the_next_call():
         served = services._served["job"]
         (provider,) = served.providers
         provider.running = 1
-        picks = [asyncio.create_task(served._wait_acquire()) for _ in range(2)]
+        picks = [asyncio.create_task(served._wait_capacity()) for _ in range(2)]
         await asyncio.sleep(0.1)
         served.release(provider)
         picks[0].cancel()
-        assert await picks[1] is provider
+        await picks[1]
+        assert served.acquire() is provider
         assert picks[0].cancelled()
 
 
