@@ -175,6 +175,25 @@ def serve(peer: Peer, scene: Scene) -> None:
     assert [scene.script.call(name, value) for value in (1, "Zoë", [None])] == [1, "Zoë", [None]]
 
 
+def values(peer: Peer, scene: Scene) -> None:
+    """keeps a number's value or refuses it, and fails only the call whose result it cannot encode"""
+    scene.meet(peer)
+    numbers = [2**64 - 1, 2**63 + 5, -(2**63)]
+    assert peer.ask("call", to="echo", body=numbers) == numbers
+    if peer.language == "c":  # a C handler writes its own MessagePack
+        return
+    name = peer.name("sample")
+    peer.ask("serve", to=name, **{"as": "sample"})
+    eventually(f"{name} is known", lambda: scene.offered(name), PATIENCE_S)
+    for sample in ("huge", "negative", "object", "cycle", *(() if peer.language == "java" else ("decimal",))):
+        with pytest.raises(fdn.Error) as refused:
+            scene.script.call(name, sample)
+        assert not isinstance(refused.value, fdn.Unreachable | fdn.NotFound | fdn.DeadlineExceeded), sample
+    if peer.language == "java":
+        assert scene.script.call(name, "decimal") == "19.99"
+    assert scene.script.call(name, "fraction") == 0.75
+
+
 def stream(peer: Peer, scene: Scene) -> None:
     """reads a streamed reply"""
     scene.meet(peer)
@@ -406,7 +425,7 @@ def goodbye(peer: Peer, scene: Scene) -> None:
 CAPABILITIES: Final[dict[str, Callable[[Peer, Scene], None]]] = {
     check.__name__: check
     for check in (
-        *(reconnect, handshake, call, serve, stream, deadline, cancel, publish, subscribe),
+        *(reconnect, handshake, call, serve, values, stream, deadline, cancel, publish, subscribe),
         *(lock, watch, submit, work, consume, attachment, resubscribe, keys, wrong_key, goodbye),
     )
 }

@@ -26,6 +26,7 @@ BURST: Final = 5 * WINDOW
 OUTAGE_S: Final = 12  # longer than each timeout that a client applies to a handshake, a call or a SUBSCRIBE
 LOSS: Final = "may not have arrived"
 WITHOUT_FAILING_CLOSE: Final = ("c", "typescript")
+WITH_EXIT_HOOK: Final = ("java", "lua", "perl", "php", "ruby")
 
 
 class User:
@@ -55,6 +56,16 @@ def delivers_its_events_before_it_closes(user: User, script: fdn.sync.Client) ->
     with script.subscribe(f"burst.{user.name}", lambda event: heard.append(event.payload)):
         user.start_program()
         assert (user.program.close(f"publish burst.{user.name} {BURST}\n"), user.program.errors) == (0, "")
+        eventually("all events arrive in order", lambda: heard == [*range(BURST)], PATIENCE_S)
+
+
+def delivers_its_events_when_it_ends_without_close(user: User, script: fdn.sync.Client) -> None:
+    if user.name not in WITH_EXIT_HOOK:
+        pytest.skip("the language runs no code of the client when a program ends")
+    heard: list[int] = []
+    with script.subscribe(f"last.{user.name}", lambda event: heard.append(event.payload)):
+        user.start_program()
+        assert (user.program.close(f"publish last.{user.name} {BURST}\nexit - 0\n"), user.program.errors) == (0, "")
         eventually("all events arrive in order", lambda: heard == [*range(BURST)], PATIENCE_S)
 
 
@@ -120,6 +131,7 @@ def reports_a_close_that_no_node_confirms(user: User, script: fdn.sync.Client) -
 
 STAGES: Final = (
     delivers_its_events_before_it_closes,
+    delivers_its_events_when_it_ends_without_close,
     delivers_its_casts_before_it_closes,
     works_beside_a_healthy_node,
     calls_through_the_death_of_its_node,
@@ -151,6 +163,7 @@ def _cause_faults(cluster: ProcessCluster) -> Iterator[tuple[Stage, fdn.sync.Cli
     with first.client(PATIENCE_S) as script:
         script.streams.create("stored", "stored.>", copies=1)
         yield delivers_its_events_before_it_closes, script
+        yield delivers_its_events_when_it_ends_without_close, script
         yield delivers_its_casts_before_it_closes, script
         yield works_beside_a_healthy_node, script
     first.kill()

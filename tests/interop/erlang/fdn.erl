@@ -56,7 +56,7 @@ ask(Client, To, Body) ->
     receive {fdn, Tag, What, Answer} -> {What, Answer} end.
 
 %% Options: channel, timeout_ms.
-call(Client, Tag, To, Body, Options) -> Client ! {call, Tag, To, Body, Options}.
+call(Client, Tag, To, Body, Options) -> Client ! {call, Tag, To, packed(Body), Options}.
 cancel(Client, Tag) -> Client ! {cancel, Tag}.
 subscribe(Client, Tag, Pattern, Queue) -> Client ! {offer, Tag, events, Pattern, #{queue => Queue}, none}.
 %% Handler is a function from body to answer. It runs in the client's process, so it must not wait for a process that
@@ -65,8 +65,8 @@ serve(Client, Tag, Name, Handler) -> serve(Client, Tag, Name, Handler, nil).
 serve(Client, Tag, Name, Handler, Options) -> Client ! {offer, Tag, data, Name, Options, Handler}.
 
 %% Both send at most once. They wait for credit, except while a handler runs, and return ok or {error, Why}.
-publish(Client, Subject, Body) -> post(Client, events, {?EVENT, Subject, 0, 0, Body}).
-cast(Client, To, Body) -> post(Client, data, {?CAST, To, 0, 0, Body}).
+publish(Client, Subject, Body) -> post(Client, events, {?EVENT, Subject, 0, 0, packed(Body)}).
+cast(Client, To, Body) -> post(Client, data, {?CAST, To, 0, 0, packed(Body)}).
 
 %% Waits until the node has all earlier casts and events. Returns {error, Why} if one since the last flush may be lost.
 flush(Client) -> request(Client, flush, fun() -> false end).
@@ -138,6 +138,9 @@ await_answer(Alias, MustStop) ->
                 await_answer(Alias, MustStop)
         end
     end.
+
+%% A value that cannot be encoded fails its sender, and not the client's process.
+packed(Body) -> {packed, msgpack:encode(Body)}.
 
 failure(Code, Message) -> #{code => Code, message => iolist_to_binary(Message)}.
 
@@ -513,9 +516,10 @@ on_envelope(Channel, [Kind, To, Id, _, _, Body], #{offers := Offers} = State) wh
     {Answer, Result} =
         try
             [Handler | _] = [Each || {_, data, Name, _, Each} <- maps:values(Offers), Name =:= To],
-            {?REPLY, Handler(Body)}
+            Value = Handler(Body),
+            {?REPLY, Kind =:= ?CALL andalso packed(Value)}
         catch _:Reason ->
-            {?ERROR, #{code => error, message => iolist_to_binary(io_lib:format("~tp", [Reason]))}}
+            {?ERROR, #{code => error, message => unicode:characters_to_binary(io_lib:format("~tp", [Reason]))}}
         end,
     erase(?HANDLER_BACKLOG),
     case Kind of

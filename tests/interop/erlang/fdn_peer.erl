@@ -33,6 +33,12 @@ loop(Input, Buffer, Client) ->
 say(Output, Line) ->
     port_command(Output, [binary:encode_hex(iolist_to_binary(msgpack:encode(Line))), $\n]).
 
+handler(<<"sample">>) ->
+    Samples = #{<<"fraction">> => 0.75, <<"huge">> => 1 bsl 64, <<"negative">> => -(1 bsl 63) - 1, <<"object">> => self()},
+    fun(Name) -> maps:get(Name, Samples) end;
+handler(_) ->
+    fun(Request) -> Request end.
+
 who(Node) -> maps:with([<<"node">>, <<"name">>], Node).
 
 obey(Output, #{<<"id">> := Id, <<"do">> := Do} = Told, Client) ->
@@ -59,7 +65,7 @@ obey(Output, #{<<"id">> := Id, <<"do">> := Do} = Told, Client) ->
             fdn:subscribe(Client, Id, To, maps:get(<<"queue">>, Told, <<>>)),
             Client;
         <<"serve">> ->
-            fdn:serve(Client, Id, To, fun(Request) -> Request end, maps:with([<<"pattern">>], Told)),
+            fdn:serve(Client, Id, To, handler(maps:get(<<"as">>, Told)), maps:with([<<"pattern">>], Told)),
             Client;
         _ ->
             case Do of

@@ -5,10 +5,13 @@
 
 -define(DEPTH_MAX, 128).
 
+%% Fails for a value that would not arrive equal. {packed, IoData} is a value that is encoded already.
+encode({packed, Packed}) -> Packed;
 encode(nil) -> <<16#c0>>;
 encode(false) -> <<16#c2>>;
 encode(true) -> <<16#c3>>;
 encode(N) when is_float(N) -> <<16#cb, N/float>>;
+encode(N) when is_integer(N), N >= 1 bsl 64 orelse N < -(1 bsl 63) -> error({more_than_64_bits, N});
 encode(N) when is_integer(N), N >= -32, N < 128 -> <<N>>;
 encode(N) when is_integer(N), N < 0 -> <<16#d3, N:64>>;
 encode(N) when is_integer(N), N < 16#100 -> <<16#cc, N>>;

@@ -5,6 +5,8 @@ import java.util.HashMap;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.locks.LockSupport;
 import java.util.function.BiConsumer;
 import java.util.function.Consumer;
@@ -43,6 +45,11 @@ final class Client implements AutoCloseable {
     private static final int QUEUE_MAX = 65_536; // messages that wait for credit
     private static final int READ_MAX = 256; // messages of one connection in one turn
     private static final long NEVER = Long.MAX_VALUE;
+    private static final Set<Client> OPEN = ConcurrentHashMap.newKeySet();
+
+    static {
+        Runtime.getRuntime().addShutdownHook(new Thread(() -> OPEN.forEach(Client::flushAtExit)));
+    }
 
     private record Call(Link link, long deadline, Heard heard) {}
 
@@ -67,6 +74,8 @@ final class Client implements AutoCloseable {
     private Failure failure = new Failure("config", "pass at least one endpoint"); // why no node is connected
     private Failure loss; // of casts or events, since the last flush
     private String lastReport;
+    private volatile Thread user = Thread.currentThread(); // the last thread that has read the connections
+    private boolean isExiting;
 
     Client(List<String> endpoints, String cluster, String name) {
         var chance = new SecureRandom();
@@ -85,6 +94,7 @@ final class Client implements AutoCloseable {
                 node = (Map<?, ?>) dial("coordination", endpoint).welcome.get("identity");
                 pingAt = now() + PING_MS;
                 lastReport = null;
+                OPEN.add(this);
                 onConnected.accept(node);
                 return;
             } catch (Failure error) {
@@ -176,9 +186,27 @@ final class Client implements AutoCloseable {
                 link.leave();
             }
             links.clear();
+            OPEN.remove(this);
             redialAt = NEVER;
             failure = new Failure("cancelled", "the client is closed");
             context.term(); // waits until BYE has left
+        }
+    }
+
+    /** Runs no further handler. While the program's thread lives, as in `System.exit`, this only reports a possible loss. */
+    private void flushAtExit() {
+        if (user.isAlive()) {
+            for (var link : openLinks()) {
+                long count = link.posted - link.confirmed;
+                if (count > 0) report(count + " casts or events may not have arrived: the program ends without close");
+            }
+            return;
+        }
+        isExiting = true;
+        calls.clear();
+        try {
+            flush();
+        } catch (Failure reported) { // standard error has the loss
         }
     }
 
@@ -253,8 +281,8 @@ final class Client implements AutoCloseable {
 
     private long ask(Link link, String to, Object body, long timeoutMs, Heard heard) {
         var call = new Call(link, now() + timeoutMs, heard);
-        calls.put(++lastId, call);
-        link.send(Link.CALL, to, lastId, call.deadline, body);
+        link.send(Link.CALL, to, ++lastId, call.deadline, body);
+        calls.put(lastId, call);
         return lastId;
     }
 
@@ -295,6 +323,7 @@ final class Client implements AutoCloseable {
 
     private void readAll() throws Failure {
         long startedAt = now(); // an answer that arrives during a slow handler is not late
+        user = Thread.currentThread();
         depth++;
         try {
             openLinks().forEach(this::read);
@@ -368,6 +397,7 @@ final class Client implements AutoCloseable {
     }
 
     private void onEnvelope(Link link, Link.Envelope envelope) {
+        if (isExiting && Link.NEED_CREDIT.contains(envelope.kind())) return;
         var body = envelope.body();
         if (envelope.kind() == Link.ERROR && body instanceof Map<?, ?> error) onError(envelope.id(), error);
         switch (envelope.kind()) {
@@ -392,16 +422,14 @@ final class Client implements AutoCloseable {
     }
 
     private void onCall(Link link, Link.Envelope call) {
-        int kind = Link.REPLY;
-        Object answer;
         try {
             var service = offers.values().stream().filter(it -> it.handler != null && it.to.equals(call.to())).findFirst();
-            answer = service.orElseThrow(() -> new Failure("not_found", "nobody serves this here")).handler.handle(call.body());
+            var result = service.orElseThrow(() -> new Failure("not_found", "nobody serves this here")).handler.handle(call.body());
+            if (call.kind() == Link.CALL) link.send(Link.REPLY, "", call.id(), 0, result);
         } catch (Exception error) {
-            if (call.kind() == Link.CAST) report("a cast to " + call.to() + " failed: " + error);
-            kind = Link.ERROR;
-            answer = error instanceof Failure it ? it.body : Map.of("code", "error", "message", String.valueOf(error));
+            var body = error instanceof Failure it ? it.body : Map.of("code", "error", "message", String.valueOf(error));
+            if (call.kind() == Link.CALL) link.send(Link.ERROR, "", call.id(), 0, body);
+            else report("a cast to " + call.to() + " failed: " + error);
         }
-        if (call.kind() == Link.CALL) link.send(kind, "", call.id(), 0, answer);
     }
 }

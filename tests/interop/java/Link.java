@@ -11,7 +11,7 @@ import org.zeromq.ZMQ;
 final class Link {
     static final int HELLO = 1, WELCOME = 2, REFUSED = 3, BYE = 4, CALL = 5, REPLY = 6, ERROR = 7, ITEM = 8, END = 9;
     static final int CANCEL = 10, CAST = 11, SUBSCRIBE = 12, EVENT = 14, CREDIT = 16;
-    private static final Set<Integer> NEED_CREDIT = Set.of(CALL, CAST, EVENT);
+    static final Set<Integer> NEED_CREDIT = Set.of(CALL, CAST, EVENT);
     private static final int PATIENCE_MS = 5000;
     private static final int LARGE = 65536;
     private static final byte[] INLINE = {(byte) 0xc0}; // no meta
@@ -21,7 +21,7 @@ final class Link {
     /** What came: trailing fields that were left out have their defaults. */
     record Envelope(int kind, String to, long id, Object body) {}
 
-    private record Waiting(int kind, String to, long id, long deadline, Object body) {}
+    private record Waiting(int kind, String to, long id, long deadline, byte[] packed) {}
 
     final ZMQ.Socket socket;
     final ZMQ.Socket watch;
@@ -45,7 +45,7 @@ final class Link {
         socket.monitor(monitor, ZMQ.EVENT_CLOSED | ZMQ.EVENT_DISCONNECTED | ZMQ.EVENT_MONITOR_STOPPED);
         watch.connect(monitor);
         socket.connect(endpoint);
-        transmit(HELLO, "", 0, 0, hello);
+        send(HELLO, "", 0, 0, hello);
         welcome = greet(endpoint);
         var credit = (List<?>) welcome.get("credit");
         for (int i = 0; i < 2; i++) granted[i] = credit == null ? 0 : (Long) credit.get(i);
@@ -74,7 +74,7 @@ final class Link {
 
     void leave() {
         socket.setLinger(1000);
-        transmit(BYE, "", 0, 0, Map.of("reason", "done"));
+        send(BYE, "", 0, 0, Map.of("reason", "done"));
         close();
     }
 
@@ -112,7 +112,7 @@ final class Link {
 
     private static Envelope envelope(List<?> fields, List<byte[]> beside) {
         var to = fields.size() > 1 ? (String) fields.get(1) : "";
-        long id = fields.size() > 2 ? (Long) fields.get(2) : 0;
+        long id = fields.size() > 2 ? ((Number) fields.get(2)).longValue() : 0;
         Object body = fields.size() > 5 ? fields.get(5) : null;
         if (fields.size() > 4 && fields.get(4) instanceof Map<?, ?> meta && meta.get(6L) instanceof List<?> indexes) {
             var parts = new ArrayList<byte[]>();
@@ -140,12 +140,13 @@ final class Link {
         return ByteBuffer.wrap(extension.data()).getShort();
     }
 
-    /** `deadline` is when nobody waits any more, in milliseconds of `Client.now`; 0 for never. */
+    /** `deadline` is when nobody waits any more, in milliseconds of `Client.now`; 0 for never. Throws for a bad body. */
     void send(int kind, String to, long id, long deadline, Object body) {
+        var packed = MessagePack.encode(body);
         if (NEED_CREDIT.contains(kind)) {
-            waiting.add(new Waiting(kind, to, id, deadline, body));
+            waiting.add(new Waiting(kind, to, id, deadline, packed));
             pump();
-        } else transmit(kind, to, id, deadline, body);
+        } else transmit(kind, to, id, deadline, packed);
     }
 
     void grant(List<?> totals) {
@@ -157,17 +158,16 @@ final class Link {
     private void pump() {
         while (!waiting.isEmpty() && hasCredit()) {
             var next = waiting.remove();
-            int octets = transmit(next.kind, next.to, next.id, next.deadline, next.body);
+            int octets = transmit(next.kind, next.to, next.id, next.deadline, next.packed);
             if (octets > 0) sent[0]++; // the node returns no credit for an expired call
             sent[1] += octets;
         }
     }
 
     /** What is left of the deadline is written as the envelope leaves. Returns the octets sent. */
-    private int transmit(int kind, String to, long id, long deadline, Object body) {
+    private int transmit(int kind, String to, long id, long deadline, byte[] packed) {
         long left = deadline == 0 ? 0 : deadline - Client.now() + 1;
         if (isClosed || (deadline != 0 && left <= 0)) return 0;
-        var packed = MessagePack.encode(body);
         boolean large = packed.length >= LARGE;
         var frame = ByteBuffer.allocate(64 + 4 * to.length() + packed.length);
         frame.put((byte) 1).put((byte) 0x91).put((byte) 0x96).put(MessagePack.encode(kind)).put(MessagePack.encode(to));

@@ -1,4 +1,6 @@
 import java.io.ByteArrayOutputStream;
+import java.math.BigDecimal;
+import java.math.BigInteger;
 import java.nio.ByteBuffer;
 import java.nio.charset.CharacterCodingException;
 import java.nio.charset.StandardCharsets;
@@ -6,8 +8,13 @@ import java.util.ArrayList;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.atomic.AtomicLong;
 
-/** MessagePack, as much of it as the wire of fdn needs: null, Boolean, Long, Double, String, byte[], List, Map, Extension. */
+/**
+ * MessagePack, as much of it as the wire of fdn needs: null, Boolean, Long, Double, String, byte[], List, Map, Extension.
+ * An integer from 2^63 on is a BigInteger. A BigDecimal is sent as text, which is the form of Python's Decimal.
+ */
 final class MessagePack {
     private static final int DEPTH_MAX = 128;
 
@@ -15,17 +22,22 @@ final class MessagePack {
 
     private MessagePack() {}
 
+    /** Throws IllegalArgumentException for a value that would not arrive equal. */
     static byte[] encode(Object value) {
         var out = new ByteArrayOutputStream();
-        write(out, value);
+        write(out, value, 0);
         return out.toByteArray();
     }
 
-    private static void write(ByteArrayOutputStream out, Object value) {
+    private static void write(ByteArrayOutputStream out, Object value, int depth) {
+        if (depth > DEPTH_MAX) throw new IllegalArgumentException("the value is nested too deep");
         if (value == null) out.write(0xc0);
         else if (value instanceof Boolean truth) out.write(truth ? 0xc3 : 0xc2);
         else if (value instanceof Double number) put(out, 0xcb, 8, Double.doubleToLongBits(number));
-        else if (value instanceof Number number) integer(out, number.longValue());
+        else if (value instanceof Float number) put(out, 0xca, 4, Float.floatToIntBits(number));
+        else if (value instanceof BigDecimal number) write(out, number.toString(), depth);
+        else if (value instanceof BigInteger number) integer(out, number);
+        else if (isLong(value)) integer(out, ((Number) value).longValue());
         else if (value instanceof String text) {
             var bytes = text.getBytes(StandardCharsets.UTF_8);
             head(out, bytes.length, 0xa0, 32, 0xd9, 0xda);
@@ -35,18 +47,29 @@ final class MessagePack {
             out.writeBytes(bytes);
         } else if (value instanceof List<?> items) {
             head(out, items.size(), 0x90, 16, 0, 0xdc);
-            for (var item : items) write(out, item);
+            for (var item : items) write(out, item, depth + 1);
         } else if (value instanceof Map<?, ?> map) {
             head(out, map.size(), 0x80, 16, 0, 0xde);
             map.forEach((key, item) -> {
-                write(out, key);
-                write(out, item);
+                write(out, key, depth + 1);
+                write(out, item, depth + 1);
             });
         } else if (value instanceof Extension extension) {
             head(out, extension.data().length, 0, 0, 0xc7, 0xc8);
             out.write(extension.type());
             out.writeBytes(extension.data());
         } else throw new IllegalArgumentException(value.getClass() + " has no form in MessagePack");
+    }
+
+    private static boolean isLong(Object value) {
+        return value instanceof Long || value instanceof Integer || value instanceof Short || value instanceof Byte
+            || value instanceof AtomicLong || value instanceof AtomicInteger;
+    }
+
+    private static void integer(ByteArrayOutputStream out, BigInteger value) {
+        if (value.bitLength() < 64) integer(out, value.longValue());
+        else if (value.bitLength() == 64 && value.signum() > 0) put(out, 0xcf, 8, value.longValue());
+        else throw new IllegalArgumentException(value + " needs more than 64 bits; send it as text");
     }
 
     private static void integer(ByteArrayOutputStream out, long value) {
@@ -94,13 +117,19 @@ final class MessagePack {
             case 0xd0 -> (long) in.get();
             case 0xd1 -> (long) in.getShort();
             case 0xd2 -> (long) in.getInt();
-            case 0xcf, 0xd3 -> in.getLong();
+            case 0xcf -> unsigned(in.getLong());
+            case 0xd3 -> in.getLong();
             case 0xd4, 0xd5, 0xd6, 0xd7, 0xd8 -> extension(in, 1L << (head - 0xd4));
             case 0xd9, 0xda, 0xdb -> text(in, size(in, 1 << (head - 0xd9)));
             case 0xdc, 0xdd -> list(in, size(in, 2 << (head - 0xdc)), depth);
             case 0xde, 0xdf -> map(in, size(in, 2 << (head - 0xde)), depth);
             default -> throw new IllegalArgumentException("octet 0xc1 is never used");
         };
+    }
+
+    private static Object unsigned(long bits) {
+        if (bits >= 0) return bits;
+        return new BigInteger(Long.toUnsignedString(bits));
     }
 
     private static long size(ByteBuffer in, int width) {

@@ -1,5 +1,9 @@
 import java.io.BufferedReader;
 import java.io.InputStreamReader;
+import java.math.BigDecimal;
+import java.math.BigInteger;
+import java.time.Instant;
+import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.HexFormat;
 import java.util.List;
@@ -55,6 +59,19 @@ final class Peer {
             kind == Link.END ? "end" : body);
     }
 
+    private static Object sample(Object name) {
+        var cycle = new ArrayList<Object>();
+        cycle.add(cycle);
+        return switch ((String) name) {
+            case "fraction" -> 0.75f;
+            case "decimal" -> new BigDecimal("19.99");
+            case "huge" -> BigInteger.TWO.pow(64);
+            case "negative" -> BigInteger.valueOf(Long.MIN_VALUE).subtract(BigInteger.ONE);
+            case "cycle" -> cycle;
+            default -> Instant.EPOCH;
+        };
+    }
+
     private static Object who(Map<?, ?> node) {
         return Map.of("node", node.get("node"), "name", node.get("name"));
     }
@@ -86,7 +103,8 @@ final class Peer {
             case "subscribe" -> client.subscribe(
                 to, told(told, "queue", ""), (subject, event) -> say("re", id, "event", event, "to", subject), answer(id));
             case "serve" -> client.serve(
-                to, request -> request, answer(id), told.containsKey("pattern") ? Map.of("pattern", told.get("pattern")) : null);
+                to, "sample".equals(told.get("as")) ? Peer::sample : request -> request, answer(id),
+                told.containsKey("pattern") ? Map.of("pattern", told.get("pattern")) : null);
             case "cancel" -> {
                 client.cancel(CALLS.get(told.get("of")), "cancelled");
                 say("re", id, "ok", null);

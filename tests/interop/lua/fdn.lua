@@ -9,6 +9,7 @@ local CALL_TIMEOUT_MS, PAUSE_MIN_MS, PAUSE_MAX_MS, LINGER_MS, MESSAGES_PER_POLL 
 local META_MISSED = 17
 local RESUBSCRIBE_MS = 1000
 local QUEUE_MAX = 65536 -- casts or events of handlers that wait for credit
+local FOR_HANDLERS = { CALL = true, CAST = true, EVENT = true }
 
 local M = { null = mp.null, bin = mp.bin, array = mp.array, map = mp.map }
 local Client = {}
@@ -208,7 +209,7 @@ local function read(self, link)
       return move_on(self, failure("unreachable", "no connection to " .. self.targets[self.target].endpoint))
     end
     for _, envelope in ipairs(envelopes) do
-      notify(on[envelope.kind], self, envelope, link)
+      if not (self.is_exiting and FOR_HANDLERS[envelope.kind]) then notify(on[envelope.kind], self, envelope, link) end
       if self.links[link.channel] ~= link then return end
     end
   end
@@ -351,6 +352,16 @@ function Client:close()
   if not flushed then error(loss, 0) end
 end
 
+-- An object that closes the client when the script ends, or drops the client. No further handler runs.
+local function finalizer(self)
+  local proxy, pid = newproxy(true), zmq.pid()
+  getmetatable(proxy).__gc = function()
+    self.is_exiting, self.calls = true, {}
+    if zmq.pid() == pid then pcall(self.close, self) end -- Standard error has a loss.
+  end
+  return proxy
+end
+
 -- Connect to the first of `options.endpoints` that answers, or raise an error. Further options are `cluster`, `name`,
 -- `on_connected(identity)`, `on_lost(error)` and `keys`: `public`, `secret` and the list `nodes`, of 32 octets each.
 function M.connect(options)
@@ -368,7 +379,10 @@ function M.connect(options)
     depth = 0, -- above 0 inside a callback
   }, Client)
   local connected, problem = pcall(await_node, self, math.huge)
-  if connected then return self end
+  if connected then
+    self.finalizer = finalizer(self)
+    return self
+  end
   if self.failed then self:close() end
   error(problem)
 end

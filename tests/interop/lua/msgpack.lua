@@ -45,9 +45,11 @@ local function encode(value, depth)
   if class == Ext then
     return (#value.octets == 2 and "\xd5" or header(#value.octets, 0xc8)) .. string.char(value.code) .. value.octets
   end
+  assert(sort == "table", sort .. " has no form in MessagePack")
   local parts = {}
   if class == Array or (class ~= Map and value[1] ~= nil) then
     for index, item in ipairs(value) do parts[index] = encode(item, depth + 1) end
+    for key in pairs(value) do assert(parts[key], "a table with an element 1 has other keys: wrap it in `map`") end
     return header(#parts, 0xdc, 0x90, 16) .. table.concat(parts)
   end
   for key, item in pairs(value) do parts[#parts + 1] = encode(key, depth + 1) .. encode(item, depth + 1) end

@@ -50,8 +50,12 @@ function commands.subscribe(command, done)
   client:subscribe(command, function(body, subject) say({ re = command.id, event = body, subject = subject }) end, done)
 end
 
+local samples = { fraction = 0.75, object = { 1, name = "mixed" }, cycle = {} }
+samples.cycle.next = samples.cycle
+
 function commands.serve(command, done)
-  client:serve(command.to, function(body) return body end, done, command.pattern and { pattern = command.pattern })
+  local function handler(body) return command.as == "sample" and assert(samples[body]) or body end
+  client:serve(command.to, handler, done, command.pattern and { pattern = command.pattern })
 end
 
 function commands.nothing(_, done) done() end

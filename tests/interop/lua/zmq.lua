@@ -19,7 +19,12 @@ int zmq_msg_more(zmq_msg_t *);
 int zmq_msg_close(zmq_msg_t *);
 int zmq_poll(zmq_pollitem_t *, int, long);
 int clock_gettime(int, long *);
+int getpid(void);
+void *dlopen(const char *, int);
 ]])
+-- LuaJIT unloads its libraries when a script ends, which crashes a thread of libzmq that still runs.
+local RTLD_NOW, RTLD_NODELETE = 2, 0x1000
+ffi.C.dlopen("libzmq.so.5", RTLD_NOW + RTLD_NODELETE)
 local lib = ffi.load("libzmq.so.5")
 
 local PAIR, DEALER, DONTWAIT, SNDMORE, POLLIN, CLOCK_MONOTONIC = 0, 5, 1, 2, 1, 1
@@ -29,7 +34,7 @@ local OPTIONS = {
 }
 local CLOSED, DISCONNECTED, FAILED_NO_DETAIL, FAILED_PROTOCOL, FAILED_AUTH = 0x80, 0x200, 0x800, 0x2000, 0x4000
 
-local M = { context = lib.zmq_ctx_new, terminate = lib.zmq_ctx_term }
+local M = { context = lib.zmq_ctx_new, terminate = lib.zmq_ctx_term, pid = ffi.C.getpid }
 local Dealer, monitors = {}, 0
 Dealer.__index = Dealer
 

@@ -4,6 +4,7 @@ import { Dealer } from "zeromq";
 
 import { layBeside, putBack } from "./attached.js";
 import { FdnError } from "./errors.js";
+import { encode, Raw } from "./msgpack.js";
 import { Kind, decodeBatch, encodeBatch, needsCredit } from "./wire.js";
 
 const HANDSHAKE_MS = 5000;
@@ -70,13 +71,15 @@ export class Link {
 
   /**
    * Queue an envelope; resolves once it is handed to ZeroMQ, to false when it was dropped instead.
+   * Throws at once if the body cannot be encoded.
    *
    * @param envelope kind, to, id, meta, body
    * @param deadlineAt performance.now() after which nobody wants it; what is left then is written as it goes out
    * @param wanted asked as it goes out: whoever waits for credit may have been cancelled meanwhile
    */
-  send(envelope, { deadlineAt = Infinity, wanted = () => true } = {}) {
+  send({ body, ...fields }, { deadlineAt = Infinity, wanted = () => true } = {}) {
     if (this.closed) return Promise.resolve(false);
+    const envelope = { ...fields, body: body instanceof Raw ? body : new Raw(encode(body)) };
     return new Promise((resolve) => {
       (needsCredit(envelope.kind) ? this.waiting : this.exempt).push({ envelope, deadlineAt, wanted, resolve });
       this.pump();

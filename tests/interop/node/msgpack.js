@@ -217,6 +217,7 @@ class Writer {
   }
 
   integer(value) {
+    if (value >= 2n ** 64n || value < -(2n ** 63n)) throw new RangeError(`${value} needs more than 64 bits; send it as text`);
     const [small, big] = [Number(value), BigInt(value)];
     if (value >= -0x20 && value < 0x80) this.octet(small);
     else if (value >= 0 && value < 0x100) this.tagged(0xcc, 1, "setUint8", small);

@@ -16,6 +16,11 @@ const under_way = new Map(); // command id to { aborter, more, id }
 const HANDLERS = {
   echo: (body) => body,
   note: (body) => say({ noted: body }),
+  sample: (name) => {
+    const cycle = [];
+    cycle.push(cycle);
+    return { fraction: 0.75, huge: 2n ** 64n, negative: -(2n ** 63n) - 1n, cycle }[name] ?? new WeakMap();
+  },
   fail: (body) => {
     throw new FdnError({ code: "out_of_stock", message: `no ${body} left`, hint: "order some" });
   },

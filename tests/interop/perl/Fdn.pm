@@ -52,6 +52,9 @@ use constant {
 };
 my $room    = "\0" x FRAME_MAX;
 my $sockets = 0;
+my %open;    # by id: each open client
+
+END { $_->flush_at_exit for grep { $_->{pid} == $$ } values %open }
 
 sub option ( $socket, $name, $value ) {
     $value = pack 'i', $value unless $name >= CURVE_PUBLICKEY && $name <= CURVE_SERVERKEY;
@@ -82,8 +85,9 @@ sub connect ( $class, $endpoints, %options ) {
         epoch   => int Time::HiRes::time() * 1000,
     }, $class;
     $self->{id} = sprintf '%s-%08x%08x', $self->{name}, int rand 2**32, int rand 2**32;
+    $self->{pid} = $$;
     $self->dial_any;
-    return $self;
+    return $open{ $self->{id} } = $self;
 }
 
 sub dial_any ($self) {
@@ -128,7 +132,7 @@ sub dial ( $self, $channel, $endpoint ) {
     my $link = { socket => $socket, watch => $watch, epoch => ++$self->{epoch}, sent => [ 0, 0 ], waiting => [] };
     $link->{posted} = $link->{confirmed} = 0;    # totals of casts and events
     zmq_connect( $socket, $endpoint );
-    transmit( $link, HELLO, '', 0, 0, {
+    send_now( $link, HELLO, '', 0, {
         versions => [ 1, 1 ], cluster => $self->{cluster}, channel => $channel, epoch => $link->{epoch},
         role => 'client', features => ['attachments'], identity => { node => $self->{id}, name => $self->{name} },
     } );
@@ -210,15 +214,23 @@ sub close ($self) {
     for my $link ( $self->links ) {
         $self->report_unconfirmed( $link, 'a handler sent them while the client closed' );
         option( $link->{socket}, LINGER, 1000 );
-        transmit( $link, BYE, '', 0, 0, { reason => 'done' } );
+        send_now( $link, BYE, '', 0, { reason => 'done' } );
         close_link($link);
     }
     zmq_ctx_term( delete $self->{context} ) if $self->{context};    # waits until BYE has left
     $self->{links}     = {};
     $self->{redial_at} = 'inf';
     $self->{failure}   = { code => 'cancelled', message => 'the client is closed' };
+    delete $open{ $self->{id} };
     die $loss if $loss;
     return 1;
+}
+
+# Runs no further handler, and writes a loss to standard error.
+sub flush_at_exit ($self) {
+    local $self->{is_exiting} = 1;
+    $self->{calls} = {};
+    $self->confirm($_) for $self->links;
 }
 
 # --- sending -----------------------------------------------------------------------------------------------------------
@@ -226,8 +238,8 @@ sub close ($self) {
 sub ask ( $self, $link, $to, $body, $timeout_s, $on ) {
     my $deadline = Time::HiRes::time() + $timeout_s;
     my $id       = ++$self->{last_id};
+    pump( $link, [ CALL, $to, $id, $deadline, encode($body) ] );
     $self->{calls}{$id} = { on => $on, link => $link, deadline => $deadline };
-    pump( $link, [ CALL, $to, $id, $deadline, $body ] );
     return $id;
 }
 
@@ -238,7 +250,7 @@ sub post ( $self, $channel, $kind, $to, $body ) {
         die { code => 'overloaded', message => 'the node gave no credit for ' . STALL_S . ' s' } if Time::HiRes::time() >= $deadline;
         $self->poll;
     }
-    pump( $link, [ $kind, $to, 0, 0, $body ] );
+    pump( $link, [ $kind, $to, 0, 0, encode($body) ] );
     ++$link->{posted};
 }
 
@@ -277,11 +289,13 @@ sub pump ( $link, @envelopes ) {
     }
 }
 
+# Sends an envelope that needs no credit.
+sub send_now ( $link, $kind, $to, $id, $body ) { transmit( $link, $kind, $to, $id, 0, encode($body) ) }
+
 # `deadline` is when nobody waits any more, 0 for never; what is left is written as the envelope leaves.
-sub transmit ( $link, $kind, $to, $id, $deadline, $body ) {
+sub transmit ( $link, $kind, $to, $id, $deadline, $packed ) {
     my $left = $deadline && int( ( $deadline - Time::HiRes::time() ) * 1000 ) + 1;
     return 0 if $link->{is_closed} || ( $deadline && $left <= 0 );
-    my $packed = encode($body);
     my $beside = length $packed >= LARGE;
     my $frame  = "\x01\x91\x96" . join '', ( map { encode($_) } $kind, $to, 0 + $id, $left ),
       $beside ? ( BESIDE, BODY ) : ( "\xc0", $packed );
@@ -308,7 +322,7 @@ sub call ( $self, $to, $body = undef, %options ) {
 
 sub cancel ( $self, $id, $code = 'cancelled' ) {
     my $call = delete $self->{calls}{$id} or return;
-    transmit( $call->{link}, CANCEL, '', $id, 0, undef );
+    send_now( $call->{link}, CANCEL, '', $id, undef );
     $call->{on}->( ERROR, { code => $code, message => "the call was given up: $code" } );
 }
 
@@ -339,7 +353,7 @@ sub offer ( $self, $offer, $known ) {
     my $id   = ++$self->{last_id};
     $self->{subscriptions}{$id} = $offer;
     $self->{calls}{$id} = { on => $known, link => $link, deadline => 'inf' };
-    transmit( $link, SUBSCRIBE, $offer->{to}, $id, 0, $offer->{body} );
+    send_now( $link, SUBSCRIBE, $offer->{to}, $id, $offer->{body} );
 }
 
 # A node may refuse for a while: it lacks a quorum, or still holds this client's earlier offer.
@@ -351,7 +365,7 @@ sub offer_again ( $self, $id ) {
     };
     delete $self->{due_at}{$id};
     $self->{calls}{$id} = { on => $on, link => $link, deadline => 'inf' };
-    transmit( $link, SUBSCRIBE, $offer->{to}, $id, 0, $offer->{body} );
+    send_now( $link, SUBSCRIBE, $offer->{to}, $id, $offer->{body} );
 }
 
 # --- what comes in -----------------------------------------------------------------------------------------------------
@@ -428,7 +442,18 @@ sub on_error ( $self, $id, $body ) {
     $self->report("the node refused a cast or an event: $body->{message}");
 }
 
+sub on_call ( $self, $link, $kind, $to, $id, $body ) {
+    return if eval {
+        my ($result) = $self->{services}{$to}->($body);
+        send_now( $link, REPLY, '', $id, $result ) if $kind == CALL;
+        1;
+    };
+    my $error = ref $@ eq 'HASH' ? $@ : { code => 'error', message => "$@" };
+    $kind == CALL ? send_now( $link, ERROR, '', $id, $error ) : $self->report("a cast to $to failed: $error->{message}");
+}
+
 sub on_envelope ( $self, $link, $kind, $to = '', $id = 0, $deadline = 0, $meta = undef, $body = undef, @ ) {
+    return if $self->{is_exiting} && ( $kind == CALL || $kind == CAST || $kind == EVENT );
     $self->on_error( $id, $body ) if $kind == ERROR;
     if ( $kind == REPLY || $kind == LAST || $kind == ERROR ) {
         my $call = delete $self->{calls}{$id} or return;
@@ -438,12 +463,7 @@ sub on_envelope ( $self, $link, $kind, $to = '', $id = 0, $deadline = 0, $meta =
     elsif ( $kind == EVENT && $self->{subscriptions}{$id} ) {
         $self->{subscriptions}{$id}{on}->( { to => $to, body => $body, id => $id } );
     }
-    elsif ( $kind == CALL || $kind == CAST ) {
-        my $answer = eval { [ REPLY, $self->{services}{$to}->($body) ] }
-          // [ ERROR, ref $@ ? $@ : { code => 'error', message => "$@" } ];
-        transmit( $link, $answer->[0], '', $id, 0, $answer->[1] ) if $kind == CALL;
-        $self->report("a cast to $to failed: $answer->[1]{message}") if $kind == CAST && $answer->[0] == ERROR;
-    }
+    elsif ( $kind == CALL || $kind == CAST ) { $self->on_call( $link, $kind, $to, $id, $body ) }
     elsif ( $kind == CREDIT && $to eq '' && $body->[0] == $link->{epoch} ) {
         $link->{granted}[$_] = List::Util::max( $link->{granted}[$_], $body->[ $_ + 1 ] ) for 0, 1;
         pump($link);

@@ -10,15 +10,19 @@ our @EXPORT_OK = qw(encode decode);
 
 use constant DEPTH_MAX => 128;
 
-sub encode ($value) {
+# Dies for a value that would not arrive equal.
+sub encode ( $value, $depth = 0 ) {
+    no warnings 'recursion';
+    die "the value is nested deeper than @{[DEPTH_MAX]}\n" if $depth > DEPTH_MAX;
     return "\xc0" unless defined $value;
     my $kind = ref $value;
     return $value ? "\xc3" : "\xc2" if $kind eq 'JSON::PP::Boolean';
     return head( length $$value, 0, 0, 0xc4 ) . $$value if $kind eq 'SCALAR';
-    return head( scalar @$value, 0x90, 16, 0xdb ) . join '', map { encode($_) } @$value if $kind eq 'ARRAY';
-    return head( scalar keys %$value, 0x80, 16, 0xdd ) . join '', map { text($_) . encode( $value->{$_} ) } sort keys %$value
+    return head( scalar @$value, 0x90, 16, 0xdb ) . join '', map { encode( $_, $depth + 1 ) } @$value if $kind eq 'ARRAY';
+    return head( scalar keys %$value, 0x80, 16, 0xdd ) . join '', map { text($_) . encode( $value->{$_}, $depth + 1 ) } sort keys %$value
       if $kind eq 'HASH';
     return extension($value) if $kind eq 'MessagePack::Extension';
+    die "$kind has no form in MessagePack\n" if $kind;
     my $flags = B::svref_2object( \$value )->FLAGS;
     return text($value) if $flags & B::SVf_POK;
     return $flags & B::SVf_IOK ? integer($value) : pack 'Cd>', 0xcb, $value;

@@ -9,6 +9,9 @@ $| = 1;
 my $client;
 my %calls;    # command id to id of the call
 
+my %samples = ( fraction => 0.75, object => bless( {}, 'Order' ), cycle => [] );
+push @{ $samples{cycle} }, $samples{cycle};
+
 sub say_that (%line) { say unpack 'H*', encode( \%line ) }
 
 # What became of a command: what a call hears.
@@ -50,7 +53,8 @@ my %commands = (
         $client->subscribe( $told->{to}, $told->{queue}, $heard, answer($id) );
     },
     serve => sub ( $id, $told ) {
-        $client->serve( $told->{to}, sub ($body) { $body }, answer($id), $told->{pattern} && { pattern => $told->{pattern} } );
+        my $handler = sub ($body) { $told->{as} eq 'sample' ? $samples{$body} // die "no such sample\n" : $body };
+        $client->serve( $told->{to}, $handler, answer($id), $told->{pattern} && { pattern => $told->{pattern} } );
     },
     nothing => sub ( $id, $told ) { say_that( re => $id, ok => undef ) },
     bye     => sub ( $id, $told ) {

@@ -32,6 +32,8 @@ final class Client
     private const QUEUE_MAX = 65536; // messages that wait for credit
     private const READ_MAX = 256; // messages of one connection in one turn
 
+    private static ?array $open = null; // by id: each open client, and the id of its process
+
     public array $node = [];
     private readonly string $id;
     private ?\FFI\CData $context;
@@ -48,6 +50,7 @@ final class Client
     private ?Failure $failure = null; // why no node is connected
     private ?Failure $loss = null; // of casts or events, since the last flush
     private string $lastReport = '';
+    private bool $isExiting = false;
 
     /** `$keys`: public and secret, 32 octets each, and nodes, a list of the public keys that the nodes may have. */
     public function __construct(
@@ -62,7 +65,16 @@ final class Client
         $this->lastId = random_int(0, 1 << 47); // a late answer to an earlier life meets nobody
         $this->epoch = (int) (microtime(true) * 1000);
         $this->context = Zmq::library()->zmq_ctx_new();
-        $this->dialAny();
+        try {
+            $this->dialAny();
+        } catch (Failure $failure) {
+            $this->close();
+            throw $failure;
+        }
+        if (self::$open === null) { // registered in two steps, it runs after the script's own shutdown functions
+            register_shutdown_function(register_shutdown_function(...), self::closeAll(...));
+        }
+        self::$open[$this->id] = [$this, getmypid()];
     }
 
     /** Ask, and go on: `$heard(KIND, BODY)` hears ITEMs, and then one REPLY, END or ERROR. Returns the call's id. */
@@ -156,6 +168,20 @@ final class Client
                 Zmq::library()->zmq_ctx_term($this->context); // waits until BYE has left
             }
             $this->context = null;
+            unset(self::$open[$this->id]);
+        }
+    }
+
+    /** Closes the clients that the script has left open. No further handler runs. */
+    private static function closeAll(): void
+    {
+        foreach (self::$open as [$client, $pid]) {
+            $client->isExiting = true;
+            $client->calls = [];
+            try {
+                $pid === getmypid() && $client->close();
+            } catch (Failure) { // the error log has the loss
+            }
         }
     }
 
@@ -189,8 +215,8 @@ final class Client
     private function ask(Link $link, string $to, mixed $body, float $timeout, \Closure $heard): int
     {
         $deadline = microtime(true) + $timeout;
-        $this->calls[++$this->lastId] = [$link, $deadline, $heard];
-        $link->send(Kind::CALL, $to, $this->lastId, $deadline, $body);
+        $link->send(Kind::CALL, $to, ++$this->lastId, $deadline, $body);
+        $this->calls[$this->lastId] = [$link, $deadline, $heard];
         return $this->lastId;
     }
 
@@ -367,6 +393,9 @@ final class Client
     private function onEnvelope(
         Link $link, int $kind, string $to = '', int $id = 0, int $deadline = 0, mixed $meta = null, mixed $body = null,
     ): void {
+        if ($this->isExiting && in_array($kind, Link::NEEDS_CREDIT, true)) {
+            return;
+        }
         switch ($kind) {
             case Kind::REPLY:
             case Kind::END:
@@ -384,9 +413,7 @@ final class Client
                 break;
             case Kind::CALL:
             case Kind::CAST:
-                [$answer, $result] = $this->served($to, $body);
-                $kind === Kind::CALL && $link->send($answer, '', $id, null, $result);
-                $kind === Kind::CAST && $answer === Kind::ERROR && $this->report("a cast to $to failed: {$result['message']}");
+                $this->onCall($link, $kind, $to, $id, $body);
                 break;
             case Kind::CREDIT:
                 $to === '' && $link->grant(...$body);
@@ -396,19 +423,22 @@ final class Client
         }
     }
 
-    private function served(string $name, mixed $body): array
+    private function onCall(Link $link, int $kind, string $name, int $id, mixed $body): void
     {
         try {
             foreach ($this->offers as [$channel, $to, , $handler]) {
                 if ($channel === 'data' && $to === $name) {
-                    return [Kind::REPLY, $handler($body)];
+                    $result = $handler($body);
+                    $kind === Kind::CALL && $link->send(Kind::REPLY, '', $id, null, $result);
+                    return;
                 }
             }
             throw new Failure(['code' => 'not_found', 'message' => "nobody serves $name here"]);
-        } catch (Failure $failure) {
-            return [Kind::ERROR, $failure->body];
         } catch (\Throwable $failure) {
-            return [Kind::ERROR, ['code' => 'error', 'message' => $failure->getMessage()]];
+            $error = $failure instanceof Failure ? $failure->body : ['code' => 'error', 'message' => $failure->getMessage()];
+            $kind === Kind::CALL
+                ? $link->send(Kind::ERROR, '', $id, null, $error)
+                : $this->report("a cast to $name failed: {$failure->getMessage()}");
         }
     }
 }

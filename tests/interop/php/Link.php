@@ -16,6 +16,7 @@ final class Zmq
     public const LINGER = 17, RECONNECT_IVL = 18, SNDHWM = 23, RCVHWM = 24, HEARTBEAT_IVL = 75, HEARTBEAT_TIMEOUT = 77;
     public const CURVE_PUBLICKEY = 48, CURVE_SECRETKEY = 49, CURVE_SERVERKEY = 50;
     public const OVER = 0x0080 | 0x0200 | 0x0800 | 0x2000 | 0x4000; // events: closed, disconnected, the handshake failed
+    private const FILE = 'libzmq.so.5', RTLD_NOW = 2, RTLD_NODELETE = 0x1000;
     private const FRAME_MAX = (16 << 20) + (128 << 10);
     private const DECLARATIONS = <<<'C'
         typedef struct { void *socket; int fd; short events, revents; } item;
@@ -37,7 +38,12 @@ final class Zmq
 
     public static function library(): \FFI
     {
-        return self::$library ??= \FFI::cdef(self::DECLARATIONS, 'libzmq.so.5');
+        if (self::$library === null) {
+            // PHP unloads its libraries when a script ends, which crashes a thread of libzmq that still runs.
+            \FFI::cdef('void *dlopen(const char *name, int flags);')->dlopen(self::FILE, self::RTLD_NOW | self::RTLD_NODELETE);
+            self::$library = \FFI::cdef(self::DECLARATIONS, self::FILE);
+        }
+        return self::$library;
     }
 
     public static function option(\FFI\CData $socket, int $name, int|string $value): void
@@ -87,7 +93,7 @@ final class Link
     private const LARGE = 65536;
     private const BESIDE = "\x81\x06\x91\x00"; // meta: the first attachment is ours
     private const BODY = "\xd5\x03\x00\x00"; // and is the body
-    private const NEEDS_CREDIT = [Kind::CALL, Kind::CAST, Kind::EVENT];
+    public const NEEDS_CREDIT = [Kind::CALL, Kind::CAST, Kind::EVENT];
     private static int $monitors = 0;
 
     public readonly \FFI\CData $socket;
@@ -124,7 +130,7 @@ final class Link
         $zmq->zmq_socket_monitor($this->socket, $monitor, Zmq::OVER);
         $zmq->zmq_connect($this->watch, $monitor);
         $zmq->zmq_connect($this->socket, $endpoint);
-        $this->transmit(Kind::HELLO, '', 0, null, $hello);
+        $this->send(Kind::HELLO, '', 0, null, $hello);
         $this->greet($endpoint);
     }
 
@@ -157,7 +163,7 @@ final class Link
     public function leave(): void
     {
         Zmq::option($this->socket, Zmq::LINGER, 1000);
-        $this->transmit(Kind::BYE, '', 0, null, ['reason' => 'done']);
+        $this->send(Kind::BYE, '', 0, null, ['reason' => 'done']);
         $this->close();
     }
 
@@ -179,6 +185,9 @@ final class Link
         $envelopes = [];
         try {
             foreach ($frames[0][0] === "\x01" ? MessagePack::decode(substr($frames[0], 1)) : [] as $envelope) {
+                if (($envelope[2] ?? 0) instanceof Unsigned) {
+                    $envelope[2] = $envelope[2]->bits; // `transmit` writes an id as unsigned
+                }
                 $envelopes[] = self::whole(array_slice($envelope, 0, 6), array_slice($frames, 1));
             }
         } catch (\Throwable) {
@@ -186,9 +195,11 @@ final class Link
         return $envelopes;
     }
 
-    public function send(mixed ...$envelope): void
+    /** Throws at once if the body cannot be encoded. */
+    public function send(int $kind, string $to, int $id, ?float $deadline, mixed $body): void
     {
-        if (in_array($envelope[0], self::NEEDS_CREDIT, true)) {
+        $envelope = [$kind, $to, $id, $deadline, MessagePack::encode($body)];
+        if (in_array($kind, self::NEEDS_CREDIT, true)) {
             $this->waiting[] = $envelope;
             $this->pump();
         } else {
@@ -214,13 +225,12 @@ final class Link
     }
 
     /** `$deadline` is when nobody waits any more; what is left is written as the envelope leaves. */
-    private function transmit(int $kind, string $to, int $id, ?float $deadline, mixed $body): int
+    private function transmit(int $kind, string $to, int $id, ?float $deadline, string $packed): int
     {
         $left = $deadline === null ? 0 : (int) ceil(($deadline - microtime(true)) * 1000);
         if ($this->isClosed || ($deadline !== null && $left <= 0)) {
             return 0;
         }
-        $packed = MessagePack::encode($body);
         $beside = strlen($packed) >= self::LARGE;
         $frame = "\x01\x91\x96" . MessagePack::encode($kind) . MessagePack::encode($to);
         $frame .= pack('CJ', 0xcf, $id) . MessagePack::encode($left); // a node's ids go up to 2^64 - 1

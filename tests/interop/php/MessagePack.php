@@ -10,6 +10,17 @@ final class Octets
     public function __construct(public readonly string $octets) {}
 }
 
+/** An integer from 2^63 to 2^64 - 1, which no PHP int holds. As a string, it has its decimal digits. */
+final class Unsigned implements \Stringable
+{
+    public function __construct(public readonly int $bits) {}
+
+    public function __toString(): string
+    {
+        return sprintf('%u', $this->bits);
+    }
+}
+
 final class Extension
 {
     public function __construct(public readonly int $type, public readonly string $data) {}
@@ -27,28 +38,39 @@ final class MessagePack
 
     private function __construct(private readonly string $octets) {}
 
-    public static function encode(mixed $value): string
+    /** Throws InvalidArgumentException for a value that would not arrive equal. */
+    public static function encode(mixed $value, int $depth = 0): string
     {
         return match (true) {
+            $depth > self::DEPTH_MAX => throw new \InvalidArgumentException('the value is nested too deep'),
             $value === null => "\xc0",
             is_bool($value) => $value ? "\xc3" : "\xc2",
             is_int($value) => self::integer($value),
             is_float($value) => pack('CE', 0xcb, $value),
             is_string($value) => self::head(strlen($value), 0xa0, 32, 0xd9, 0xda) . $value,
+            $value instanceof Unsigned => pack('CJ', 0xcf, $value->bits),
             $value instanceof Octets => self::head(strlen($value->octets), 0, 0, 0xc4, 0xc5) . $value->octets,
             $value instanceof Extension =>
                 self::head(strlen($value->data), 0, 0, 0xc7, 0xc8) . pack('c', $value->type) . $value->data,
-            is_array($value) && array_is_list($value) =>
-                self::head(count($value), 0x90, 16, 0, 0xdc) . implode('', array_map(self::encode(...), $value)),
-            default => self::map((array) $value),
+            is_array($value) && array_is_list($value) => self::head(count($value), 0x90, 16, 0, 0xdc)
+                . implode('', array_map(fn($item) => self::encode($item, $depth + 1), $value)),
+            is_array($value) || self::isRecord($value) => self::map((array) $value, $depth),
+            default => throw new \InvalidArgumentException(get_debug_type($value) . ' has no form in MessagePack'),
         };
     }
 
-    private static function map(array $items): string
+    /** Whether a value is an object whose public properties are its whole state. */
+    private static function isRecord(mixed $value): bool
+    {
+        return $value instanceof \stdClass || (is_object($value) && (new \ReflectionClass($value))->isUserDefined()
+            && count(get_object_vars($value)) === count((array) $value));
+    }
+
+    private static function map(array $items, int $depth): string
     {
         $packed = self::head(count($items), 0x80, 16, 0, 0xde);
         foreach ($items as $key => $item) {
-            $packed .= self::encode($key) . self::encode($item);
+            $packed .= self::encode($key) . self::encode($item, $depth + 1);
         }
         return $packed;
     }
@@ -120,10 +142,13 @@ final class MessagePack
         return unpack([1 => 'C', 2 => 'n', 4 => 'N'][$width], $this->take($width))[1];
     }
 
-    private function number(int $head): int|float
+    private function number(int $head): int|float|Unsigned
     {
         [$format, $width] = self::NUMBERS[$head];
         $value = unpack($format, $this->take($width))[1];
+        if ($head === 0xcf && $value < 0) {
+            return new Unsigned($value);
+        }
         $sign = 1 << 8 * $width - 1;
         return ($head === 0xd1 || $head === 0xd2) && $value >= $sign ? $value - 2 * $sign : $value;
     }

@@ -22,6 +22,17 @@ function answer(int $id): Closure
     });
 }
 
+function sample(string $name): mixed
+{
+    $cycle = new stdClass();
+    $cycle->next = $cycle;
+    return match ($name) {
+        'fraction' => 0.75,
+        'object' => new DateTime(),
+        'cycle' => $cycle,
+    };
+}
+
 function who(array $node): array
 {
     return ['node' => $node['node'], 'name' => $node['name']];
@@ -61,7 +72,8 @@ function obey(?Client &$client, int $id, array $told): void
             $client->subscribe($told['to'], $heard, $told['queue'] ?? '', answer($id));
             return;
         case 'serve':
-            $client->serve($told['to'], fn($body) => $body, answer($id), array_intersect_key($told, ['pattern' => true]));
+            $handler = $told['as'] === 'sample' ? sample(...) : fn($body) => $body;
+            $client->serve($told['to'], $handler, answer($id), array_intersect_key($told, ['pattern' => true]));
             return;
         case 'cancel':
             $client->cancel($calls[$told['of']]);

@@ -6,9 +6,13 @@ final class Program {
     private Program() {}
 
     public static void main(String[] endpoints) {
-        try (var client = new Client(List.of(endpoints), "test", "program"); var words = new Scanner(System.in)) {
-            while (words.hasNext()) System.out.println(run(client, words.next(), words.next(), words.nextInt()));
+        var client = new Client(List.of(endpoints), "test", "program");
+        var words = new Scanner(System.in);
+        while (words.hasNext()) {
+            if (words.hasNext("exit")) return;
+            System.out.println(run(client, words.next(), words.next(), words.nextInt()));
         }
+        client.close();
     }
 
     private static String run(Client client, String verb, String to, int count) {

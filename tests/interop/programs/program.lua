@@ -15,6 +15,7 @@ local function run(verb, to, count)
 end
 
 for line in io.lines() do
+  if line:match("^exit") then return end
   local ok, problem = pcall(run, line:match("(%S+) (%S+) (%d+)"))
   assert(ok or problem.code, problem)
   print(ok and "ok" or "failed")

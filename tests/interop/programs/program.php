@@ -6,6 +6,7 @@ require __DIR__ . '/../php/Client.php';
 
 $client = new Fdn\Client(array_slice($argv, 1), cluster: 'test');
 while (fscanf(STDIN, '%s %s %d', $verb, $to, $count) === 3) {
+    $verb === 'exit' && exit();
     try {
         for ($number = 0; $number < $count; $number++) {
             $verb === 'flush' ? $client->flush() : $client->$verb($to, $number);

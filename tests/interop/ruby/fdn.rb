@@ -117,7 +117,7 @@ module Fdn
       Zmq.zmq_socket_monitor(@socket, monitor, Zmq::OVER)
       Zmq.zmq_connect(@watch, monitor)
       Zmq.zmq_connect(@socket, endpoint)
-      transmit(HELLO, "", 0, nil, hello)
+      send(HELLO, "", 0, nil, hello)
       greet(endpoint)
     end
 
@@ -143,7 +143,7 @@ module Fdn
 
     def leave
       Zmq.option(@socket, :linger, 1000)
-      transmit(BYE, "", 0, nil, { reason: "done" })
+      send(BYE, "", 0, nil, { reason: "done" })
       close
     end
 
@@ -166,8 +166,10 @@ module Fdn
       []
     end
 
-    def send(*envelope)
-      return transmit(*envelope) unless NEEDS_CREDIT.include?(envelope.first)
+    # Raises at once if the body cannot be encoded.
+    def send(kind, to, id, deadline, body)
+      envelope = [kind, to, id, deadline, MessagePack.encode(body)]
+      return transmit(*envelope) unless NEEDS_CREDIT.include?(kind)
       @waiting << envelope
       pump
     end
@@ -188,10 +190,9 @@ module Fdn
     end
 
     # `deadline` is when nobody waits any more; what is left is written as the envelope leaves.
-    def transmit(kind, to, id, deadline, body)
+    def transmit(kind, to, id, deadline, packed)
       left = deadline ? ((deadline - Fdn.now) * 1000).ceil : 0
       return 0 if @closed || (deadline && left <= 0)
-      packed = MessagePack.encode(body)
       beside = packed.bytesize >= LARGE
       fields = [kind, to, id, left].map { |field| MessagePack.encode(field) }
       frame = ["\x01\x91\x96".b, *fields, *(beside ? [BESIDE, BODY] : ["\xc0".b, packed])].join
@@ -234,6 +235,9 @@ module Fdn
     Call = Struct.new(:link, :deadline, :heard)
     Offer = Struct.new(:channel, :to, :body, :handler, :due_at)
 
+    OPEN = {} # each open client, with the id of its process
+    at_exit { OPEN.dup.each { |client, pid| client.flush_at_exit if pid == Process.pid } }
+
     attr_reader :node
 
     def initialize(endpoints, cluster: "fdn", name: "ruby", keys: nil, on_connected: nil, on_lost: nil)
@@ -247,6 +251,7 @@ module Fdn
       @redial_at = 0
       @depth = 0 # above 0 inside a handler
       dial_any
+      OPEN[self] = Process.pid
     end
 
     # Ask, and go on: the block hears ITEMs, and then one REPLY, LAST or ERROR, each with its body. Returns the call's id.
@@ -280,6 +285,15 @@ module Fdn
       @loss = nil
     end
 
+    # Runs no further handler, and writes a loss to standard error.
+    def flush_at_exit
+      @is_exiting = true
+      @calls.clear
+      @links.values.each { |link| confirm(link) }
+    ensure
+      @is_exiting = false
+    end
+
     # The block hears events; `known` hears once that the node has answered.
     def subscribe(pattern, queue: "", known: nil, &handler)
       offer(Offer.new("events", pattern, { queue: queue }, handler), known)
@@ -309,6 +323,7 @@ module Fdn
       @failure = Failure.of("cancelled", "the client is closed")
       Zmq.zmq_ctx_term(@context) if @context # waits until BYE has left
       @context = nil
+      OPEN.delete(self)
     end
 
     private
@@ -332,8 +347,9 @@ module Fdn
 
     def ask(link, to, body, timeout, heard)
       id = @last_id += 1
-      @calls[id] = Call.new(link, Fdn.now + timeout, heard)
-      link.send(CALL, to, id, @calls[id].deadline, body)
+      deadline = Fdn.now + timeout
+      link.send(CALL, to, id, deadline, body)
+      @calls[id] = Call.new(link, deadline, heard)
       id
     end
 
@@ -454,6 +470,7 @@ module Fdn
     end
 
     def on_envelope(link, kind, to = "", id = 0, _deadline = 0, _meta = nil, body = nil, *)
+      return if @is_exiting && Link::NEEDS_CREDIT.include?(kind)
       on_error(id, body) if kind == ERROR
       case kind
       when REPLY, LAST, ERROR then @calls.delete(id)&.heard&.call(kind == LAST && body ? ERROR : kind, body)
@@ -467,12 +484,11 @@ module Fdn
 
     def on_call(link, kind, to, id, body)
       service = @offers.each_value.find { |offer| offer.channel == "data" && offer.to == to }
-      answer = [REPLY, service.handler.call(body)]
+      result = service.handler.call(body)
+      link.send(REPLY, "", id, nil, result) if kind == CALL
     rescue StandardError => error
-      report("a cast to #{to} failed: #{error.message}") if kind == CAST
-      answer = [ERROR, error.is_a?(Failure) ? error.body : { code: "error", message: error.message }]
-    ensure
-      link.send(answer[0], "", id, nil, answer[1]) if answer && kind == CALL
+      return report("a cast to #{to} failed: #{error.message}") if kind == CAST
+      link.send(ERROR, "", id, nil, error.is_a?(Failure) ? error.body : { code: "error", message: error.message })
     end
   end
 end

@@ -5,7 +5,9 @@ module MessagePack
 
   module_function
 
-  def encode(value)
+  # Raises ArgumentError for a value that would not arrive equal.
+  def encode(value, depth = 0)
+    raise ArgumentError, "the value is nested deeper than #{DEPTH_MAX}" if depth > DEPTH_MAX
     case value
     when nil then "\xc0".b
     when true, false then (value ? "\xc3" : "\xc2").b
@@ -14,9 +16,9 @@ module MessagePack
     when Symbol then encode(value.to_s)
     when String
       value.encoding == Encoding::BINARY ? head(value.bytesize, 0, 0, 0xc4) + value : text(value.encode("UTF-8").b)
-    when Array then value.reduce(head(value.size, 0x90, 16, nil, 0xdc)) { |all, item| all << encode(item) }
+    when Array then value.reduce(head(value.size, 0x90, 16, nil, 0xdc)) { |all, item| all << encode(item, depth + 1) }
     when Hash
-      value.reduce(head(value.size, 0x80, 16, nil, 0xde)) { |all, (key, item)| all << encode(key) << encode(item) }
+      value.flatten.reduce(head(value.size, 0x80, 16, nil, 0xde)) { |all, item| all << encode(item, depth + 1) }
     when Extension then head(value.data.bytesize, 0, 0, 0xc7) + [value.type].pack("c") + value.data
     else raise ArgumentError, "#{value.class} has no form in MessagePack"
     end
@@ -25,6 +27,7 @@ module MessagePack
   def text(octets) = head(octets.bytesize, 0xa0, 32, 0xd9) + octets
 
   def integer(value)
+    raise ArgumentError, "#{value} needs more than 64 bits; send it as text" unless value.between?(-2**63, 2**64 - 1)
     return [value].pack("c") if value.between?(-32, 127)
     return [0xd3, value].pack("Cq>") if value.negative?
     return [0xcc, value].pack("CC") if value < 0x100

@@ -5,6 +5,9 @@ $stdout.sync = true
 client = nil
 calls = {} # command id to id of the call
 
+SAMPLES = { "fraction" => 0.75, "decimal" => 1999r / 100, "huge" => 2**64, "negative" => -2**63 - 1, "object" => Time.now,
+            "cycle" => [].tap { |list| list << list } }.freeze
+
 def say(**line) = puts(MessagePack.encode(line).unpack1("H*"))
 
 # What became of a command: what a call hears.
@@ -35,7 +38,8 @@ obey = lambda do |id, told|
     calls[id] = client.begin(told["to"], told["body"], **options, &answer(id))
   when "subscribe"
     client.subscribe(told["to"], queue: told["queue"] || "", known: answer(id)) { |event| say(re: id, event: event[:body], to: event[:to]) }
-  when "serve" then client.serve(told["to"], known: answer(id), options: told.slice("pattern")) { |body| body }
+  when "serve"
+    client.serve(told["to"], known: answer(id), options: told.slice("pattern")) { |body| told["as"] == "sample" ? SAMPLES.fetch(body) : body }
   else
     case told["do"]
     when "cancel" then client.cancel(calls[told["of"]])

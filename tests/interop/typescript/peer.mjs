@@ -10,6 +10,12 @@ const described = ({ id, name }) => ({ node: id, name });
 const aborters = new Map();
 let client;
 
+function sample(name) {
+  const cycle = [];
+  cycle.push(cycle);
+  return { fraction: 0.75, huge: 2n ** 64n, negative: -(2n ** 63n) - 1n, cycle }[name] ?? new WeakMap();
+}
+
 const COMMANDS = {
   async connect({ endpoints, cluster, name, keys }) {
     await client?.close();
@@ -36,12 +42,12 @@ const COMMANDS = {
     })();
     return subscription.unconfirmed;
   },
-  async serve({ to, pattern }) {
+  async serve({ to, pattern, as }) {
     const [, kind, name] = /^fdn\.(task|durable)\.(.*)/.exec(to) ?? [];
     const echo = ({ first, ...kwargs }, { id, attempt }) => ({ id, attempt, args: [first], kwargs });
     if (kind === "task") await client.work(name, echo, { parameters: ["first"] });
     else if (kind === "durable") await client.consume(pattern, () => {}, { group: name });
-    else await client.serve(to, (body) => body);
+    else await client.serve(to, as === "sample" ? sample : (body) => body);
   },
   nothing: () => null,
   bye: () => client.close(),
