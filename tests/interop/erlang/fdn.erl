@@ -22,8 +22,14 @@
 -define(CANCEL, 10).
 -define(CAST, 11).
 -define(SUBSCRIBE, 12).
+-define(UNSUBSCRIBE, 13).
 -define(EVENT, 14).
 -define(CREDIT, 16).
+-define(CORE, 18).
+-define(META_ORIGIN, 7).
+-define(META_STAMP, 31).
+-define(STAMPS_MAX, 65536).
+-define(IS_CONNECTED(Links), is_map_key(coordination, Links)).
 -define(PATIENCE_MS, 5000).
 -define(REDIAL_MS, 200).
 -define(LARGE, 65536).
@@ -152,7 +158,10 @@ begin_client(#{name := Name} = Options) ->
     Id = iolist_to_binary(io_lib:format("~ts-~16.16.0b", [Name, rand:uniform(1 bsl 64) - 1])),
     State = Options#{
         id => Id,
-        links => #{},
+        links => #{},   % by channel; {former, Channel} leads to the draining node that the client is leaving
+        notice => none, % that the present node drains
+        held => queue:new(),  % messages of the next node, which wait until the former node has sent its last one
+        stamps => {#{}, #{}},  % of the latest events that both nodes may send, in two generations
         calls => #{},   % by id: {Tag, channel, timer}
         offers => #{},  % by id: {Tag, channel, to, body, handler}; said again to the next node
         pings => 0,     % since the last input on coordination
@@ -172,18 +181,17 @@ loop(State) ->
         {request, _, stop} ->
             {Result, Flushed} = on_request(flush, State#{loss := none}),  % an earlier loss is reported already
             #{links := Links} = report_unconfirmed("a handler sent them while the client closed", take_posts(Flushed)),
-            %% Coordination is last, because its end fails a worker's open runs.
-            [leave(Link) || {_, Link} <- lists:reverse(lists:keysort(1, maps:to_list(Links)))],
+            leave_all(Links),
             [exit({unconfirmed, Why}) || {error, Why} <- [Result]];
         {request, Alias, Request} ->
             {Result, Next} = on_request(Request, State),
             Alias ! {Alias, Result},
-            loop(Next);
+            loop(hand_over(Next));
         Message ->
-            loop(on(Message, State))
+            loop(hand_over(on(Message, State)))
     end.
 
-on_request({credit, _, _}, #{links := Links} = State) when map_size(Links) =:= 0 ->
+on_request({credit, _, _}, #{links := Links} = State) when not ?IS_CONNECTED(Links) ->
     refuse(unreachable, "no node is connected", State);
 on_request({credit, Channel, MayWait}, State) ->
     case {backlog(Channel, State), MayWait} of
@@ -192,12 +200,12 @@ on_request({credit, Channel, MayWait}, State) ->
         {_, false} -> refuse(overloaded, "the node gives no credit", State)
     end;
 on_request(flush, State) ->
-    case lists:foldl(fun confirm/2, take_posts(State), [data, events]) of
+    case lists:foldl(fun confirm/2, take_posts(State), [{former, data}, {former, events}, data, events]) of
         #{loss := none} = Confirmed -> {ok, Confirmed};
         #{loss := Why} = Failed -> {{error, Why}, Failed#{loss := none}}
     end.
 
-on({call, Tag, _, _, _}, #{links := Links} = State) when map_size(Links) =:= 0 ->
+on({call, Tag, _, _, _}, #{links := Links} = State) when not ?IS_CONNECTED(Links) ->
     finish(Tag, error, failure(unreachable, "no node is connected"), State);
 on({call, Tag, To, Body, Options}, #{last_id := Last} = State) ->
     {Channel, TimeoutMs} = {maps:get(channel, Options, data), maps:get(timeout_ms, Options, 5000)},
@@ -218,13 +226,23 @@ on({post, Channel, Envelope}, State) ->
 on(ping, #{links := Links, pings := Pings, last_id := Last} = State) ->
     erlang:send_after(?PING_MS, self(), ping),
     if
-        map_size(Links) =:= 0 -> State;
-        Pings >= ?PINGS_MAX -> lost(<<"the node answers no ping">>, State);
+        not ?IS_CONNECTED(Links) -> State;
+        Pings >= ?PINGS_MAX -> lost(coordination, <<"the node answers no ping">>, State);
         true -> send(coordination, {?CALL, ?PING, Last + 1, 0, nil}, State#{pings := Pings + 1, last_id := Last + 1})
     end;
 %% The epoch excludes a repetition that was meant for an earlier connection.
 on({offer_again, Id, Epoch}, #{links := #{coordination := #{epoch := Epoch}}, offers := Offers} = State) ->
-    offer(Id, maps:get(Id, Offers), {'$again', Id, Epoch}, State);
+    {Tag, Channel, To, Body, Handler} = Offer = maps:get(Id, Offers),
+    case {is_at_former(Id, State), is_consumer(Offer), Channel} of
+        {true, true, _} ->
+            erlang:send_after(?REDIAL_MS, self(), {offer_again, Id, Epoch}),
+            drain(Id, State);  % first, because two members of its group would take events out of order
+        {true, _, events} ->
+            Moved = offer(Id, {Tag, Channel, To, Body#{moved => true}, Handler}, {'$again', Id, Epoch}, State),
+            Moved#{offers := Offers};
+        _ ->
+            offer(Id, Offer, {'$again', Id, Epoch}, State)
+    end;
 on({offer, Tag, Channel, To, Body, Handler}, #{last_id := Last} = State) ->
     offer(Last + 1, {Tag, Channel, To, Body, Handler}, Tag, State);
 on({tcp, Socket, Data}, #{links := Links} = State) ->
@@ -240,14 +258,14 @@ on({tcp, Socket, Data}, #{links := Links} = State) ->
             State  % of an earlier life
     end;
 on({tcp_closed, Socket}, #{links := Links} = State) ->
-    case [lost || #{zmtp := #{socket := Held}} <- maps:values(Links), Held =:= Socket] of
-        [lost] -> lost(<<"the connection was closed">>, State);
+    case [Channel || {Channel, #{zmtp := #{socket := Held}}} <- maps:to_list(Links), Held =:= Socket] of
+        [Channel] -> lost(Channel, <<"the connection was closed">>, State);
         [] -> State
     end;
 on(redial, State) ->
     case dial_any(State) of
-        {ok, #{offers := Offers, links := #{coordination := #{epoch := Epoch}}} = Connected} ->
-            lists:foldl(fun(Id, Now) -> on({offer_again, Id, Epoch}, Now) end, Connected, maps:keys(Offers));
+        {ok, Connected} ->
+            offer_all(Connected);
         {error, _} ->
             erlang:send_after(?REDIAL_MS, self(), redial),
             State
@@ -257,7 +275,7 @@ on(_, State) ->
 
 tell(#{owner := Owner}, Tag, What, Body) -> Owner ! {fdn, Tag, What, Body}.
 
-%% Ends a call. The tags '$again' and '$confirm' mark the client's own calls.
+%% Ends a call. The tags '$again', '$confirm' and '$forwarding' mark the client's own calls.
 finish({'$again', _, _}, error, #{<<"code">> := <<"denied">>}, State) ->
     State;
 finish({'$again', Id, Epoch}, What, _, State) ->
@@ -265,9 +283,15 @@ finish({'$again', Id, Epoch}, What, _, State) ->
     What =:= error andalso erlang:send_after(?RESUBSCRIBE_MS, self(), {offer_again, Id, Epoch}),
     State;
 finish({'$confirm', Channel, Count}, reply, _, State) ->
-    add_unconfirmed(Channel, -Count, State);
+    add_unconfirmed(Channel, -min(Count, unconfirmed(Channel, State)), State);
 finish({'$confirm', Channel, _}, _, _, State) ->
     report_unconfirmed(Channel, "the node did not confirm them", State);
+finish({'$forwarding', Channel}, reply, Receivers, State) when map_size(Receivers) > 0 ->
+    await_forwarding(Channel, State);
+finish({'$forwarding', Channel}, What, _, State) ->
+    #{links := Links} = Done = finish({'$confirm', Channel, unconfirmed(Channel, State)}, What, nil, State),
+    IsPaused = is_forwarding(Done),
+    Done#{links := maps:map(fun(_, Link) -> pump(Link#{is_paused := IsPaused andalso maps:get(is_paused, Link)}) end, Links)};
 finish(Tag, What, Body, State) ->
     Tag =/= none andalso tell(State, Tag, What, Body),
     State.
@@ -303,6 +327,80 @@ offer(Id, {_, Channel, To, Body, _} = Offer, Tag, #{offers := Offers} = State) -
     Offered = add_call(Id, Call, State#{offers := Offers#{Id => Offer}}),
     send(Channel, {?SUBSCRIBE, To, Id, 0, Body}, Offered).
 
+offer_all(#{offers := Offers, links := #{coordination := #{epoch := Epoch}}} = State) ->
+    lists:foldl(fun(Id, Now) -> on({offer_again, Id, Epoch}, Now) end, State, maps:keys(Offers)).
+
+%% --- leaving a draining node (section 6.4) ------------------------------------------------------------------------
+
+hand_over(#{links := #{{former, coordination} := _} = Links, calls := Calls} = State) ->
+    case former_sends(State) orelse lists:any(fun({_, Channel, _}) -> is_former(Channel) end, maps:values(Calls)) of
+        true ->
+            release(State);
+        false ->
+            Former = maps:filter(fun(Channel, _) -> is_former(Channel) end, Links),
+            leave_all(Former),
+            release(State#{links := maps:without(maps:keys(Former), Links)})
+    end;
+hand_over(#{notice := Notice, offers := Offers, calls := Calls} = State) ->
+    Released = release(State),
+    case Notice =/= none andalso map_size(maps:intersect(Offers, Calls)) =:= 0 of
+        true -> move(Notice, Released#{notice := none});
+        false -> Released
+    end.
+
+%% Dials another node. If none answers, the client stays, unless its node is about to stop.
+move(Notice, #{links := Links, calls := Calls, endpoints := Endpoints} = State) ->
+    Leaving = State#{
+        links := maps:from_list([{{former, Channel}, Link} || {Channel, Link} <- maps:to_list(Links)]),
+        calls := maps:map(fun(_, {Tag, Channel, Timer}) -> {Tag, {former, Channel}, Timer} end, Calls)
+    },
+    Await = fun(Next) -> lists:foldl(fun await_forwarding/2, Next, [{former, Each} || Each <- [data, events], is_map_key(Each, Links)]) end,
+    case {dial_any(lists:droplast(Endpoints), Leaving, none), Notice} of
+        {{ok, Connected}, _} ->
+            hand_over(offer_all(Await(Connected)));
+        {_, #{<<"stopping">> := true}} ->
+            self() ! redial,
+            hand_over(Await(Leaving));
+        _ ->
+            State
+    end.
+
+%% New messages wait until the former node has passed on the earlier ones.
+await_forwarding(Channel, State) -> ping({'$forwarding', Channel}, Channel, waiting, State).
+
+ping(Tag, Channel, Body, #{last_id := Last} = State) ->
+    Timer = erlang:send_after(?STALL_MS, self(), {late, Last + 1}),
+    send(Channel, {?CALL, ?PING, Last + 1, now_ms() + ?STALL_MS, Body}, add_call(Last + 1, {Tag, Channel, Timer}, State)).
+
+is_forwarding(#{calls := Calls}) -> [Tag || {{'$forwarding', _} = Tag, _, _} <- maps:values(Calls)] =/= [].
+is_former(Channel) -> is_tuple(Channel).
+is_consumer({_, _, To, _, _}) -> string:prefix(To, "fdn.durable.") =/= nomatch.
+is_at_former(Id, State) -> lists:member(Id, former_offers(State)).
+former_sends(State) -> former_offers(State) =/= [].
+former_offers(#{links := Links}) -> [Id || {{former, _}, #{offered := Ids}} <- maps:to_list(Links), Id <- Ids].
+
+drain(Id, #{offers := Offers} = State) ->
+    send({former, element(2, maps:get(Id, Offers))}, {?UNSUBSCRIBE, drain, Id, 0, nil}, State).
+
+%% The node has accepted, refused or ended a SUBSCRIBE.
+on_offer(Channel, Kind, Id, #{links := Links} = State) ->
+    #{Channel := #{offered := Ids} = Link} = Links,
+    Noted = State#{links := Links#{Channel := Link#{offered := [Id || Kind =:= ?REPLY] ++ (Ids -- [Id])}}},
+    case Kind of
+        ?REPLY -> drain(Id, Noted);
+        ?END -> ping(none, Channel, nil, Noted);  % BYE must not overtake the last replies
+        ?ERROR -> Noted
+    end.
+
+release(#{held := Held} = State) ->
+    case not queue:is_empty(Held) andalso (not former_sends(State) orelse queue:len(Held) > ?QUEUE_MAX) of
+        true ->
+            {Channel, Envelope} = queue:get(Held),
+            release(deliver(Channel, Envelope, State#{held := queue:drop(Held)}));
+        false ->
+            State
+    end.
+
 %% --- casts and events (section 9.4) -------------------------------------------------------------------------------
 
 backlog(Channel, #{links := Links}) ->
@@ -330,11 +428,14 @@ report_loss(#{message := Message} = Why, State) -> report(Message, State#{loss :
 
 unconfirmed(Channel, #{links := Links}) -> maps:get(unconfirmed, maps:get(Channel, Links, #{}), 0).
 
+add_unconfirmed(_, 0, State) ->
+    State;
 add_unconfirmed(Channel, Count, #{links := Links} = State) ->
     #{Channel := Link} = Links,
     State#{links := Links#{Channel := Link#{unconfirmed => unconfirmed(Channel, State) + Count}}}.
 
-report_unconfirmed(Reason, State) -> report_unconfirmed(data, Reason, report_unconfirmed(events, Reason, State)).
+report_unconfirmed(Reason, #{links := Links} = State) ->
+    lists:foldl(fun(Channel, Now) -> report_unconfirmed(Channel, Reason, Now) end, State, maps:keys(Links)).
 
 report_unconfirmed(Channel, Reason, State) ->
     case unconfirmed(Channel, State) of
@@ -347,10 +448,9 @@ report_unconfirmed(Channel, Reason, State) ->
 
 %% The node answers a ping after it has taken the connection's earlier messages.
 confirm(Channel, #{last_id := Last} = State) ->
-    Options = #{channel => Channel, timeout_ms => ?STALL_MS},
     case unconfirmed(Channel, State) of
         0 -> State;
-        Count -> await(Last + 1, on({call, {'$confirm', Channel, Count}, ?PING, nil, Options}, State))
+        Count -> await(Last + 1, ping({'$confirm', Channel, Count}, Channel, nil, State))
     end.
 
 %% Handles all messages except further requests, until a call has ended.
@@ -379,13 +479,15 @@ dial(Channel, Endpoint, #{epoch := Last, links := Links} = State) ->
     #{cluster := Cluster, id := Id, name := Name} = State,
     Hello = #{
         versions => [1, 1], cluster => Cluster, channel => Channel, epoch => Epoch, role => client,
-        features => [attachments], identity => #{node => Id, name => Name}
+        features => [attachments, handover], identity => #{node => Id, name => Name}
     },
     Unreachable = {error, #{code => <<"unreachable">>, message => <<Endpoint/binary, " does not answer">>}},
     %% Credit bounds the socket's queue. At a low watermark, a silent node would suspend this process.
     case zmtp:connect(Endpoint, [{high_watermark, 1 bsl 30}]) of
         {ok, Connection} ->
-            Link = #{zmtp => Connection, epoch => Epoch, sent => [0, 0], granted => [0, 0], waiting => []},
+            Link = #{zmtp => Connection, epoch => Epoch, sent => [0, 0], granted => [0, 0], waiting => [],
+                     is_paused => Channel =/= coordination andalso is_forwarding(State),
+                     offered => []},  % the SUBSCRIBEs that the node has accepted, and has not ended
             transmit(Link, ?HELLO, <<>>, 0, 0, Hello),
             case zmtp:receive_message(Connection, ?PATIENCE_MS) of
                 {[Message | _], #{socket := Socket} = Fed} ->
@@ -393,7 +495,8 @@ dial(Channel, Endpoint, #{epoch := Last, links := Links} = State) ->
                         [[?WELCOME, _, _, _, _, Welcome] | _] ->
                             inet:setopts(Socket, [{active, once}]),
                             Open = Link#{zmtp := Fed, granted := granted(maps:get(<<"credit">>, Welcome, [0, 0]))},
-                            {ok, Welcome, State#{epoch := Epoch, links := Links#{Channel => Open}}};
+                            Features = maps:get(<<"features">>, Welcome, []),
+                            {ok, Welcome, State#{epoch := Epoch, links := Links#{Channel => Open#{features => Features}}}};
                         [[?REFUSED, _, _, _, _, #{<<"code">> := Code, <<"reason">> := Reason}] | _] ->
                             zmtp:close(Connection),
                             {error, #{code => Code, message => Reason}}
@@ -409,23 +512,34 @@ dial(Channel, Endpoint, #{epoch := Last, links := Links} = State) ->
 granted([0, 0]) -> [infinity, infinity];  % an atom is greater than any number
 granted(Credit) -> Credit.
 
+%% Coordination is last, because its end fails a worker's open runs.
+leave_all(Links) -> [leave(Link) || {_, Link} <- lists:reverse(lists:keysort(1, maps:to_list(Links)))].
+
 leave(#{zmtp := Connection} = Link) ->
     transmit(Link, ?BYE, <<>>, 0, 0, #{reason => done}),
     zmtp:close(Connection).
 
-lost(_, #{links := Links} = State) when map_size(Links) =:= 0 ->
-    State;
-lost(Reason, #{owner := Owner, links := Links, calls := Calls} = State) ->
-    [zmtp:abort(Connection) || #{zmtp := Connection} <- maps:values(Links)],
-    Owner ! {fdn, lost, Reason},
-    self() ! redial,
-    Reported = report_unconfirmed(Reason, State),
+%% Ends all connections to the node of the broken channel.
+lost(Broken, Reason, #{owner := Owner, links := Links, calls := Calls} = State) ->
+    Ended = maps:filter(fun(Channel, _) -> is_former(Channel) =:= is_former(Broken) end, Links),
+    Failed = maps:filter(fun(_, {_, Channel, _}) -> is_former(Channel) =:= is_former(Broken) end, Calls),
+    [zmtp:abort(Connection) || #{zmtp := Connection} <- maps:values(Ended)],
+    Reported = report_unconfirmed(Reason, State#{links := Ended}),
+    Left = Reported#{links := maps:without(maps:keys(Ended), Links), calls := maps:without(maps:keys(Failed), Calls)},
     Fail = fun({Tag, _, _}, Now) -> finish(Tag, error, failure(unreachable, Reason), Now) end,
-    lists:foldl(Fail, Reported#{links := #{}, calls := #{}}, maps:values(Calls)).
+    case is_former(Broken) of
+        true ->
+            lists:foldl(Fail, Left, maps:values(Failed));
+        false ->
+            Owner ! {fdn, lost, Reason},
+            self() ! redial,
+            #{held := Held} = Left,
+            Casts = queue:filter(fun({_, [Kind | _]}) -> Kind =/= ?CALL end, Held),
+            lists:foldl(Fail, Left#{notice := none, held := Casts}, maps:values(Failed))
+    end.
 
 %% --- sending ------------------------------------------------------------------------------------------------------
 
-send(_, _, #{links := Links} = State) when map_size(Links) =:= 0 -> State;  % the node is gone, and this with it
 send(Channel, Envelope, #{links := Links} = State) when is_map_key(Channel, Links) ->
     #{Channel := #{waiting := Waiting} = Link} = Links,
     case Envelope of
@@ -435,12 +549,16 @@ send(Channel, Envelope, #{links := Links} = State) when is_map_key(Channel, Link
             transmit(Link, Kind, To, Id, Deadline, Body),
             State
     end;
+send(Channel, _, #{links := Links} = State) when is_tuple(Channel); not ?IS_CONNECTED(Links) ->
+    State;  % the node is gone, and this with it
 send(Channel, Envelope, #{node := #{<<"endpoints">> := Endpoints}} = State) ->
     case dial(Channel, maps:get(atom_to_binary(Channel), Endpoints), State) of
         {ok, _, Connected} -> send(Channel, Envelope, Connected);
-        {error, #{message := Message}} -> lost(Message, State)
+        {error, #{message := Message}} -> lost(Channel, Message, State)
     end.
 
+pump(#{is_paused := true} = Link) ->
+    Link;
 pump(#{waiting := [{Kind, To, Id, Deadline, Body} | Others], sent := [M, B], granted := [Ms, Bs]} = Link) when M < Ms, B < Bs ->
     pump(Link#{waiting := Others, sent := [M + 1, B + transmit(Link, Kind, To, Id, Deadline, Body)]});
 pump(Link) ->
@@ -497,21 +615,57 @@ on_error(Id, #{<<"message">> := Message}, #{offers := Offers} = State) when is_m
 on_error(_, _, State) ->
     State.
 
+on_envelope(Channel, _, #{links := Links} = State) when not is_map_key(Channel, Links) ->
+    State;  % an earlier envelope has ended the connection
 on_envelope(_, [?ITEM, _, Id, _, _, Body], #{calls := Calls} = State) when is_map_key(Id, Calls) ->
     tell(State, element(1, maps:get(Id, Calls)), item, Body),
     State;
-on_envelope(_, [Kind, _, Id, _, _, Body], State) when Kind =:= ?REPLY; Kind =:= ?END; Kind =:= ?ERROR ->
-    {Tag, _, Left} = take_call(Id, State),
+on_envelope(Channel, [Kind, _, Id, _, _, Body], #{offers := Offers} = State) when Kind =:= ?REPLY; Kind =:= ?END; Kind =:= ?ERROR ->
+    Noted = case is_map_key(Id, Offers) of true -> on_offer(Channel, Kind, Id, State); false -> State end,
+    {Tag, _, Left} = case Noted of
+        #{calls := #{Id := {_, Channel, _}}} -> take_call(Id, Noted);
+        _ -> {none, none, Noted}
+    end,
     What = case Kind of
         ?REPLY -> reply;
         ?END when Body =:= nil -> 'end';
         _ -> error
     end,
     finish(Tag, What, Body, case Kind of ?ERROR -> on_error(Id, Body, Left); _ -> Left end);
-on_envelope(_, [?EVENT, Subject, Id, _, _, Body], #{offers := Offers} = State) when is_map_key(Id, Offers) ->
+on_envelope(Channel, [Kind | _] = Envelope, #{held := Held} = State) when Kind =:= ?EVENT; Kind =:= ?CALL; Kind =:= ?CAST ->
+    case is_former(Channel) of
+        true -> deliver(Channel, Envelope, State);
+        false -> release(State#{held := queue:in({Channel, Envelope}, Held)})
+    end;
+on_envelope(Channel, [?CREDIT, <<>>, _, _, _, [Epoch | Totals]], #{links := Links} = State) ->
+    case Links of
+        #{Channel := #{epoch := Epoch, granted := Granted} = Link} ->
+            Raised = lists:zipwith(fun max/2, Granted, Totals),
+            State#{links := Links#{Channel := pump(Link#{granted := Raised})}};
+        _ ->
+            State
+    end;
+on_envelope(coordination, [?CORE, <<"fdn.draining">>, _, _, _, Body], #{links := #{coordination := Link}} = State) ->
+    case lists:member(<<"handover">>, maps:get(features, Link)) of
+        true -> State#{notice := Body};
+        false -> State
+    end;
+on_envelope(Channel, [?BYE | _], State) ->
+    lost(Channel, <<"the node said goodbye">>, State);
+on_envelope(_, _, State) ->
+    State.  % of a later version
+
+deliver(Channel, [?EVENT, Subject, Id, _, #{?META_ORIGIN := Origin, ?META_STAMP := Number}, Body], #{stamps := {New, Old}} = State) ->
+    Stamp = {Id, Origin, Number},
+    Stamps = case map_size(New) < ?STAMPS_MAX of true -> {New#{Stamp => true}, Old}; false -> {#{Stamp => true}, New} end,
+    case is_map_key(Stamp, New) orelse is_map_key(Stamp, Old) of
+        true -> State;
+        false -> deliver(Channel, [?EVENT, Subject, Id, 0, nil, Body], State#{stamps := Stamps})
+    end;
+deliver(_, [?EVENT, Subject, Id, _, _, Body], #{offers := Offers} = State) when is_map_key(Id, Offers) ->
     tell(State, element(1, maps:get(Id, Offers)), event, {Subject, Body}),
     State;
-on_envelope(Channel, [Kind, To, Id, _, _, Body], #{offers := Offers} = State) when Kind =:= ?CALL; Kind =:= ?CAST ->
+deliver(Channel, [Kind, To, Id, _, _, Body], #{offers := Offers} = State) when Kind =:= ?CALL; Kind =:= ?CAST ->
     put(?HANDLER_BACKLOG, #{data => backlog(data, State), events => backlog(events, State)}),
     {Answer, Result} =
         try
@@ -527,15 +681,5 @@ on_envelope(Channel, [Kind, To, Id, _, _, Body], #{offers := Offers} = State) wh
         ?CAST when Answer =:= ?ERROR -> report(["a cast to ", To, " failed: ", maps:get(message, Result)], State);
         ?CAST -> State
     end;
-on_envelope(Channel, [?CREDIT, <<>>, _, _, _, [Epoch | Totals]], #{links := Links} = State) ->
-    case Links of
-        #{Channel := #{epoch := Epoch, granted := Granted} = Link} ->
-            Raised = lists:zipwith(fun max/2, Granted, Totals),
-            State#{links := Links#{Channel := pump(Link#{granted := Raised})}};
-        _ ->
-            State
-    end;
-on_envelope(_, [?BYE | _], State) ->
-    lost(<<"the node said goodbye">>, State);
-on_envelope(_, _, State) ->
-    State.  % of a later version
+deliver(_, _, State) ->
+    State.

@@ -1,8 +1,10 @@
 import java.security.SecureRandom;
+import java.util.ArrayDeque;
 import java.util.ArrayList;
 import java.util.Collections;
 import java.util.HashMap;
 import java.util.LinkedHashMap;
+import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
@@ -44,6 +46,7 @@ final class Client implements AutoCloseable {
     private static final int STALL_MS = 30_000; // the longest wait for credit, or for a confirmation
     private static final int QUEUE_MAX = 65_536; // messages that wait for credit
     private static final int READ_MAX = 256; // messages of one connection in one turn
+    private static final int STAMPS_MAX = 65_536;
     private static final long NEVER = Long.MAX_VALUE;
     private static final Set<Client> OPEN = ConcurrentHashMap.newKeySet();
 
@@ -52,6 +55,8 @@ final class Client implements AutoCloseable {
     }
 
     private record Call(Link link, long deadline, Heard heard) {}
+
+    private record Held(Link link, Link.Envelope envelope) {}
 
     private record Offer(String channel, String to, Object body, BiConsumer<String, Object> listener, Handler handler) {}
 
@@ -63,6 +68,9 @@ final class Client implements AutoCloseable {
     private final Map<String, Object> identity;
     private final ZMQ.Context context = ZMQ.context(1);
     private final Map<String, Link> links = new LinkedHashMap<>();
+    private final Map<String, Link> former = new LinkedHashMap<>(); // to the draining node that the client is leaving
+    private final ArrayDeque<Held> held = new ArrayDeque<>(); // from the next node, until the former has sent its last message
+    private final Set<String> stamps = new LinkedHashSet<>(); // of the latest events that both nodes may send
     private final Map<Long, Call> calls = new HashMap<>();
     private final Map<Long, Offer> offers = new HashMap<>(); // said again to the next node
     private final Map<Long, Long> dueAt = new HashMap<>(); // by id: the time of an offer's next SUBSCRIBE
@@ -70,6 +78,8 @@ final class Client implements AutoCloseable {
     private long epoch = System.currentTimeMillis();
     private long redialAt = now(); // NEVER after `close`
     private long pingAt; // NEVER while a ping is unanswered
+    private Map<?, ?> notice; // that the present node drains
+    private int forwarding; // the former connections whose casts or events are still on their way
     private int depth; // above 0 inside a handler
     private Failure failure = new Failure("config", "pass at least one endpoint"); // why no node is connected
     private Failure loss; // of casts or events, since the last flush
@@ -87,8 +97,11 @@ final class Client implements AutoCloseable {
 
     /** Dial the first that answers. Throws what the last of them said. */
     void connect() throws Failure {
-        if (!links.isEmpty()) return;
-        for (var endpoint : List.copyOf(endpoints)) {
+        if (links.isEmpty()) dialAny(endpoints.size());
+    }
+
+    private void dialAny(int count) throws Failure {
+        for (var endpoint : List.copyOf(endpoints.subList(0, count))) {
             Collections.rotate(endpoints, -1); // after a loss, this node is the last to try
             try {
                 node = (Map<?, ?>) dial("coordination", endpoint).welcome.get("identity");
@@ -166,7 +179,7 @@ final class Client implements AutoCloseable {
         long next = calls.values().stream().mapToLong(Call::deadline).min().orElse(Long.MAX_VALUE) - now();
         var sockets = new ArrayList<ZMQ.Socket>();
         if (other != null) sockets.add(other);
-        for (var link : links.values()) sockets.addAll(List.of(link.socket, link.watch));
+        for (var link : openLinks()) sockets.addAll(List.of(link.socket, link.watch));
         await(sockets, Math.max(0, Math.min(REDIAL_MS, next)));
         readAll();
     }
@@ -186,6 +199,7 @@ final class Client implements AutoCloseable {
                 link.leave();
             }
             links.clear();
+            former.clear();
             OPEN.remove(this);
             redialAt = NEVER;
             failure = new Failure("cancelled", "the client is closed");
@@ -203,7 +217,6 @@ final class Client implements AutoCloseable {
             return;
         }
         isExiting = true;
-        calls.clear();
         try {
             flush();
         } catch (Failure reported) { // standard error has the loss
@@ -227,6 +240,7 @@ final class Client implements AutoCloseable {
     /** Coordination is last: its end hides the other channels' last answers, and fails a worker's open runs. */
     private List<Link> openLinks() {
         var open = new ArrayList<>(links.values());
+        open.addAll(former.values());
         Collections.reverse(open);
         return open;
     }
@@ -238,7 +252,8 @@ final class Client implements AutoCloseable {
             connect();
             if (pingAt <= now()) ping(link("coordination"));
             for (var each : Map.copyOf(dueAt).entrySet()) {
-                if (each.getValue() <= now()) offerAgain(each.getKey());
+                long id = each.getKey();
+                if (each.getValue() <= now() && !(isConsumer(id) && formerOf(id) != null)) offerAgain(id);
             }
         } catch (Failure error) {
             failure = error;
@@ -251,7 +266,7 @@ final class Client implements AutoCloseable {
         pingAt = NEVER;
         ask(link, "fdn.node.ping", null, SILENCE_MS, (kind, body) -> {
             pingAt = now() + PING_MS;
-            if (hasCode(body, "deadline_exceeded")) lost("the node answered no ping for " + SILENCE_MS + " ms");
+            if (hasCode(body, "deadline_exceeded")) lost("the node answered no ping for " + SILENCE_MS + " ms", link);
         });
     }
 
@@ -274,7 +289,7 @@ final class Client implements AutoCloseable {
         try {
             return dial(channel, (String) ((Map<?, ?>) node.get("endpoints")).get(channel));
         } catch (Failure error) {
-            lost(error.getMessage());
+            lost(error.getMessage(), null);
             throw error;
         }
     }
@@ -327,6 +342,8 @@ final class Client implements AutoCloseable {
         depth++;
         try {
             openLinks().forEach(this::read);
+            if (depth == 1) handOver();
+            while (held.size() > (formerSends() ? QUEUE_MAX : 0)) deliver(held.peek().link, held.remove().envelope);
             for (var id : List.copyOf(calls.keySet())) {
                 if (calls.containsKey(id) && calls.get(id).deadline <= startedAt) cancel(id, "deadline_exceeded");
             }
@@ -339,7 +356,7 @@ final class Client implements AutoCloseable {
         for (int count = 0; count < READ_MAX && !link.isClosed; count++) {
             var envelopes = link.receive();
             if (envelopes == null) {
-                if (link.isOver()) lost("the connection was closed");
+                if (link.isOver()) lost("the connection was closed", link);
                 return;
             }
             for (var envelope : envelopes) {
@@ -351,24 +368,104 @@ final class Client implements AutoCloseable {
     private Link dial(String channel, String endpoint) throws Failure {
         var hello = new HashMap<String, Object>(Map.of("cluster", cluster, "channel", channel, "identity", identity));
         hello.putAll(Map.of("versions", List.of(1, 1), "role", "client", "epoch", ++epoch));
-        hello.put("features", List.of("attachments"));
+        hello.put("features", List.of("attachments", "handover"));
         var link = new Link(context, endpoint, hello);
+        link.setPaused(forwarding > 0 && !channel.equals("coordination"));
         links.put(channel, link);
         return link;
     }
 
-    private void lost(String reason) {
-        for (var link : links.values()) {
+    /** Ends all connections to the node of `broken`; for null, to the present node. */
+    private void lost(String reason, Link broken) {
+        var group = former.containsValue(broken) ? former : links;
+        for (var link : group.values()) {
             link.close();
             reportUnconfirmed(link, reason);
         }
-        for (var id : offers.keySet()) dueAt.put(id, now());
-        failure = new Failure("unreachable", reason);
+        group.clear();
+        var failed = calls.values().stream().filter(call -> call.link.isClosed).toList();
+        calls.values().removeIf(call -> call.link.isClosed);
+        if (group == links) {
+            for (var id : offers.keySet()) dueAt.put(id, now());
+            failure = new Failure("unreachable", reason);
+            notice = null;
+            onLost.accept(reason);
+        }
+        for (var call : failed) call.heard.hear(Link.ERROR, Map.of("code", "unreachable", "message", reason));
+    }
+
+    /** Takes the next step away from a draining node (section 6.4). */
+    private void handOver() {
+        if (former.isEmpty()) {
+            if (notice != null && Collections.disjoint(offers.keySet(), calls.keySet())) move();
+        } else if (!formerSends() && calls.values().stream().noneMatch(call -> former.containsValue(call.link))) {
+            openLinks().stream().filter(former::containsValue).forEach(Link::leave);
+            former.clear();
+        }
+    }
+
+    /** Dials another node. If none answers, the client stays, unless its node is about to stop. */
+    private void move() {
+        boolean mayStay = !Boolean.TRUE.equals(notice.get("stopping"));
+        notice = null;
+        former.putAll(links);
         links.clear();
-        var broken = List.copyOf(calls.values());
-        calls.clear();
-        onLost.accept(reason);
-        for (var call : broken) call.heard.hear(Link.ERROR, Map.of("code", "unreachable", "message", reason));
+        failure = new Failure("unreachable", "no other node is known");
+        try {
+            dialAny(endpoints.size() - 1);
+        } catch (Failure error) {
+            Collections.rotate(endpoints, -1);
+            if (mayStay) {
+                links.putAll(former);
+                former.clear();
+                return;
+            }
+        }
+        for (long id : offers.keySet()) {
+            dueAt.put(id, now());
+            if (isConsumer(id)) drain(id); // two members of its group would take events out of order
+        }
+        for (var link : former.values()) {
+            if (link.posted > 0 || !link.offered.isEmpty()) awaitForwarding(link);
+        }
+    }
+
+    /** New messages wait until the former node has passed on the earlier ones. */
+    private void awaitForwarding(Link link) {
+        forwarding++;
+        ask(link, "fdn.node.ping", "waiting", STALL_MS, (kind, body) -> {
+            if (kind == Link.ERROR) reportUnconfirmed(link, ((Map<?, ?>) body).get("message"));
+            else if (!((Map<?, ?>) body).isEmpty()) awaitForwarding(link);
+            link.confirmed = link.posted;
+            if (--forwarding == 0) links.values().forEach(next -> next.setPaused(false));
+        });
+    }
+
+    private boolean formerSends() {
+        return former.values().stream().anyMatch(link -> !link.offered.isEmpty());
+    }
+
+    /** The former connection that still has this offer, or null. */
+    private Link formerOf(long id) {
+        var link = former.get(offers.get(id).channel);
+        return link != null && link.offered.contains(id) ? link : null;
+    }
+
+    private boolean isConsumer(long id) {
+        return offers.get(id).to.startsWith("fdn.durable.");
+    }
+
+    private void drain(long id) {
+        if (formerOf(id) != null) formerOf(id).send(Link.UNSUBSCRIBE, "drain", id, 0, null);
+    }
+
+    /** The node has accepted, refused or ended a SUBSCRIBE. */
+    private void onOffer(Link link, int kind, long id) {
+        if (kind == Link.REPLY) {
+            link.offered.add(id);
+            drain(id);
+        } else link.offered.remove(id);
+        if (kind == Link.END) ask(link, "fdn.node.ping", null, STALL_MS, NOBODY); // BYE must not overtake the last replies
     }
 
     private void offer(Offer offer, Heard known) throws Failure {
@@ -386,7 +483,9 @@ final class Client implements AutoCloseable {
         calls.put(id, new Call(link, NEVER, (kind, body) -> {
             if (kind == Link.ERROR && !hasCode(body, "denied")) dueAt.putIfAbsent(id, now() + RESUBSCRIBE_MS);
         }));
-        link.send(Link.SUBSCRIBE, offer.to, id, 0, offer.body);
+        boolean hasMoved = offer.listener != null && formerOf(id) != null;
+        var options = hasMoved ? Map.of("queue", ((Map<?, ?>) offer.body).get("queue"), "moved", true) : offer.body;
+        link.send(Link.SUBSCRIBE, offer.to, id, 0, options);
     }
 
     private void onError(long id, Map<?, ?> body) {
@@ -397,28 +496,49 @@ final class Client implements AutoCloseable {
     }
 
     private void onEnvelope(Link link, Link.Envelope envelope) {
-        if (isExiting && Link.NEED_CREDIT.contains(envelope.kind())) return;
         var body = envelope.body();
         if (envelope.kind() == Link.ERROR && body instanceof Map<?, ?> error) onError(envelope.id(), error);
         switch (envelope.kind()) {
             case Link.REPLY, Link.END, Link.ERROR -> {
-                var call = calls.remove(envelope.id());
+                if (offers.containsKey(envelope.id())) onOffer(link, envelope.kind(), envelope.id());
+                var call = calls.get(envelope.id());
+                if (call == null || call.link != link) return;
+                calls.remove(envelope.id());
                 boolean failed = envelope.kind() == Link.END && body != null;
-                if (call != null) call.heard.hear(failed ? Link.ERROR : envelope.kind(), body);
+                call.heard.hear(failed ? Link.ERROR : envelope.kind(), body);
             }
             case Link.ITEM -> {
                 if (calls.containsKey(envelope.id())) calls.get(envelope.id()).heard.hear(Link.ITEM, body);
             }
-            case Link.EVENT -> {
-                if (offers.containsKey(envelope.id())) offers.get(envelope.id()).listener.accept(envelope.to(), body);
+            case Link.EVENT, Link.CALL, Link.CAST -> {
+                if (!former.containsValue(link) && (formerSends() || !held.isEmpty())) held.add(new Held(link, envelope));
+                else deliver(link, envelope);
             }
-            case Link.CALL, Link.CAST -> onCall(link, envelope);
+            case Link.CORE -> {
+                boolean hasHandover = link.welcome.get("features") instanceof List<?> features && features.contains("handover");
+                if (envelope.to().equals("fdn.draining") && hasHandover && !former.containsValue(link)) {
+                    notice = body instanceof Map<?, ?> details ? details : Map.of();
+                }
+            }
             case Link.CREDIT -> {
                 if (envelope.to().isEmpty()) link.grant((List<?>) body);
             }
-            case Link.BYE -> lost("the node said goodbye");
+            case Link.BYE -> lost("the node said goodbye", link);
             default -> {} // of a later version
         }
+    }
+
+    private void deliver(Link link, Link.Envelope envelope) {
+        if (isExiting || (envelope.kind() == Link.CALL && link.isClosed)) return;
+        if (envelope.kind() != Link.EVENT) onCall(link, envelope);
+        else if (offers.containsKey(envelope.id()) && !isSecondCopy(envelope.stamp())) {
+            offers.get(envelope.id()).listener.accept(envelope.to(), envelope.body());
+        }
+    }
+
+    private boolean isSecondCopy(String stamp) {
+        if (stamps.size() > STAMPS_MAX) stamps.remove(stamps.iterator().next());
+        return stamp != null && !stamps.add(stamp);
     }
 
     private void onCall(Link link, Link.Envelope call) {

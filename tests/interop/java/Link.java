@@ -2,6 +2,7 @@ import java.nio.ByteBuffer;
 import java.util.ArrayDeque;
 import java.util.ArrayList;
 import java.util.HashMap;
+import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
@@ -10,25 +11,28 @@ import org.zeromq.ZMQ;
 /** One connection: a socket for one attempt, because what is queued for this life of the node must never reach the next. */
 final class Link {
     static final int HELLO = 1, WELCOME = 2, REFUSED = 3, BYE = 4, CALL = 5, REPLY = 6, ERROR = 7, ITEM = 8, END = 9;
-    static final int CANCEL = 10, CAST = 11, SUBSCRIBE = 12, EVENT = 14, CREDIT = 16;
-    static final Set<Integer> NEED_CREDIT = Set.of(CALL, CAST, EVENT);
+    static final int CANCEL = 10, CAST = 11, SUBSCRIBE = 12, UNSUBSCRIBE = 13, EVENT = 14, CREDIT = 16, CORE = 18;
+    private static final long META_ORIGIN = 7, META_STAMP = 31;
+    private static final Set<Integer> NEED_CREDIT = Set.of(CALL, CAST, EVENT);
     private static final int PATIENCE_MS = 5000;
     private static final int LARGE = 65536;
     private static final byte[] INLINE = {(byte) 0xc0}; // no meta
     private static final byte[] BESIDE = {(byte) 0x81, 6, (byte) 0x91, 0, (byte) 0xd5, 3, 0, 0}; // attachment 0 is the body
     private static int monitors;
 
-    /** What came: trailing fields that were left out have their defaults. */
-    record Envelope(int kind, String to, long id, Object body) {}
+    /** What came: trailing fields that were left out have their defaults. `stamp` is null, or identifies an event. */
+    record Envelope(int kind, String to, long id, String stamp, Object body) {}
 
     private record Waiting(int kind, String to, long id, long deadline, byte[] packed) {}
 
     final ZMQ.Socket socket;
     final ZMQ.Socket watch;
     final Map<?, ?> welcome;
+    final Set<Long> offered = new HashSet<>(); // the SUBSCRIBEs that the node has accepted, and has not ended
     boolean isClosed;
     long posted; // the total of casts and events
     long confirmed; // the part of that total that is confirmed, or reported as lost
+    private boolean isPaused;
     private final long epoch;
     private final long[] granted = {0, 0};
     private final long[] sent = {0, 0};
@@ -65,7 +69,12 @@ final class Link {
     }
 
     boolean hasCredit() {
-        return sent[0] < granted[0] && sent[1] < granted[1];
+        return !isPaused && sent[0] < granted[0] && sent[1] < granted[1];
+    }
+
+    void setPaused(boolean paused) {
+        isPaused = paused;
+        pump();
     }
 
     int backlog() {
@@ -122,7 +131,11 @@ final class Link {
             }
             body = fill(body, parts);
         }
-        return new Envelope(((Long) fields.get(0)).intValue(), to, id, body);
+        String stamp = null;
+        if (fields.size() > 4 && fields.get(4) instanceof Map<?, ?> meta && meta.containsKey(META_STAMP)) {
+            stamp = id + " " + meta.get(META_ORIGIN) + " " + meta.get(META_STAMP);
+        }
+        return new Envelope(((Long) fields.get(0)).intValue(), to, id, stamp, body);
     }
 
     /** Put what came beside the batch into the body. */

@@ -6,10 +6,10 @@ local mp = require("msgpack")
 local zmq = require("zmq")
 
 local CALL_TIMEOUT_MS, PAUSE_MIN_MS, PAUSE_MAX_MS, LINGER_MS, MESSAGES_PER_POLL = 30000, 50, 2000, 1000, 256
-local META_MISSED = 17
+local META_ORIGIN, META_MISSED, META_STAMP = 7, 17, 31
+local STAMPS_MAX = 65536
 local RESUBSCRIBE_MS = 1000
 local QUEUE_MAX = 65536 -- casts or events of handlers that wait for credit
-local FOR_HANDLERS = { CALL = true, CAST = true, EVENT = true }
 
 local M = { null = mp.null, bin = mp.bin, array = mp.array, map = mp.map }
 local Client = {}
@@ -40,12 +40,20 @@ local function link_of(self, channel)
   local endpoint = first and target.endpoint or (self.node.endpoints or {})[channel]
   self.links[channel] = Link.open(zmq.dial(self.context, tostring(endpoint), options), {
     versions = { 1, 1 }, cluster = self.options.cluster or "fdn", role = "client", identity = { node = self.id },
-    channel = channel, epoch = self.epoch, features = { "attachments" },
+    channel = channel, epoch = self.epoch, features = { "attachments", "handover" },
   })
+  self.links[channel].paused = not first and self.forwarding > 0
   return self.links[channel]
 end
 
-local function send(self, envelope) link_of(self, envelope.channel):send(envelope) end
+-- Coordination is last, because its end hides the other channels' last answers, and fails a worker's open runs.
+local function links_in(...)
+  local found = {}
+  for _, group in ipairs({ ... }) do
+    for _, channel in ipairs({ "data", "events", "gossip", "coordination" }) do found[#found + 1] = group[channel] end
+  end
+  return found
+end
 
 local function finish(self, call, problem, result)
   self.calls[call.id], call.over = nil, true
@@ -55,7 +63,8 @@ end
 local function open(self, requests, envelope)
   self.last_id = self.last_id + 1
   envelope.id = self.last_id
-  send(self, envelope)
+  envelope.link = envelope.link or link_of(self, envelope.channel)
+  envelope.link:send(envelope)
   self[requests][envelope.id] = envelope
   return envelope
 end
@@ -73,77 +82,192 @@ local function report_unconfirmed(self, link, problem)
   report(self, self.loss.message)
 end
 
+local function ping(self, link, body, on_done)
+  local deadline = zmq.now_ms() + CALL_TIMEOUT_MS
+  return open(self, "calls", { kind = "CALL", link = link, to = "fdn.node.ping", body = body, deadline = deadline, on_done = on_done })
+end
+
 -- Ping each connection that has unconfirmed casts or events, and return these calls (section 9.4).
 local function confirm(self)
   local pings = {}
-  for channel, link in pairs(self.links) do
+  for _, link in ipairs(links_in(self.former, self.links)) do
     local posted = link.posted
     local function on_done(problem)
       if problem then report_unconfirmed(self, link, problem) else link.confirmed = math.max(link.confirmed, posted) end
     end
-    if link.confirmed < posted then
-      pings[#pings + 1] = open(self, "calls", {
-        kind = "CALL", channel = channel, to = "fdn.node.ping", deadline = zmq.now_ms() + CALL_TIMEOUT_MS, on_done = on_done,
-      })
-    end
+    if link.confirmed < posted then pings[#pings + 1] = ping(self, link, nil, on_done) end
   end
   return pings
 end
 
-local function disconnect(self, problem, goodbye)
-  for _, link in pairs(self.links) do
+-- `group` is "links" for the present node, and "former" for the draining node that the client is leaving.
+local function disconnect(self, group, problem, goodbye)
+  for _, link in ipairs(links_in(self[group])) do
+    link.closed = true
     if goodbye then link:send({ kind = "BYE", body = { reason = problem.message } }) end
     link.dealer:close(goodbye and link.identity and LINGER_MS or 0)
     report_unconfirmed(self, link, problem)
   end
-  local calls = self.calls
-  self.links, self.calls, self.node, self.draining = {}, {}, nil, false
-  for _, call in pairs(calls) do finish(self, call, problem) end
+  self[group] = {}
+  if group == "links" then self.node, self.notice = nil, nil else self.way_back = nil end
+  local broken = {}
+  for id, call in pairs(self.calls) do
+    if call.link.closed then broken[id], self.calls[id] = call, nil end
+  end
+  for _, call in pairs(broken) do finish(self, call, problem) end
 end
 
 -- Leave the node, and schedule the next attempt unless the problem is final (section 9.3).
 local function move_on(self, problem, final)
   local was_ready = self.node
-  disconnect(self, problem, self.draining)
+  disconnect(self, "links", problem)
   self.target, self.failures, self.dial_at = self.target % #self.targets + 1, self.failures + 1, 0
   if self.failures % #self.targets == 0 then
     local pause_ms = math.min(PAUSE_MAX_MS, PAUSE_MIN_MS * 2 ^ (self.failures / #self.targets - 1))
     self.dial_at = zmq.now_ms() + pause_ms * (1 - tonumber(random_hex(1), 16) / 512)
     final = final or not self.was_connected
   end
-  if final then self.failed, self.dial_at = problem, math.huge end
-  if was_ready or (final and self.was_connected) then notify(self.options.on_lost, problem) end
+  if final and not self.way_back then self.failed, self.dial_at = problem, math.huge end
+  if was_ready or (self.failed and self.was_connected) then notify(self.options.on_lost, problem) end
+end
+
+local function is_former(self, link) return self.former[link.channel] == link end
+
+local function lose(self, link, problem, final)
+  if is_former(self, link) then disconnect(self, "former", problem) else move_on(self, problem, final) end
+end
+
+-- Leaving a draining node: section 6.4 -------------------------------------------------------------------------------
+
+local function former_sends(self)
+  for _, link in pairs(self.former) do
+    if next(link.offered) then return true end
+  end
+end
+
+local function former_of(self, subscription)
+  local link = self.former[subscription.channel]
+  return link and link.offered[subscription.id] and link
+end
+
+local function is_consumer(subscription) return subscription.to:find("^fdn%.durable%.") end
+
+local function drain(self, subscription)
+  local link = former_of(self, subscription)
+  if link then link:send({ kind = "UNSUBSCRIBE", to = "drain", id = subscription.id }) end
+end
+
+-- New messages wait until the former node has passed on the earlier ones.
+local function await_forwarding(self, link)
+  self.forwarding = self.forwarding + 1
+  ping(self, link, "waiting", function(problem, receivers)
+    if problem then report_unconfirmed(self, link, problem) elseif next(receivers) then await_forwarding(self, link) end
+    link.confirmed, self.forwarding = link.posted, self.forwarding - 1
+    for _, each in pairs(self.forwarding == 0 and self.links or {}) do
+      each.paused = false
+      each:pump()
+    end
+  end)
+end
+
+local function begin_leaving(self)
+  self.way_back = nil
+  for _, subscription in pairs(self.subscriptions) do
+    if is_consumer(subscription) then drain(self, subscription) end -- Two members of its group would mix up the order.
+  end
+  for _, link in pairs(self.former) do
+    if link.posted > 0 or next(link.offered) then await_forwarding(self, link) end
+  end
+end
+
+-- Dial another node. If none answers, the client takes the way back, unless its node is about to stop.
+local function move(self)
+  local is_stopping, endpoint = self.notice.stopping == true, self.targets[self.target].endpoint
+  self.way_back = { node = self.node, target = self.target }
+  self.former, self.links, self.node, self.notice, self.dial_at = self.links, {}, nil, nil, 0
+  repeat
+    self.target = self.target % #self.targets + 1
+  until self.targets[self.target].endpoint ~= endpoint or self.target == self.way_back.target
+  if is_stopping then begin_leaving(self) end
+end
+
+local function hand_over(self)
+  if not next(self.former) then
+    for _, subscription in pairs(self.subscriptions) do
+      if subscription.repeating or not subscription.confirmed then return end
+    end
+    return self.notice and move(self)
+  end
+  if self.way_back or former_sends(self) then return end
+  for _, call in pairs(self.calls) do
+    if is_former(self, call.link) then return end
+  end
+  disconnect(self, "former", failure("unreachable", "the node is draining"), true)
+end
+
+local function dial(self)
+  local back = self.way_back
+  self.dial_at = math.huge
+  if back and self.targets[self.target].endpoint == self.targets[back.target].endpoint then
+    self.links, self.former, self.node, self.target, self.way_back = self.former, {}, back.node, back.target, nil
+    self.failures = 0
+  end
+  link_of(self, "coordination")
+end
+
+local function is_second_copy(self, event)
+  if not event.meta[META_STAMP] then return false end
+  local stamp = ("%.0f %s %.0f"):format(event.id, event.meta[META_ORIGIN], event.meta[META_STAMP])
+  if self.stamps[stamp] or self.older_stamps[stamp] then return true end
+  self.stamps[stamp], self.stamp_count = true, self.stamp_count + 1
+  if self.stamp_count % STAMPS_MAX == 0 then self.stamps, self.older_stamps = {}, self.stamps end
+  return false
 end
 
 -- Incoming envelopes, by kind ----------------------------------------------------------------------------------------
 
-local on = {}
+local on, deliver = {}, {}
 
 local function subscribe_again(self, subscription)
+  local has_moved = former_of(self, subscription)
+  if has_moved and is_consumer(subscription) then
+    subscription.due_at = zmq.now_ms() + PAUSE_MIN_MS
+    return
+  end
   subscription.due_at = nil
   subscription.repeating = subscription.confirmed
-  send(self, subscription)
+  local body = has_moved and subscription.channel == "events" and { queue = subscription.body.queue, moved = true }
+  link_of(self, subscription.channel):send({
+    kind = "SUBSCRIBE", to = subscription.to, id = subscription.id, body = body or subscription.body,
+  })
 end
 
 function on.WELCOME(self, _, link)
   if link.channel ~= "coordination" then return end
   self.node, self.failures, self.was_connected = link.identity, 0, true
   self.last_report = nil
+  if self.way_back then begin_leaving(self) end
   for _, subscription in pairs(self.subscriptions) do subscribe_again(self, subscription) end
   notify(self.options.on_connected, self.node)
 end
 
-function on.REFUSED(self, envelope)
-  move_on(self, failure(envelope.body.code, envelope.body.reason), envelope.body.retry ~= true)
+function on.REFUSED(self, envelope, link)
+  lose(self, link, failure(envelope.body.code, envelope.body.reason), envelope.body.retry ~= true)
 end
 
-function on.BYE(self) move_on(self, failure("unreachable", "the node said BYE")) end
+function on.BYE(self, _, link) lose(self, link, failure("unreachable", "the node said BYE")) end
 
-function on.CORE(self, envelope) self.draining = self.draining or envelope.to == "fdn.draining" end
+function on.CORE(self, envelope, link)
+  if envelope.to ~= "fdn.draining" or not link.handover then return end
+  if not is_former(self, link) then self.notice = envelope.body elseif self.way_back and envelope.body.stopping then begin_leaving(self) end
+end
 
-function on.REPLY(self, envelope)
+function on.REPLY(self, envelope, link)
   local call, subscription = self.calls[envelope.id], self.subscriptions[envelope.id]
-  if subscription then subscription.repeating = false end
+  if subscription then
+    subscription.repeating, link.offered[envelope.id] = false, true
+    drain(self, subscription)
+  end
   if call then
     notify(call.on_item, envelope.body)
     if not call.over then finish(self, call, nil, envelope.body) end
@@ -153,7 +277,8 @@ function on.REPLY(self, envelope)
   end
 end
 
-function on.ERROR(self, envelope)
+function on.ERROR(self, envelope, link)
+  link.offered[envelope.id] = nil
   local problem = setmetatable(envelope.body, Error)
   local request = self.calls[envelope.id] or self.subscriptions[envelope.id]
   if request and request.repeating and problem.code ~= "denied" then
@@ -174,17 +299,21 @@ function on.ITEM(self, envelope)
   self:cancel(call, failure("bad_request", call.to .. " returns a stream: pass on_item"))
 end
 
-function on.END(self, envelope)
+function on.END(self, envelope, link)
+  if link.offered[envelope.id] then ping(self, link) end -- BYE must not overtake the last replies.
+  link.offered[envelope.id] = nil
   local call = envelope.to == "" and self.calls[envelope.id]
   if call then finish(self, call, mp.is_map(envelope.body) and setmetatable(envelope.body, Error) or nil, mp.null) end
 end
 
-function on.EVENT(self, envelope)
+function deliver.EVENT(self, envelope)
   local subscription = self.subscriptions[envelope.id]
-  if subscription then subscription.handler(envelope.body, envelope.to, envelope.meta[META_MISSED] or 0) end
+  if not subscription or is_second_copy(self, envelope) then return end
+  subscription.handler(envelope.body, envelope.to, envelope.meta[META_MISSED] or 0)
 end
 
-function on.CALL(self, envelope, link)
+function deliver.CALL(self, envelope, link)
+  if envelope.kind == "CALL" and link.closed then return end
   local answer = { kind = "ERROR", body = failure("not_found", "this client does not serve " .. envelope.to) }
   for _, service in pairs(self.subscriptions) do
     if service.channel == "data" and service.to == envelope.to then
@@ -195,52 +324,63 @@ function on.CALL(self, envelope, link)
   end
   answer.id = envelope.id
   if envelope.kind == "CAST" and answer.body then report(self, ("a cast to %s failed: %s"):format(envelope.to, answer.body)) end
-  if envelope.kind == "CALL" and self.links[link.channel] == link then link:send(answer) end
+  if envelope.kind == "CALL" and not link.closed then link:send(answer) end
 end
-on.CAST = on.CALL
+deliver.CAST = deliver.CALL
+
+-- The next node's messages wait until the former node has sent its last one.
+function on.EVENT(self, envelope, link)
+  if self.is_exiting then return end
+  if is_former(self, link) or not (former_sends(self) or self.held[1]) then return deliver[envelope.kind](self, envelope, link) end
+  self.held[#self.held + 1] = { envelope, link }
+end
+on.CALL, on.CAST = on.EVENT, on.EVENT
+
+local function release_held(self)
+  while not self.is_exiting and #self.held > (former_sends(self) and QUEUE_MAX or 0) do
+    local envelope, link = unpack(table.remove(self.held, 1))
+    deliver[envelope.kind](self, envelope, link)
+  end
+end
 
 local function read(self, link)
   local ended = link.dealer:ended() -- Check first, so that the last messages of an ended connection are read.
   for _ = 1, MESSAGES_PER_POLL do
     local envelopes = link:receive()
     if not envelopes then
-      if ended == "denied" then return move_on(self, failure(ended, "the client's key is not authorised"), true) end
+      if ended == "denied" then return lose(self, link, failure(ended, "the client's key is not authorised"), true) end
       if not ended and zmq.now_ms() < link.welcome_by then return end
-      return move_on(self, failure("unreachable", "no connection to " .. self.targets[self.target].endpoint))
+      return lose(self, link, failure("unreachable", "no connection to " .. self.targets[self.target].endpoint))
     end
     for _, envelope in ipairs(envelopes) do
-      if not (self.is_exiting and FOR_HANDLERS[envelope.kind]) then notify(on[envelope.kind], self, envelope, link) end
-      if self.links[link.channel] ~= link then return end
+      notify(on[envelope.kind], self, envelope, link)
+      if link.closed then return end
     end
   end
 end
 
 local function poll_once(self, timeout_ms, fd)
   local dealers, wake_at = {}, math.min(self.dial_at, zmq.now_ms() + (timeout_ms or 1000))
-  for _, link in pairs(self.links) do
+  for _, link in ipairs(links_in(self.former, self.links)) do
     dealers[#dealers + 1], wake_at = link.dealer, math.min(wake_at, link.dealer.failure and 0 or link.welcome_by)
   end
   for _, call in pairs(self.calls) do wake_at = math.min(wake_at, call.deadline) end
   for _, each in pairs(self.node and self.subscriptions or {}) do wake_at = math.min(wake_at, each.due_at or wake_at) end
   local readable = zmq.wait(dealers, wake_at - zmq.now_ms(), fd)
-  for _, channel in ipairs({ "data", "events", "coordination" }) do
-    if self.links[channel] then read(self, self.links[channel]) end
+  for _, link in ipairs(links_in(self.former, self.links)) do
+    if not link.closed then read(self, link) end
   end
   local now, expired = zmq.now_ms(), {}
   for _, call in pairs(self.calls) do
     if call.deadline <= now then expired[#expired + 1] = call end
   end
   for _, call in ipairs(expired) do self:cancel(call, failure("deadline_exceeded", call.to .. " did not answer in time")) end
-  if self.draining and not next(self.calls) and not next(confirm(self)) then
-    move_on(self, failure("unreachable", "the node is draining"))
-  end
+  if self.depth == 1 then hand_over(self) end
+  release_held(self)
   for _, subscription in pairs(self.node and self.subscriptions or {}) do
     if (subscription.due_at or math.huge) <= now then subscribe_again(self, subscription) end
   end
-  if self.dial_at <= now then
-    self.dial_at = math.huge
-    link_of(self, "coordination")
-  end
+  if self.dial_at <= now then dial(self) end
   return readable
 end
 
@@ -257,7 +397,7 @@ end
 
 local function await_node(self, deadline)
   if self.depth == 0 then self:poll(0) end -- The node may have gone while the program was busy.
-  while not self.node or self.draining do
+  while not self.node do
     if self.failed then error(self.failed) end
     if zmq.now_ms() >= deadline then error(failure("unreachable", "no node answered in time")) end
     self:poll(math.min(1000, deadline - zmq.now_ms()))
@@ -289,7 +429,7 @@ end
 
 function Client:cancel(call, problem)
   if not self.calls[call.id] then return end
-  if call.sent then send(self, { kind = "CANCEL", channel = call.channel, id = call.id }) end
+  if call.sent then call.link:send({ kind = "CANCEL", id = call.id }) end
   finish(self, call, problem or failure("cancelled", "the caller cancelled " .. call.to))
 end
 
@@ -346,7 +486,8 @@ function Client:close()
   self.loss = nil -- An earlier loss is on standard error already.
   local flushed, loss = pcall(self.flush, self)
   self.failed, self.dial_at = failure("cancelled", "the client is closed"), math.huge
-  disconnect(self, self.failed, true)
+  disconnect(self, "former", self.failed, true)
+  disconnect(self, "links", self.failed, true)
   zmq.terminate(self.context)
   self.context = nil
   if not flushed then error(loss, 0) end
@@ -356,7 +497,7 @@ end
 local function finalizer(self)
   local proxy, pid = newproxy(true), zmq.pid()
   getmetatable(proxy).__gc = function()
-    self.is_exiting, self.calls = true, {}
+    self.is_exiting = true
     if zmq.pid() == pid then pcall(self.close, self) end -- Standard error has a loss.
   end
   return proxy
@@ -376,6 +517,8 @@ function M.connect(options)
     options = options, context = zmq.context(), id = (options.name or "lua") .. "-" .. random_hex(8),
     targets = targets, target = 1, failures = 0, dial_at = 0, epoch = 0, last_id = tonumber(random_hex(3), 16),
     links = {}, calls = {}, subscriptions = {},
+    former = {}, held = {}, stamps = {}, older_stamps = {}, stamp_count = 0,
+    forwarding = 0, -- the former connections whose casts or events are still on their way
     depth = 0, -- above 0 inside a callback
   }, Client)
   local connected, problem = pcall(await_node, self, math.huge)

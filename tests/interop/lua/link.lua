@@ -46,6 +46,7 @@ function Link.open(dealer, hello)
     dealer = dealer, channel = hello.channel, epoch = hello.epoch, welcome_by = zmq.now_ms() + WELCOME_TIMEOUT_MS,
     waiting = {}, messages_sent = 0, bytes_sent = 0, dropped = 0,
     posted = 0, confirmed = 0, -- totals of casts and events
+    offered = {}, -- by id: the SUBSCRIBEs that the node has accepted, and has not ended
   }, Link)
   self:write({ kind = "HELLO", encoded = mp.encode(hello) })
   return self
@@ -67,7 +68,9 @@ function Link:write(envelope)
   end
 end
 
-function Link:has_credit() return self.messages_sent < self.messages_total and self.bytes_sent < self.bytes_total end
+function Link:has_credit()
+  return not self.paused and self.messages_sent < self.messages_total and self.bytes_sent < self.bytes_total
+end
 
 -- Send an envelope, or keep it until WELCOME and credit allow that.
 function Link:send(envelope)
@@ -79,6 +82,10 @@ end
 function Link:grant(messages, bytes)
   self.messages_total = math.max(self.messages_total or 0, tonumber(messages))
   self.bytes_total = math.max(self.bytes_total or 0, tonumber(bytes))
+  self:pump()
+end
+
+function Link:pump()
   local waiting = self.waiting
   self.waiting = {}
   for _, envelope in ipairs(waiting) do self:send(envelope) end
@@ -94,6 +101,7 @@ function Link:accept(fields, frames)
     assert(mp.is_map(body.identity) and messages >= 0 and bytes >= 0)
     for _, feature in ipairs(body.features or {}) do
       if feature == "attachments" then self.attachments = self.channel ~= "coordination" end
+      if feature == "handover" then self.handover = true end
     end
     self.identity, self.welcome_by = body.identity, math.huge
     if messages == 0 and bytes == 0 then messages, bytes = math.huge, math.huge end

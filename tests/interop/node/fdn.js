@@ -12,8 +12,9 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 import { FdnError, cancelled, deadlineExceeded } from "./errors.js";
 import { Inflow, Outflow } from "./flow.js";
+import { Handover } from "./handover.js";
 import { Link } from "./link.js";
-import { Posts } from "./posts.js";
+import { Posts, STALL_MS } from "./posts.js";
 import { Kind, Meta } from "./wire.js";
 
 export { FdnError };
@@ -47,6 +48,7 @@ export class Client extends EventEmitter {
     this.session = null; // a promise; while it is pending, what is sent waits
     this.registrations = new Map(); // by id: subscriptions and services, made again at each new node
     this.posts = new Posts(this);
+    this.handover = new Handover(this);
     this.lastReport = null;
     this.closed = false;
   }
@@ -123,6 +125,7 @@ export class Client extends EventEmitter {
   /** End a subscription or a service. */
   async withdraw(id) {
     const registration = this.registrations.get(id);
+    this.handover.former?.offered.get(id)?.send({ kind: Kind.UNSUBSCRIBE, id });
     if (this.registrations.delete(id)) await this.send(registration.channel, { kind: Kind.UNSUBSCRIBE, id });
   }
 
@@ -134,6 +137,7 @@ export class Client extends EventEmitter {
     } finally {
       this.closed = true;
       const session = await this.session.catch(() => null);
+      await this.handover.former?.goodbye(reason);
       await session?.goodbye(reason);
     }
   }
@@ -188,6 +192,7 @@ export class Client extends EventEmitter {
 
   /** A node may refuse for a while: it lacks a quorum, or still holds this client's earlier registration. */
   async subscribeAgain(id, session) {
+    await this.handover.beforeSubscribe(id);
     while (!session.over && this.registrations.has(id)) {
       const { to } = this.registrations.get(id);
       try {
@@ -202,7 +207,8 @@ export class Client extends EventEmitter {
 
   async sendSubscribe(id, timeoutMs) {
     const { channel, to, body } = this.registrations.get(id);
-    const call = await this.begin(to, body, { channel, timeoutMs }, Kind.SUBSCRIBE, id);
+    const options = channel === "events" && this.handover.former?.offered.has(id) ? { ...body, moved: true } : body;
+    const call = await this.begin(to, options, { channel, timeoutMs }, Kind.SUBSCRIBE, id);
     try {
       return (await call.reply.next()).value;
     } finally {
@@ -211,10 +217,10 @@ export class Client extends EventEmitter {
   }
 
   /** One round. Whoever refused us for good is not asked again in it. */
-  async dialAny() {
+  async dialAny(endpoints = this.endpoints) {
     let failure;
     // Which node listens at an address is not known beforehand, so neither is its key.
-    const ways = this.endpoints.flatMap((endpoint) => (this.keys?.nodes ?? [null]).map((key) => [endpoint, key]));
+    const ways = endpoints.flatMap((endpoint) => (this.keys?.nodes ?? [null]).map((key) => [endpoint, key]));
     for (const [endpoint, key] of ways) {
       try {
         const session = await Session.open(this, endpoint, key);
@@ -235,14 +241,18 @@ export class Client extends EventEmitter {
     this.session.catch(() => {});
   }
 
+  restore(session) {
+    this.lastReport = null;
+    // A new registration still has its own SUBSCRIBE waiting for this session.
+    for (const [id, { isAccepted }] of this.registrations) if (isAccepted) this.subscribeAgain(id, session);
+  }
+
   async redial() {
     let [pause, longest] = REDIAL_MS;
     while (!this.closed) {
       try {
         const session = await this.dialAny();
-        this.lastReport = null;
-        // A new registration still has its own SUBSCRIBE waiting for this session.
-        for (const [id, { isAccepted }] of this.registrations) if (isAccepted) this.subscribeAgain(id, session);
+        this.restore(session);
         return session;
       } catch {
         // Many clients lose a node at the same moment; they do not come back at the same moment.
@@ -279,6 +289,7 @@ class Session {
   static async open(client, endpoint, nodeKey) {
     const session = new Session(client, nodeKey);
     const link = await session.dial(endpoint, "coordination");
+    session.endpoint = endpoint;
     session.identity = link.welcome.identity;
     return session;
   }
@@ -293,6 +304,7 @@ class Session {
     this.links = new Map(); // channel to promise
     this.calls = new Map(); // ours, by channel and id
     this.served = new Map(); // the node's, by id
+    this.offered = new Map(); // by id: the connection of each SUBSCRIBE that the node has accepted, and has not ended
     this.over = false;
   }
 
@@ -312,6 +324,14 @@ class Session {
     return link;
   }
 
+  async ping(link, body = null) {
+    if (this.over) throw new FdnError({ code: "unreachable", message: "the connection was closed" });
+    const call = new Call(this.client.newId(), "fdn.node.ping");
+    call.limit(STALL_MS);
+    call.start(this, link, { kind: Kind.CALL, body, deadlineAt: performance.now() + STALL_MS });
+    return (await call.reply.next()).value;
+  }
+
   async goodbye(reason) {
     // Coordination is last, because its end fails a worker's open runs.
     for (const promise of [...this.links.values()].reverse()) {
@@ -325,13 +345,18 @@ class Session {
     if (this.over) return;
     this.over = true;
     for (const link of this.links.values()) link.then((it) => it.close(), () => {});
-    this.client.posts.onLost(error);
+    this.client.posts.onLost(this, error);
     for (const call of this.calls.values()) call.fail(error);
     for (const served of this.served.values()) served.stop();
-    this.client.onLost(error);
+    this.offered.clear();
+    if (this.client.handover.former !== this) this.client.onLost(error);
   }
 
   onEnvelope(link, envelope) {
+    if (!this.client.handover.takes(this, link, envelope)) this.dispatch(link, envelope);
+  }
+
+  dispatch(link, envelope) {
     const { kind, to, id, body, meta, bodySize } = envelope;
     const call = this.calls.get(`${link.channel} ${id}`);
     const served = this.served.get(id);
@@ -354,6 +379,7 @@ class Session {
       case Kind.EVENT: {
         const [origin, headers, missed] = [Meta.ORIGIN, Meta.HEADERS, Meta.MISSED].map((key) => meta?.get(key));
         const event = { subject: to, body, origin, headers: headers ?? {}, missed: missed ?? 0 };
+        if (this.client.handover.isSecondCopy(envelope)) return;
         const { onEvent } = this.client.registrations.get(id) ?? {};
         return queueMicrotask(() => onEvent?.(event)); // what it throws is not the wire's
       }

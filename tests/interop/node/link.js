@@ -24,7 +24,7 @@ export class Link {
       link.socket.connect(endpoint);
       link.receive();
       const versions = [1, 1];
-      const features = ["attachments"];
+      const features = ["attachments", "handover"];
       const hello = { versions, cluster, identity, channel, epoch: link.epoch, role: "client", features };
       link.send({ kind: Kind.HELLO, body: hello });
       await answer;

@@ -3,13 +3,13 @@
 import { FdnError } from "./errors.js";
 import { encode, Raw } from "./msgpack.js";
 
-const STALL_MS = 30_000; // the longest wait for a node, for credit, or for a confirmation
+export const STALL_MS = 30_000; // the longest wait for a node, for credit, or for a confirmation
 
 export class Posts {
   constructor(client) {
     this.client = client;
     this.unsent = new Set(); // promises
-    this.links = new Set(); // the present node's connections that have carried posts
+    this.links = new Map(); // the open connections that have carried posts, each with its session
     this.loss = null; // since the last flush
   }
 
@@ -39,37 +39,38 @@ export class Posts {
       if (this.client.closed) throw new FdnError({ code: "unreachable", message: "the client is closed" });
       const link = await session.link(channel).catch(() => null);
       if (session.over) continue;
-      this.links.add(link);
+      this.links.set(link, session);
       if (await link.send(envelope, { wanted })) return;
     }
   }
 
   async flush() {
     await Promise.all(this.unsent);
-    await Promise.all([...this.links].map((link) => this.confirm(link)));
+    await Promise.all([...this.links].map(([link, session]) => this.confirm(link, session)));
     const { loss } = this;
     this.loss = null;
     if (loss) throw loss;
   }
 
   /** The node answers a ping after it has taken the connection's earlier messages. */
-  async confirm(link) {
-    const { channel, posted } = link;
+  async confirm(link, session) {
+    const { posted } = link;
     if (link.confirmed === posted) return;
     try {
-      await this.client.call("fdn.node.ping", null, { channel, timeoutMs: STALL_MS });
+      await session.ping(link);
       link.confirmed = Math.max(link.confirmed, posted);
     } catch (error) {
       this.reportUnconfirmed(link, error);
     }
   }
 
-  onLost(error) {
-    for (const link of this.links) {
+  onLost(lost, error) {
+    for (const [link, session] of this.links) {
+      if (session !== lost) continue;
+      this.links.delete(link);
       link.close(); // no further post may leave after the count
       this.reportUnconfirmed(link, error);
     }
-    this.links.clear();
   }
 
   reportUnconfirmed(link, error) {

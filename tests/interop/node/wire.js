@@ -11,7 +11,7 @@ export const Kind = Object.freeze({
   SUBSCRIBE: 12, UNSUBSCRIBE: 13, EVENT: 14, ACK: 15, CREDIT: 16, CHUNK: 17, CORE: 18,
 });
 
-export const Meta = Object.freeze({ ATTACHMENTS: 6, ORIGIN: 7, HEADERS: 11, MISSED: 17, WINDOW: 18, REQUEST_STREAM: 19 });
+export const Meta = Object.freeze({ ATTACHMENTS: 6, ORIGIN: 7, HEADERS: 11, MISSED: 17, WINDOW: 18, REQUEST_STREAM: 19, STAMP: 31 });
 
 const EXEMPT = new Set([
   Kind.HELLO, Kind.WELCOME, Kind.REFUSED, Kind.BYE, Kind.REPLY, Kind.ERROR, Kind.CANCEL, Kind.SUBSCRIBE,

@@ -12,13 +12,15 @@ use v5.36;
 use FFI::CheckLib         ();
 use FFI::Platypus         ();
 use FFI::Platypus::Buffer ();
+use JSON::PP              ();
 use List::Util            ();
 use MessagePack           qw(encode decode);
 use Time::HiRes           ();
 
 use constant {
     HELLO => 1, WELCOME => 2, REFUSED => 3, BYE => 4, CALL => 5, REPLY => 6, ERROR => 7, ITEM => 8, LAST => 9,
-    CANCEL => 10, CAST => 11, SUBSCRIBE => 12, EVENT => 14, CREDIT => 16,
+    CANCEL => 10, CAST => 11, SUBSCRIBE => 12, UNSUBSCRIBE => 13, EVENT => 14, CREDIT => 16, CORE => 18,
+    META_ORIGIN => 7, META_STAMP => 31,
 };
 use constant {
     PATIENCE_S => 5, REDIAL_S => 0.2, LARGE => 65536, FRAME_MAX => ( 16 << 20 ) + ( 128 << 10 ),
@@ -28,6 +30,7 @@ use constant {
     STALL_S       => 30,             # the longest wait for credit, or for a confirmation
     QUEUE_MAX     => 65536,          # messages that wait for credit
     READ_MAX      => 256,            # messages of one connection in one turn
+    STAMPS_MAX    => 65536,
 };
 
 # --- libzmq ------------------------------------------------------------------------------------------------------------
@@ -81,6 +84,9 @@ sub connect ( $class, $endpoints, %options ) {
         cluster => 'fdn', name => 'perl', endpoints => [@$endpoints], on_connected => sub { }, on_lost => sub { }, %options,
         context => zmq_ctx_new(), links => {}, calls => {}, services => {}, subscriptions => {}, redial_at => 0,
         due_at  => {},                # by id: the time of an offer's next SUBSCRIBE
+        former  => {},                # the connections to the draining node that the client is leaving
+        held    => [],                # messages of the next node, which wait until the former node has sent its last one
+        stamps  => {}, stamp_order => [],    # of the latest events that both nodes may send
         last_id => int rand 2**47,    # a late answer to an earlier life meets nobody
         epoch   => int Time::HiRes::time() * 1000,
     }, $class;
@@ -90,9 +96,9 @@ sub connect ( $class, $endpoints, %options ) {
     return $open{ $self->{id} } = $self;
 }
 
-sub dial_any ($self) {
-    my $failure;
-    for ( 1 .. @{ $self->{endpoints} } ) {
+sub dial_any ( $self, $count = scalar @{ $self->{endpoints} } ) {
+    my $failure = { code => 'unreachable', message => 'no other node is known' };
+    for ( 1 .. $count ) {
         my $endpoint = shift @{ $self->{endpoints} };
         push @{ $self->{endpoints} }, $endpoint;    # after a loss, this node is the last to try
         for my $key ( $self->{keys} ? @{ $self->{keys}{nodes} } : undef ) {
@@ -131,10 +137,12 @@ sub dial ( $self, $channel, $endpoint ) {
     zmq_connect( $watch, $monitor );
     my $link = { socket => $socket, watch => $watch, epoch => ++$self->{epoch}, sent => [ 0, 0 ], waiting => [] };
     $link->{posted} = $link->{confirmed} = 0;    # totals of casts and events
+    $link->{offered} = {};                       # by id: the SUBSCRIBEs that the node has accepted, and has not ended
+    $link->{is_paused} = $self->{forwarding} && $channel ne 'coordination';
     zmq_connect( $socket, $endpoint );
     send_now( $link, HELLO, '', 0, {
         versions => [ 1, 1 ], cluster => $self->{cluster}, channel => $channel, epoch => $link->{epoch},
-        role => 'client', features => ['attachments'], identity => { node => $self->{id}, name => $self->{name} },
+        role => 'client', features => [qw(attachments handover)], identity => { node => $self->{id}, name => $self->{name} },
     } );
     wait_for( [ $socket, $watch ], PATIENCE_S );
     for my $envelope ( envelopes( receive($socket) ) ) {
@@ -142,6 +150,7 @@ sub dial ( $self, $channel, $endpoint ) {
         if ( $kind == WELCOME ) {
             my $credit = $body->{credit} // [ 0, 0 ];
             $link->{granted} = $credit->[0] || $credit->[1] ? $credit : [ 'inf', 'inf' ];
+            $link->{has_handover} = grep { $_ eq 'handover' } @{ $body->{features} // [] };
             $self->{links}{$channel} = $link;
             return $body;
         }
@@ -160,21 +169,35 @@ sub close_link ($link) {
     zmq_close( $link->{$_} ) for qw(watch socket);
 }
 
-sub lost ( $self, $reason ) {
-    for my $link ( $self->links ) {
+sub leave_link ($link) {
+    option( $link->{socket}, LINGER, 1000 );
+    send_now( $link, BYE, '', 0, { reason => 'done' } );
+    close_link($link);
+}
+
+# Ends all connections to the node of `broken`; by default, to the present node.
+sub lost ( $self, $reason, $broken = 0 ) {
+    my $group = $self->is_former($broken) ? 'former' : 'links';
+    for my $link ( $self->links($group) ) {
         close_link($link);
         $self->report_unconfirmed( $link, $reason );
     }
-    $self->{due_at}{$_} = 0 for keys %{ $self->{subscriptions} };
-    $self->{failure} = { code => 'unreachable', message => $reason };
-    my @calls = values %{ $self->{calls} };
-    $self->{$_} = {} for qw(links calls);
-    $self->{on_lost}->($reason);
+    $self->{$group} = {};
+    my @calls = delete @{ $self->{calls} }{ grep { $self->{calls}{$_}{link}{is_closed} } keys %{ $self->{calls} } };
+    if ( $group eq 'links' ) {
+        $self->{due_at}{$_} = 0 for keys %{ $self->{subscriptions} };
+        $self->{failure} = { code => 'unreachable', message => $reason };
+        delete $self->{notice};
+        $self->{on_lost}->($reason);
+    }
     $_->{on}->( ERROR, { code => 'unreachable', message => $reason } ) for @calls;
 }
 
 # Coordination is last: its end hides the other channels' last answers, and fails a worker's open runs.
-sub links ($self) { return map { $self->{links}{$_} // () } qw(events data gossip coordination) }
+sub links ( $self, $group = undef ) {
+    return ( $self->links('former'), $self->links('links') ) unless $group;
+    return map { $self->{$group}{$_} // () } qw(events data gossip coordination);
+}
 
 # Dials coordination if it is lost, and then sends each SUBSCRIBE that is due (section 9.3).
 sub restore ($self) {
@@ -182,7 +205,7 @@ sub restore ($self) {
     return if !$self->{links}{coordination} && $now < $self->{redial_at};
     return if eval {
         $self->dial_any unless $self->{links}{coordination};
-        $self->offer_again($_) for grep { $due_at->{$_} <= $now } keys %$due_at;
+        $self->offer_again($_) for grep { $due_at->{$_} <= $now && !( $self->is_consumer($_) && $self->former_of($_) ) } keys %$due_at;
         1;
     };
     $self->{failure}   = $@;
@@ -213,12 +236,10 @@ sub close ($self) {
     my $loss = eval { $self->flush; 1 } ? undef : $@;
     for my $link ( $self->links ) {
         $self->report_unconfirmed( $link, 'a handler sent them while the client closed' );
-        option( $link->{socket}, LINGER, 1000 );
-        send_now( $link, BYE, '', 0, { reason => 'done' } );
-        close_link($link);
+        leave_link($link);
     }
     zmq_ctx_term( delete $self->{context} ) if $self->{context};    # waits until BYE has left
-    $self->{links}     = {};
+    $self->{$_}        = {} for qw(links former);
     $self->{redial_at} = 'inf';
     $self->{failure}   = { code => 'cancelled', message => 'the client is closed' };
     delete $open{ $self->{id} };
@@ -229,8 +250,79 @@ sub close ($self) {
 # Runs no further handler, and writes a loss to standard error.
 sub flush_at_exit ($self) {
     local $self->{is_exiting} = 1;
-    $self->{calls} = {};
     $self->confirm($_) for $self->links;
+}
+
+# --- leaving a draining node: section 6.4 ------------------------------------------------------------------------------
+
+sub hand_over ($self) {
+    my $calls = $self->{calls};
+    if ( !%{ $self->{former} } ) {
+        $self->move if $self->{notice} && !grep { $calls->{$_} } keys %{ $self->{subscriptions} };
+    }
+    elsif ( !$self->former_sends && !grep { $self->is_former( $_->{link} ) } values %$calls ) {
+        leave_link($_) for $self->links('former');
+        $self->{former} = {};
+    }
+}
+
+# Dials another node. If none answers, the client stays, unless its node is about to stop.
+sub move ($self) {
+    my $notice = delete $self->{notice};
+    my @before = ( $self->{links}, {}, [ @{ $self->{endpoints} } ], $self->{node_key} );
+    @$self{qw(former links)} = ( $self->{links}, {} );
+    if ( !eval { $self->dial_any( $#{ $self->{endpoints} } ); 1 } ) {
+        $self->{failure} = $@;
+        return @$self{qw(links former endpoints node_key)} = @before unless $notice->{stopping};
+    }
+    for my $id ( keys %{ $self->{subscriptions} } ) {
+        $self->{due_at}{$id} = 0;
+        $self->drain($id) if $self->is_consumer($id);    # two members of its group would take events out of order
+    }
+    $self->await_forwarding($_) for grep { $_->{posted} || %{ $_->{offered} } } $self->links('former');
+}
+
+# New messages wait until the former node has passed on the earlier ones.
+sub await_forwarding ( $self, $link ) {
+    $self->{forwarding}++;
+    $self->ask( $link, 'fdn.node.ping', 'waiting', STALL_S, sub ( $kind, $body ) {
+        $self->report_unconfirmed( $link, $body->{message} ) if $kind == ERROR;
+        $link->{confirmed} = $link->{posted};
+        $self->await_forwarding($link) if $kind == REPLY && %$body;
+        return if --$self->{forwarding};
+        for my $next ( $self->links('links') ) {
+            $next->{is_paused} = 0;
+            pump($next);
+        }
+    } );
+}
+
+sub is_former    ( $self, $link ) { return List::Util::any { $_ == $link } values %{ $self->{former} } }
+sub former_sends ($self)          { return List::Util::any { %{ $_->{offered} } } values %{ $self->{former} } }
+sub former_of    ( $self, $id )   { return List::Util::first { $_->{offered}{$id} } values %{ $self->{former} } }
+sub is_consumer  ( $self, $id )   { return scalar $self->{subscriptions}{$id}{to} =~ /^fdn\.durable\./ }
+
+sub drain ( $self, $id ) {
+    my $link = $self->former_of($id) or return;
+    send_now( $link, UNSUBSCRIBE, 'drain', $id, undef );
+}
+
+# The node has accepted, refused or ended a SUBSCRIBE.
+sub on_offer ( $self, $link, $kind, $id ) {
+    if ( $kind == REPLY ) {
+        $link->{offered}{$id} = 1;
+        return $self->drain($id);
+    }
+    delete $link->{offered}{$id};
+    $self->ask( $link, 'fdn.node.ping', undef, STALL_S, sub { } ) if $kind == LAST;    # BYE must not overtake the last replies
+}
+
+sub is_second_copy ( $self, $id, $meta ) {
+    return 0 unless $meta && defined $meta->{ +META_STAMP };
+    my $stamp = join ' ', $id, @$meta{ META_ORIGIN, META_STAMP };
+    return 1 if $self->{stamps}{$stamp}++;
+    delete $self->{stamps}{ shift @{ $self->{stamp_order} } } if push( @{ $self->{stamp_order} }, $stamp ) > STAMPS_MAX;
+    return 0;
 }
 
 # --- sending -----------------------------------------------------------------------------------------------------------
@@ -277,7 +369,9 @@ sub report ( $self, $line ) {
     $self->{last_report} = $line;
 }
 
-sub has_credit ($link) { return $link->{sent}[0] < $link->{granted}[0] && $link->{sent}[1] < $link->{granted}[1] }
+sub has_credit ($link) {
+    return !$link->{is_paused} && $link->{sent}[0] < $link->{granted}[0] && $link->{sent}[1] < $link->{granted}[1];
+}
 
 # Queues envelopes that need credit, and sends as many as the credit allows.
 sub pump ( $link, @envelopes ) {
@@ -365,7 +459,8 @@ sub offer_again ( $self, $id ) {
     };
     delete $self->{due_at}{$id};
     $self->{calls}{$id} = { on => $on, link => $link, deadline => 'inf' };
-    send_now( $link, SUBSCRIBE, $offer->{to}, $id, $offer->{body} );
+    my $has_moved = $offer->{channel} eq 'events' && $self->former_of($id);
+    send_now( $link, SUBSCRIBE, $offer->{to}, $id, $has_moved ? { %{ $offer->{body} }, moved => JSON::PP::true } : $offer->{body} );
 }
 
 # --- what comes in -----------------------------------------------------------------------------------------------------
@@ -375,7 +470,7 @@ sub poll ( $self, $fd = undef ) {
     $self->restore;
     my $next  = List::Util::min( map { $_->{deadline} } values %{ $self->{calls} } ) // 'inf';
     my $wait  = List::Util::max( 0, List::Util::min( REDIAL_S, $next - Time::HiRes::time() ) );
-    my $ready = wait_for( [ map { @$_{qw(socket watch)} } values %{ $self->{links} } ], $wait, $fd );
+    my $ready = wait_for( [ map { @$_{qw(socket watch)} } $self->links ], $wait, $fd );
     $self->read_all;
     return $ready;
 }
@@ -385,7 +480,7 @@ sub read_link ( $self, $link ) {
         return if $link->{is_closed};
         my @frames = receive( $link->{socket} );
         if ( !@frames ) {
-            $self->lost('the connection was closed') if receive( $link->{watch} );
+            $self->lost( 'the connection was closed', $link ) if receive( $link->{watch} );
             return;
         }
         $link->{is_closed} or $self->on_envelope( $link, @$_ ) for envelopes(@frames);
@@ -393,8 +488,11 @@ sub read_link ( $self, $link ) {
 }
 
 sub read_all ($self) {
+    my $is_nested = $self->{is_in_handler};
     local $self->{is_in_handler} = 1;
     $self->read_link($_) for $self->links;
+    $self->hand_over unless $is_nested;
+    $self->deliver( @{ shift @{ $self->{held} } } ) while @{ $self->{held} } > ( $self->former_sends ? QUEUE_MAX : 0 );
     my $now = Time::HiRes::time();
     $self->cancel( $_, 'deadline_exceeded' ) for grep { $self->{calls}{$_}{deadline} <= $now } keys %{ $self->{calls} };
 }
@@ -442,6 +540,13 @@ sub on_error ( $self, $id, $body ) {
     $self->report("the node refused a cast or an event: $body->{message}");
 }
 
+sub deliver ( $self, $link, $kind, $to, $id, $meta, $body ) {
+    return if $self->{is_exiting} || ( $kind == CALL && $link->{is_closed} );
+    return $self->on_call( $link, $kind, $to, $id, $body ) if $kind != EVENT;
+    return if !$self->{subscriptions}{$id} || $self->is_second_copy( $id, $meta );
+    $self->{subscriptions}{$id}{on}->( { to => $to, body => $body, id => $id } );
+}
+
 sub on_call ( $self, $link, $kind, $to, $id, $body ) {
     return if eval {
         my ($result) = $self->{services}{$to}->($body);
@@ -453,22 +558,26 @@ sub on_call ( $self, $link, $kind, $to, $id, $body ) {
 }
 
 sub on_envelope ( $self, $link, $kind, $to = '', $id = 0, $deadline = 0, $meta = undef, $body = undef, @ ) {
-    return if $self->{is_exiting} && ( $kind == CALL || $kind == CAST || $kind == EVENT );
     $self->on_error( $id, $body ) if $kind == ERROR;
     if ( $kind == REPLY || $kind == LAST || $kind == ERROR ) {
-        my $call = delete $self->{calls}{$id} or return;
-        $call->{on}->( $kind == LAST && $body ? ERROR : $kind, $body );
+        $self->on_offer( $link, $kind, $id ) if $self->{subscriptions}{$id};
+        return unless $self->{calls}{$id} && $self->{calls}{$id}{link} == $link;
+        delete( $self->{calls}{$id} )->{on}->( $kind == LAST && $body ? ERROR : $kind, $body );
     }
     elsif ( $kind == ITEM && $self->{calls}{$id} ) { $self->{calls}{$id}{on}->( ITEM, $body ) }
-    elsif ( $kind == EVENT && $self->{subscriptions}{$id} ) {
-        $self->{subscriptions}{$id}{on}->( { to => $to, body => $body, id => $id } );
+    elsif ( $kind == EVENT || $kind == CALL || $kind == CAST ) {
+        my @message   = ( $link, $kind, $to, $id, $meta, $body );
+        my $must_wait = !$self->is_former($link) && ( $self->former_sends || @{ $self->{held} } );
+        $must_wait ? push @{ $self->{held} }, \@message : $self->deliver(@message);
     }
-    elsif ( $kind == CALL || $kind == CAST ) { $self->on_call( $link, $kind, $to, $id, $body ) }
+    elsif ( $kind == CORE && $to eq 'fdn.draining' && $link->{has_handover} && !$self->is_former($link) ) {
+        $self->{notice} = $body // {};
+    }
     elsif ( $kind == CREDIT && $to eq '' && $body->[0] == $link->{epoch} ) {
         $link->{granted}[$_] = List::Util::max( $link->{granted}[$_], $body->[ $_ + 1 ] ) for 0, 1;
         pump($link);
     }
-    elsif ( $kind == BYE ) { $self->lost("the node said goodbye: $body->{reason}") }
+    elsif ( $kind == BYE ) { $self->lost( "the node said goodbye: $body->{reason}", $link ) }
 }
 
 1;

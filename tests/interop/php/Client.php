@@ -31,6 +31,8 @@ final class Client
     private const STALL_S = 30; // the longest wait for credit, or for a confirmation
     private const QUEUE_MAX = 65536; // messages that wait for credit
     private const READ_MAX = 256; // messages of one connection in one turn
+    private const STAMPS_MAX = 65536;
+    private const META_ORIGIN = 7, META_STAMP = 31;
 
     private static ?array $open = null; // by id: each open client, and the id of its process
 
@@ -43,6 +45,12 @@ final class Client
     private float $redialAt = 0;
     /** @var array<string, Link> by channel */
     private array $links = [];
+    /** @var array<string, Link> the connections to the draining node that the client is leaving */
+    private array $former = [];
+    private ?array $notice = null; // that the present node drains
+    private int $forwarding = 0; // the former connections whose casts or events are still on their way
+    private readonly \SplQueue $held; // messages of the next node, which wait until the former node has sent its last one
+    private array $stamps = []; // of the latest events that both nodes may send
     private array $calls = []; // by id: [link, deadline, heard]
     private array $offers = []; // by id: [channel, to, body, handler], said again to the next node
     private array $dueAt = []; // by id: the time of an offer's next SUBSCRIBE
@@ -64,6 +72,7 @@ final class Client
         $this->id = $name . '-' . bin2hex(random_bytes(8));
         $this->lastId = random_int(0, 1 << 47); // a late answer to an earlier life meets nobody
         $this->epoch = (int) (microtime(true) * 1000);
+        $this->held = new \SplQueue();
         $this->context = Zmq::library()->zmq_ctx_new();
         try {
             $this->dialAny();
@@ -119,7 +128,7 @@ final class Client
     /** Waits until the node has all earlier casts and events. Throws if a message since the last flush may be lost. */
     public function flush(): void
     {
-        array_map($this->confirm(...), $this->links);
+        array_map($this->confirm(...), $this->allLinks());
         if ($loss = $this->loss) {
             $this->loss = null;
             throw $loss;
@@ -143,7 +152,7 @@ final class Client
     {
         $this->restore();
         $next = min([INF, ...array_column($this->calls, 1)]) - microtime(true);
-        $sockets = array_merge(...array_map(fn($link) => [$link->socket, $link->watch], array_values($this->links)));
+        $sockets = array_merge(...array_map(fn($link) => [$link->socket, $link->watch], $this->allLinks()));
         $ready = Zmq::wait($sockets, max(0, min(self::REDIAL_S, $next)), $fd);
         $this->readAll();
         return $ready;
@@ -156,12 +165,11 @@ final class Client
         try {
             $this->flush();
         } finally {
-            // Coordination is last, because its end fails a worker's open runs.
-            foreach (array_reverse($this->links) as $link) {
+            foreach ($this->allLinks() as $link) {
                 $this->reportUnconfirmed($link, 'a handler sent them while the client closed');
                 $link->leave();
             }
-            $this->links = [];
+            $this->links = $this->former = [];
             $this->redialAt = INF;
             $this->failure = new Failure(['code' => 'cancelled', 'message' => 'the client is closed']);
             if ($this->context !== null) {
@@ -177,12 +185,17 @@ final class Client
     {
         foreach (self::$open as [$client, $pid]) {
             $client->isExiting = true;
-            $client->calls = [];
             try {
                 $pid === getmypid() && $client->close();
             } catch (Failure) { // the error log has the loss
             }
         }
+    }
+
+    /** Coordination is last: its end hides the other channels' last answers, and fails a worker's open runs. */
+    private function allLinks(): array
+    {
+        return array_reverse([...array_values($this->links), ...array_values($this->former)]);
     }
 
     /** Returns a channel's connection. The node may have gone while the program was busy. */
@@ -268,7 +281,11 @@ final class Client
     {
         $this->depth++;
         try {
-            array_map($this->read(...), array_reverse($this->links)); // the last answers count before coordination ends
+            array_map($this->read(...), $this->allLinks());
+            $this->depth === 1 && $this->handOver();
+            while (count($this->held) > ($this->formerSends() ? self::QUEUE_MAX : 0)) {
+                $this->deliver(...$this->held->dequeue());
+            }
             foreach ($this->calls as $id => [, $deadline]) {
                 if ($deadline <= microtime(true)) {
                     $this->cancel($id, 'deadline_exceeded');
@@ -283,7 +300,7 @@ final class Client
     {
         for ($count = 0; $count < self::READ_MAX && !$link->isClosed; $count++) {
             if (($envelopes = $link->receive()) === null) {
-                Zmq::receive($link->watch) !== null && $this->lost('the connection was closed');
+                Zmq::receive($link->watch) !== null && $this->lost('the connection was closed', $link);
                 return;
             }
             foreach ($envelopes as $envelope) {
@@ -293,10 +310,10 @@ final class Client
     }
 
     /** Which node listens at an address is not known beforehand, so neither is its key. */
-    private function dialAny(): void
+    private function dialAny(bool $skipsLast = false): void
     {
-        $failure = null;
-        foreach ($this->endpoints as $endpoint) {
+        $failure = new Failure(['code' => 'unreachable', 'message' => 'no other node is known']);
+        foreach (array_slice($this->endpoints, 0, $skipsLast ? -1 : null) as $endpoint) {
             $this->endpoints[] = array_shift($this->endpoints); // after a loss, this node is the last to try
             foreach ($this->keys['nodes'] ?? [null] as $this->nodeKey) {
                 try {
@@ -320,7 +337,7 @@ final class Client
         try {
             $this->links || $this->dialAny();
             foreach ($this->dueAt as $id => $dueAt) {
-                $dueAt <= microtime(true) && $this->offerAgain($id);
+                $dueAt <= microtime(true) && !($this->isConsumer($id) && $this->formerOf($id)) && $this->offerAgain($id);
             }
         } catch (Failure $failure) {
             $this->failure = $failure;
@@ -332,29 +349,132 @@ final class Client
     {
         $hello = [
             'versions' => [1, 1], 'cluster' => $this->cluster, 'channel' => $channel, 'epoch' => ++$this->epoch,
-            'role' => 'client', 'features' => ['attachments'], 'identity' => ['node' => $this->id, 'name' => $this->name],
+            'role' => 'client', 'features' => ['attachments', 'handover'],
+            'identity' => ['node' => $this->id, 'name' => $this->name],
         ];
         $curve = $this->nodeKey === null ? [] : [
             Zmq::CURVE_SERVERKEY => $this->nodeKey,
             Zmq::CURVE_PUBLICKEY => $this->keys['public'],
             Zmq::CURVE_SECRETKEY => $this->keys['secret'],
         ];
-        return $this->links[$channel] = new Link($this->context, $endpoint, $hello, $curve);
+        $link = new Link($this->context, $endpoint, $hello, $curve);
+        $link->setPaused($this->forwarding > 0 && $channel !== 'coordination');
+        return $this->links[$channel] = $link;
     }
 
-    private function lost(string $reason): void
+    /** Ends all connections to the node of `$broken`; by default, to the present node. */
+    private function lost(string $reason, ?Link $broken = null): void
     {
-        foreach ($this->links as $link) {
+        $isFormer = $this->isFormer($broken);
+        foreach ($isFormer ? $this->former : $this->links as $link) {
             $link->close();
             $this->reportUnconfirmed($link, $reason);
         }
-        $this->dueAt = array_fill_keys(array_keys($this->offers), 0);
-        $this->failure = new Failure(['code' => 'unreachable', 'message' => $reason]);
-        [$calls, $this->calls, $this->links] = [$this->calls, [], []];
-        $this->onLost?->__invoke($reason);
+        $calls = array_filter($this->calls, fn($call) => $call[0]->isClosed);
+        $this->calls = array_diff_key($this->calls, $calls);
+        if ($isFormer) {
+            $this->former = [];
+        } else {
+            $this->links = [];
+            $this->notice = null;
+            $this->dueAt = array_fill_keys(array_keys($this->offers), 0);
+            $this->failure = new Failure(['code' => 'unreachable', 'message' => $reason]);
+            $this->onLost?->__invoke($reason);
+        }
         foreach ($calls as [, , $heard]) {
             $heard(Kind::ERROR, ['code' => 'unreachable', 'message' => $reason]);
         }
+    }
+
+    /** Takes the next step away from a draining node (section 6.4). */
+    private function handOver(): void
+    {
+        if (!$this->former) {
+            $this->notice !== null && !array_intersect_key($this->offers, $this->calls) && $this->move();
+        } elseif (!$this->formerSends() && !array_filter(array_column($this->calls, 0), $this->isFormer(...))) {
+            array_map(fn($link) => $link->leave(), array_reverse($this->former));
+            $this->former = [];
+        }
+    }
+
+    /** Dials another node. If none answers, the client stays, unless its node is about to stop. */
+    private function move(): void
+    {
+        $mayStay = empty($this->notice['stopping']);
+        $before = [$this->links, [], $this->endpoints, $this->nodeKey];
+        $this->notice = null;
+        [$this->former, $this->links] = [$this->links, []];
+        try {
+            $this->dialAny(skipsLast: true);
+        } catch (Failure $failure) {
+            $this->failure = $failure;
+            if ($mayStay) {
+                [$this->links, $this->former, $this->endpoints, $this->nodeKey] = $before;
+                return;
+            }
+        }
+        foreach (array_keys($this->offers) as $id) {
+            $this->dueAt[$id] = 0;
+            $this->isConsumer($id) && $this->drain($id); // two members of its group would take events out of order
+        }
+        foreach ($this->former as $link) {
+            ($link->posted || $link->offered) && $this->awaitForwarding($link);
+        }
+    }
+
+    /** New messages wait until the former node has passed on the earlier ones. */
+    private function awaitForwarding(Link $link): void
+    {
+        $this->forwarding++;
+        $this->ask($link, 'fdn.node.ping', 'waiting', self::STALL_S, function (int $kind, mixed $body) use ($link) {
+            if ($kind === Kind::ERROR) {
+                $this->reportUnconfirmed($link, $body['message']);
+            } else {
+                $link->confirmed = $link->posted;
+                (array) $body && $this->awaitForwarding($link);
+            }
+            --$this->forwarding || array_map(fn($each) => $each->setPaused(false), $this->links);
+        });
+    }
+
+    private function isFormer(?Link $link): bool
+    {
+        return in_array($link, $this->former, true);
+    }
+
+    private function formerSends(): bool
+    {
+        return (bool) array_filter($this->former, fn($link) => $link->offered);
+    }
+
+    /** The former connection that still has this offer. */
+    private function formerOf(int $id): ?Link
+    {
+        $link = $this->former[$this->offers[$id][0]] ?? null;
+        return isset($link->offered[$id]) ? $link : null;
+    }
+
+    private function isConsumer(int $id): bool
+    {
+        return str_starts_with($this->offers[$id][1], 'fdn.durable.');
+    }
+
+    private function drain(int $id): void
+    {
+        $this->formerOf($id)?->send(Kind::UNSUBSCRIBE, 'drain', $id, null, null);
+    }
+
+    /** The node has accepted, refused or ended a SUBSCRIBE. */
+    private function onOffer(Link $link, int $kind, int $id): void
+    {
+        if ($kind === Kind::REPLY) {
+            $link->offered[$id] = true;
+            $this->drain($id);
+            return;
+        }
+        unset($link->offered[$id]);
+        // BYE must not overtake the last replies.
+        $kind === Kind::END && $this->ask($link, 'fdn.node.ping', null, self::STALL_S, fn() => null);
     }
 
     private function offer(array $offer, ?\Closure $known): void
@@ -372,6 +492,9 @@ final class Client
         [$channel, $to, $body] = $this->offers[$id];
         $link = $this->linkOf($channel);
         unset($this->dueAt[$id]);
+        if ($channel === 'events' && $this->formerOf($id)) {
+            $body['moved'] = true;
+        }
         $this->calls[$id] = [$link, INF, function (int $kind, mixed $answer) use ($id) {
             if ($kind === Kind::ERROR && $answer['code'] !== 'denied') {
                 $this->dueAt[$id] ??= microtime(true) + self::RESUBSCRIBE_S;
@@ -393,34 +516,65 @@ final class Client
     private function onEnvelope(
         Link $link, int $kind, string $to = '', int $id = 0, int $deadline = 0, mixed $meta = null, mixed $body = null,
     ): void {
-        if ($this->isExiting && in_array($kind, Link::NEEDS_CREDIT, true)) {
-            return;
-        }
         switch ($kind) {
             case Kind::REPLY:
             case Kind::END:
             case Kind::ERROR:
                 $kind === Kind::ERROR && $this->onError($id, $body);
-                $heard = $this->calls[$id][2] ?? fn() => null;
-                unset($this->calls[$id]);
-                $heard($kind === Kind::END && $body !== null ? Kind::ERROR : $kind, $body);
+                isset($this->offers[$id]) && $this->onOffer($link, $kind, $id);
+                if (($this->calls[$id][0] ?? null) === $link) {
+                    $heard = $this->calls[$id][2];
+                    unset($this->calls[$id]);
+                    $heard($kind === Kind::END && $body !== null ? Kind::ERROR : $kind, $body);
+                }
                 break;
             case Kind::ITEM:
                 isset($this->calls[$id]) && $this->calls[$id][2]($kind, $body);
                 break;
             case Kind::EVENT:
-                isset($this->offers[$id]) && $this->offers[$id][3]($to, $body);
-                break;
             case Kind::CALL:
             case Kind::CAST:
-                $this->onCall($link, $kind, $to, $id, $body);
+                $message = [$link, $kind, $to, $id, (array) $meta, $body];
+                $mustWait = !$this->isFormer($link) && ($this->formerSends() || count($this->held));
+                $mustWait ? $this->held->enqueue($message) : $this->deliver(...$message);
+                break;
+            case Kind::CORE:
+                if ($to === 'fdn.draining' && in_array('handover', $link->welcome['features'] ?? []) && !$this->isFormer($link)) {
+                    $this->notice = (array) $body;
+                }
                 break;
             case Kind::CREDIT:
                 $to === '' && $link->grant(...$body);
                 break;
             case Kind::BYE:
-                $this->lost('the node said goodbye');
+                $this->lost('the node said goodbye', $link);
         }
+    }
+
+    private function deliver(Link $link, int $kind, string $to, int $id, array $meta, mixed $body): void
+    {
+        if ($this->isExiting || ($kind === Kind::CALL && $link->isClosed)) {
+            return;
+        }
+        if ($kind !== Kind::EVENT) {
+            $this->onCall($link, $kind, $to, $id, $body);
+        } elseif (isset($this->offers[$id]) && !$this->isSecondCopy($id, $meta)) {
+            $this->offers[$id][3]($to, $body);
+        }
+    }
+
+    private function isSecondCopy(int $id, array $meta): bool
+    {
+        if (!isset($meta[self::META_STAMP])) {
+            return false;
+        }
+        $stamp = "$id {$meta[self::META_ORIGIN]} {$meta[self::META_STAMP]}";
+        $isKnown = isset($this->stamps[$stamp]);
+        $this->stamps[$stamp] = true;
+        if (count($this->stamps) > 2 * self::STAMPS_MAX) {
+            $this->stamps = array_slice($this->stamps, -self::STAMPS_MAX);
+        }
+        return $isKnown;
     }
 
     private function onCall(Link $link, int $kind, string $name, int $id, mixed $body): void

@@ -7,7 +7,7 @@ namespace Fdn;
 final class Kind
 {
     public const HELLO = 1, WELCOME = 2, REFUSED = 3, BYE = 4, CALL = 5, REPLY = 6, ERROR = 7, ITEM = 8, END = 9;
-    public const CANCEL = 10, CAST = 11, SUBSCRIBE = 12, EVENT = 14, CREDIT = 16;
+    public const CANCEL = 10, CAST = 11, SUBSCRIBE = 12, UNSUBSCRIBE = 13, EVENT = 14, CREDIT = 16, CORE = 18;
 }
 
 final class Zmq
@@ -93,7 +93,7 @@ final class Link
     private const LARGE = 65536;
     private const BESIDE = "\x81\x06\x91\x00"; // meta: the first attachment is ours
     private const BODY = "\xd5\x03\x00\x00"; // and is the body
-    public const NEEDS_CREDIT = [Kind::CALL, Kind::CAST, Kind::EVENT];
+    private const NEEDS_CREDIT = [Kind::CALL, Kind::CAST, Kind::EVENT];
     private static int $monitors = 0;
 
     public readonly \FFI\CData $socket;
@@ -102,6 +102,8 @@ final class Link
     public bool $isClosed = false;
     public int $posted = 0; // the total of casts and events
     public int $confirmed = 0; // the part of that total that is confirmed, or reported as lost
+    public array $offered = []; // by id: the SUBSCRIBEs that the node has accepted, and has not ended
+    private bool $isPaused = false;
     private readonly int $epoch;
     private array $granted = [0, 0];
     private array $sent = [0, 0];
@@ -152,7 +154,13 @@ final class Link
 
     public function hasCredit(): bool
     {
-        return $this->sent[0] < $this->granted[0] && $this->sent[1] < $this->granted[1];
+        return !$this->isPaused && $this->sent[0] < $this->granted[0] && $this->sent[1] < $this->granted[1];
+    }
+
+    public function setPaused(bool $isPaused): void
+    {
+        $this->isPaused = $isPaused;
+        $this->pump();
     }
 
     public function backlog(): int

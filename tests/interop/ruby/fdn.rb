@@ -12,9 +12,11 @@ require "securerandom"
 require_relative "msgpack"
 
 module Fdn
-  HELLO, WELCOME, REFUSED, BYE, CALL, REPLY, ERROR, ITEM, LAST, CANCEL, CAST, SUBSCRIBE = *1..12
-  EVENT = 14
+  HELLO, WELCOME, REFUSED, BYE, CALL, REPLY, ERROR, ITEM, LAST, CANCEL, CAST, SUBSCRIBE, UNSUBSCRIBE, EVENT = *1..14
   CREDIT = 16
+  CORE = 18
+  META_ORIGIN = 7
+  META_STAMP = 31
 
   # What went wrong, as the body of ERROR says it: `code`, `message`, `hint`, ...
   class Failure < StandardError
@@ -98,6 +100,7 @@ module Fdn
     end
 
     attr_reader :socket, :watch, :epoch, :welcome, :waiting
+    attr_reader :offered # the ids of the SUBSCRIBEs that the node has accepted, and has not ended
     attr_accessor :posted, :confirmed # totals of casts and events
 
     # `curve` holds three keys of 32 octets, or is empty.
@@ -107,6 +110,7 @@ module Fdn
       @sent = [0, 0]
       @granted = [0, 0]
       @waiting = []
+      @offered = []
       @posted = @confirmed = 0
       # Without a limit, sending fails for one reason only: the connection is gone.
       options = { sndhwm: 0, linger: 0, reconnect_ivl: 2**31 - 1, **curve }
@@ -149,7 +153,7 @@ module Fdn
 
     def closed? = @closed
     def over? = !@closed && !Zmq.receive(@watch).nil?
-    def credit? = @sent[0] < @granted[0] && @sent[1] < @granted[1]
+    def credit? = !@paused && @sent[0] < @granted[0] && @sent[1] < @granted[1]
 
     # The envelopes of one message; nil when there is none. What cannot be read is dropped, and nothing is answered.
     def receive
@@ -171,6 +175,11 @@ module Fdn
       envelope = [kind, to, id, deadline, MessagePack.encode(body)]
       return transmit(*envelope) unless NEEDS_CREDIT.include?(kind)
       @waiting << envelope
+      pump
+    end
+
+    def paused=(paused)
+      @paused = paused
       pump
     end
 
@@ -231,6 +240,7 @@ module Fdn
     RESUBSCRIBE_S = 1
     STALL_S = 30 # the longest wait for credit, or for a confirmation
     QUEUE_MAX = 65_536 # messages that wait for credit
+    STAMPS_MAX = 65_536
     READ_MAX = 256 # messages of one connection in one turn
     Call = Struct.new(:link, :deadline, :heard)
     Offer = Struct.new(:channel, :to, :body, :handler, :due_at)
@@ -248,6 +258,10 @@ module Fdn
       @epoch = (Time.now.to_f * 1000).to_i
       @context = Zmq.zmq_ctx_new
       @links, @calls, @offers = {}, {}, {}
+      @former = {} # the connections to the draining node that the client is leaving
+      @forwarding = 0 # the former connections whose casts or events are still on their way
+      @held = [] # messages of the next node, which wait until the former node has sent its last one
+      @stamps = {} # of the latest events that both nodes may send
       @redial_at = 0
       @depth = 0 # above 0 inside a handler
       dial_any
@@ -279,7 +293,7 @@ module Fdn
 
     # Waits until the node has all earlier casts and events. Raises if a message since the last flush may be lost.
     def flush
-      @links.values.each { |link| confirm(link) }
+      all_links.each { |link| confirm(link) }
       raise @loss if @loss
     ensure
       @loss = nil
@@ -288,8 +302,7 @@ module Fdn
     # Runs no further handler, and writes a loss to standard error.
     def flush_at_exit
       @is_exiting = true
-      @calls.clear
-      @links.values.each { |link| confirm(link) }
+      all_links.each { |link| confirm(link) }
     ensure
       @is_exiting = false
     end
@@ -306,7 +319,7 @@ module Fdn
     def poll(fd = nil)
       restore
       wait = [REDIAL_S, *@calls.each_value.map { |call| call.deadline - Fdn.now }].min.clamp(0, REDIAL_S)
-      readable = Zmq.wait(@links.values.flat_map { |link| [link.socket, link.watch] }, wait, fd)
+      readable = Zmq.wait(all_links.flat_map { |link| [link.socket, link.watch] }, wait, fd)
       read_all
       readable
     end
@@ -316,9 +329,9 @@ module Fdn
       @loss = nil # an earlier loss is on standard error already
       flush
     ensure
-      @links.each_value { |link| report_unconfirmed(link, "a handler sent them while the client closed") }
-      @links.values.reverse_each(&:leave) # coordination is last, because its end fails a worker's open runs
-      @links = {}
+      all_links.each { |link| report_unconfirmed(link, "a handler sent them while the client closed") }
+      all_links.each(&:leave)
+      @links, @former = {}, {}
       @redial_at = Float::INFINITY
       @failure = Failure.of("cancelled", "the client is closed")
       Zmq.zmq_ctx_term(@context) if @context # waits until BYE has left
@@ -327,6 +340,9 @@ module Fdn
     end
 
     private
+
+    # Coordination is last: its end hides the other channels' last answers, and fails a worker's open runs.
+    def all_links = @former.values.reverse + @links.values.reverse
 
     # Returns a channel's connection. The node may have gone while the program was busy.
     def ready(channel)
@@ -388,7 +404,9 @@ module Fdn
 
     def read_all
       @depth += 1
-      @links.values.reverse_each { |link| read(link) } # the last answers count before the end of coordination
+      all_links.each { |link| read(link) }
+      hand_over if @depth == 1
+      deliver(*@held.shift) until @held.empty? || (former_sends? && @held.size < QUEUE_MAX)
       @calls.select { |_, call| call.deadline <= Fdn.now }.each_key { |id| cancel(id, "deadline_exceeded") }
     ensure
       @depth -= 1
@@ -397,15 +415,15 @@ module Fdn
     def read(link)
       READ_MAX.times do
         envelopes = link.receive
-        return link.over? && lost("the connection was closed") unless envelopes
+        return link.over? && lost("the connection was closed", link) unless envelopes
         envelopes.each { |envelope| on_envelope(link, *envelope) unless link.closed? }
       end
     end
 
     # Which node listens at an address is not known beforehand, so neither is its key.
-    def dial_any
-      failure = nil
-      @endpoints.product(@keys ? @keys[:nodes] : [nil]).each do |endpoint, key|
+    def dial_any(endpoints = @endpoints)
+      failure = Failure.of("unreachable", "no other node is known")
+      endpoints.product(@keys ? @keys[:nodes] : [nil]).each do |endpoint, key|
         @curve = key ? { curve_serverkey: key, curve_publickey: @keys[:public], curve_secretkey: @keys[:secret] } : {}
         @node = dial("coordination", endpoint).welcome["identity"]
         @endpoints.rotate!(@endpoints.index(endpoint) + 1) # after a loss, this node is the last to try
@@ -421,7 +439,8 @@ module Fdn
     def restore
       return if @links.empty? && Fdn.now < @redial_at
       dial_any if @links.empty?
-      @offers.select { |_, offer| offer.due_at && offer.due_at <= Fdn.now }.each { |id, offer| offer_again(id, offer) }
+      due = @offers.select { |id, offer| offer.due_at && offer.due_at <= Fdn.now && !(consumer?(id) && at_former?(id)) }
+      due.each { |id, offer| offer_again(id, offer) }
     rescue Failure => error
       @failure = error
       @redial_at = Fdn.now + REDIAL_S
@@ -430,19 +449,76 @@ module Fdn
     def dial(channel, endpoint)
       identity = { node: @id, name: @name }
       hello = { versions: [1, 1], cluster: @cluster, identity: identity, channel: channel, epoch: @epoch += 1,
-                role: "client", features: ["attachments"] }
-      @links[channel] = Link.new(@context, endpoint, hello, @curve)
+                role: "client", features: %w[attachments handover] }
+      link = Link.new(@context, endpoint, hello, @curve)
+      link.paused = @forwarding.positive? && channel != "coordination"
+      @links[channel] = link
     end
 
-    def lost(reason)
-      @links.each_value(&:close)
-      @links.each_value { |link| report_unconfirmed(link, reason) }
-      @offers.each_value { |offer| offer.due_at = 0 }
-      @failure = Failure.of("unreachable", reason)
-      @links = {}
-      calls, @calls = @calls, {}
-      @on_lost&.call(reason)
+    # Ends all connections to the node of `broken`; by default, to the present node.
+    def lost(reason, broken = nil)
+      links = @former.value?(broken) ? @former : @links
+      links.each_value(&:close)
+      links.each_value { |link| report_unconfirmed(link, reason) }
+      links.clear
+      calls, @calls = @calls.partition { |_, call| call.link.closed? }.map(&:to_h)
+      if links.equal?(@links)
+        @offers.each_value { |offer| offer.due_at = 0 }
+        @failure = Failure.of("unreachable", reason)
+        @notice = nil
+        @on_lost&.call(reason)
+      end
       calls.each_value { |call| call.heard.call(ERROR, { "code" => "unreachable", "message" => reason }) }
+    end
+
+    # Takes the next step away from a draining node (section 6.4).
+    def hand_over
+      if @former.empty?
+        move if @notice && @offers.none? { |id, _| @calls[id] }
+      elsif !former_sends? && @calls.none? { |_, call| @former.value?(call.link) }
+        @former.values.reverse_each(&:leave)
+        @former = {}
+      end
+    end
+
+    # Dials another node. If none answers, the client stays, unless its node is about to stop.
+    def move
+      notice, @notice = @notice, nil
+      curve = @curve
+      @former, @links = @links, {}
+      begin
+        dial_any(@endpoints[...-1])
+      rescue Failure => error
+        @failure = error
+        @links, @former, @curve = @former, {}, curve unless notice["stopping"]
+      end
+      return if @former.empty?
+      @offers.each_value { |offer| offer.due_at = 0 }
+      @offers.each_key { |id| drain(id) if consumer?(id) } # two members of its group would take events out of order
+      @former.each_value { |link| await_forwarding(link) if link.posted.positive? || link.offered.any? }
+    end
+
+    # New messages wait until the former node has passed on the earlier ones.
+    def await_forwarding(link)
+      @forwarding += 1
+      heard = proc do |kind, body|
+        link.confirmed = link.posted if kind == REPLY
+        kind == ERROR ? report_unconfirmed(link, body["message"]) : body.empty? || await_forwarding(link)
+        @links.each_value { |each| each.paused = false } if (@forwarding -= 1).zero?
+      end
+      ask(link, "fdn.node.ping", "waiting", STALL_S, heard)
+    end
+
+    def former_sends? = @former.each_value.any? { |link| link.offered.any? }
+    def at_former?(id) = @former[@offers[id].channel]&.offered&.include?(id)
+    def consumer?(id) = @offers[id].to.start_with?("fdn.durable.")
+    def drain(id) = at_former?(id) && @former[@offers[id].channel].send(UNSUBSCRIBE, "drain", id, nil, nil)
+
+    # The node has accepted, refused or ended a SUBSCRIBE.
+    def on_offer(link, kind, id)
+      kind == REPLY ? link.offered << id : link.offered.delete(id)
+      drain(id) if kind == REPLY
+      ask(link, "fdn.node.ping", nil, STALL_S, proc {}) if kind == LAST # BYE must not overtake the last replies
     end
 
     def offer(offer, known)
@@ -459,7 +535,7 @@ module Fdn
       offer.due_at = nil
       heard = proc { |kind, body| offer.due_at ||= Fdn.now + RESUBSCRIBE_S if kind == ERROR && body["code"] != "denied" }
       @calls[id] = Call.new(link, Float::INFINITY, heard)
-      link.send(SUBSCRIBE, offer.to, id, nil, offer.body)
+      link.send(SUBSCRIBE, offer.to, id, nil, offer.channel == "events" && at_former?(id) ? { **offer.body, moved: true } : offer.body)
     end
 
     def on_error(id, body)
@@ -469,17 +545,37 @@ module Fdn
       report("the node refused a cast or an event: #{body['message']}")
     end
 
-    def on_envelope(link, kind, to = "", id = 0, _deadline = 0, _meta = nil, body = nil, *)
-      return if @is_exiting && Link::NEEDS_CREDIT.include?(kind)
+    def on_envelope(link, kind, to = "", id = 0, _deadline = 0, meta = nil, body = nil, *)
       on_error(id, body) if kind == ERROR
       case kind
-      when REPLY, LAST, ERROR then @calls.delete(id)&.heard&.call(kind == LAST && body ? ERROR : kind, body)
+      when REPLY, LAST, ERROR
+        on_offer(link, kind, id) if @offers[id]
+        @calls.delete(id).heard&.call(kind == LAST && body ? ERROR : kind, body) if @calls[id]&.link == link
       when ITEM then @calls[id]&.heard&.call(ITEM, body)
-      when EVENT then @offers[id]&.handler&.call({ to: to, body: body })
-      when CALL, CAST then on_call(link, kind, to, id, body)
+      when EVENT, CALL, CAST
+        must_wait = !@former.value?(link) && (former_sends? || @held.any?)
+        must_wait ? @held << [link, kind, to, id, meta, body] : deliver(link, kind, to, id, meta, body)
       when CREDIT then link.grant(*body) if to == ""
-      when BYE then lost("the node said goodbye: #{body['reason']}")
+      when CORE
+        has_handover = link.welcome["features"]&.include?("handover")
+        @notice = body || {} if to == "fdn.draining" && has_handover && @links.value?(link)
+      when BYE then lost("the node said goodbye: #{body['reason']}", link)
       end
+    end
+
+    def deliver(link, kind, to, id, meta, body)
+      return if @is_exiting || (kind == CALL && link.closed?)
+      return on_call(link, kind, to, id, body) unless kind == EVENT
+      @offers[id]&.handler&.call({ to: to, body: body }) unless second_copy?(id, meta)
+    end
+
+    def second_copy?(id, meta)
+      return false unless meta && meta[META_STAMP]
+      stamp = [id, meta[META_ORIGIN], meta[META_STAMP]]
+      return true if @stamps[stamp]
+      @stamps[stamp] = true
+      @stamps.shift if @stamps.size > STAMPS_MAX
+      false
     end
 
     def on_call(link, kind, to, id, body)
