@@ -57,6 +57,7 @@ class Driver:
     """
 
     _BLOCKS = False
+    _forked_pid = 0  # the child that may use the client. Its first use sets `_pid`.
     _is_dropped = False  # whether the finalizer has run, which Python calls only once
 
     if TYPE_CHECKING:  # each subclass implements these methods
@@ -158,7 +159,7 @@ class Driver:
             self._core.rename(self.id, f"client pid {os.getpid()}", random_bits(56))
             vars(self._operations).pop("warnings", None)
             self._set_up()
-            self._pid = os.getpid()
+            self._forked_pid = os.getpid()
 
     @staticmethod
     def _sender_id() -> object:
@@ -243,12 +244,18 @@ class Driver:
 
     def _check_process(self) -> None:
         if self._pid != os.getpid():
-            self._on_fork()  # a server that forks in C may skip Python's hooks
-            if self._pid != os.getpid():
+            if self._forked_pid != os.getpid():
+                self._on_fork()  # a server that forks in C may skip Python's hooks
+            if self._forked_pid != os.getpid():
                 raise Error(
                     "this client was made before a fork, and the parent has used it",
                     hint="make a new one in the child, or use it only after the fork",
                 )
+            self._renew_locks()
+            self._pid = os.getpid()
+
+    def _renew_locks(self) -> None:
+        """Replace the locks at a child's first use, because a gevent worker patches `threading` after its fork."""
 
     def _open_streaming_call(
         self,

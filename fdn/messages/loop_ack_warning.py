@@ -1,7 +1,8 @@
-"""The warning for a new iteration over a subscription whose reader still holds an at-least-once event.
+"""The warnings for the at-least-once event at which a reader has left its loop over a subscription.
 
-The new loop acknowledges the event at which the previous loop was left, although it may be unhandled. All four kinds of
-subscription use this check.
+A new loop acknowledges that event, and so does a close without an exception. The event may be unhandled: a subscription
+cannot tell a `break` after the handling from one before it, or from a caught exception. To give the event back would
+repeat it for correct programs.
 """
 
 import sys
@@ -9,7 +10,7 @@ import sys
 from fdn.warnings.log import WarningLog
 from fdn.warnings.state import LOOP_ACKNOWLEDGES
 
-__all__ = ("report_new_loop",)
+__all__ = ("report_close", "report_new_loop")
 
 
 def report_new_loop(warnings: WarningLog, pattern: str, *, is_repeated: bool) -> None:
@@ -24,3 +25,9 @@ def report_new_loop(warnings: WarningLog, pattern: str, *, is_repeated: bool) ->
     report = warnings.warn if is_repeated or not isinstance(sys.exception(), Exception) else warnings.warn_or_refuse
     detail = "a new loop acknowledges the event at which the last loop was left"
     report(LOOP_ACKNOWLEDGES, f"the loop over {pattern}", detail)
+
+
+def report_close(warnings: WarningLog, source: str) -> None:
+    """Warn of a close. `source` is the pattern, or names the durable group."""
+    detail = "the end of the subscription acknowledges the event at which the loop was left"
+    warnings.warn(LOOP_ACKNOWLEDGES, f"the loop over {source}", detail)

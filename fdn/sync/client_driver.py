@@ -19,7 +19,6 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fdn.client.client_methods import CoordinationDriver
@@ -59,12 +58,14 @@ _open: weakref.WeakSet[BlockingDriver] = weakref.WeakSet()
 class BlockingDriver(CoordinationDriver["ClientClaim"]):
     """The base of `fdn.sync.Client` that runs its operations."""
 
-    _sender_id = staticmethod(get_ident)
-
     if TYPE_CHECKING:
         _direct: DirectCalls | None
 
         def _start_job(self, effect: StartJob) -> None: ...
+
+    @staticmethod
+    def _sender_id() -> object:
+        return threading.get_ident()
 
     def _set_up(self) -> None:
         self._log = LogQueue()
@@ -77,6 +78,7 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
         self._daemons_at_exit: set[int | None] = set()  # the program's threads that its exit has left running
         # It guards the core, and all attributes below. It is an `RLock` only because that knows its owner.
         self._lock: Any = threading.RLock()
+        self._renewed: dict[int, tuple[Any, Any]] = {}  # by process id, the locks of `_renew_locks`
         self._waiting: dict[object, int] = {}  # the thread of each wait
         self._watched = WatchedDescriptors()
         self._io_thread: ClientIoThread | None = None
@@ -92,6 +94,11 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
             keys=self._keys,
             blocks=True,
         )
+
+    def _renew_locks(self) -> None:
+        # `setdefault` gives all threads the same locks, if several make their first request at once.
+        self._lock, self._log.writing = self._renewed.setdefault(os.getpid(), (threading.RLock(), threading.RLock()))
+        self._main_thread = threading.main_thread().ident
 
     # -- operations
 
@@ -119,7 +126,7 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
             return result
         except Error as error:
             # The exit has closed the client under a daemon thread, which ends without a traceback.
-            if get_ident() in self._daemons_at_exit and error.message == closed_meanwhile().message:
+            if threading.get_ident() in self._daemons_at_exit and error.message == closed_meanwhile().message:
                 raise SystemExit from None
             raise
         finally:
@@ -182,7 +189,7 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
         wait.signal.add(gate.release)  # before sending, because a send may fire the signal
         self._push()
         try:
-            self._waiting[gate] = get_ident()
+            self._waiting[gate] = threading.get_ident()
             self._lock.release()
             if self._log.lines:
                 self._log.write_in_background()
@@ -240,7 +247,7 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
                 return  # the client is closed, and stays so until an operation dials
             io_thread = self._start_io_thread()
         # A signal handler may raise on the main thread while a frame is built. That must not lose earlier messages.
-        if get_ident() == self._main_thread and (io_thread.sends_at or self._core.has_backlog):
+        if threading.get_ident() == self._main_thread and (io_thread.sends_at or self._core.has_backlog):
             io_thread.wake()
             return
         # True means that work is left for the I/O thread. That thread's `until` is the end of its current poll.
@@ -253,7 +260,7 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
             self._update_pin()
 
     def _start_io_thread(self) -> ClientIoThread:
-        self._is_past_exit = not threading.main_thread().is_alive() and get_ident() in (
+        self._is_past_exit = not threading.main_thread().is_alive() and threading.get_ident() in (
             self._main_thread,
             self._deferred.thread,
         )
@@ -265,13 +272,15 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
     # -- signal handlers, finalizers and logging handlers
 
     def _wait_obstacle(self) -> str:
-        if self._lock._is_owned() or ((io_thread := self._io_thread) is not None and io_thread.id == get_ident()):
+        if self._lock._is_owned() or (
+            (io_thread := self._io_thread) is not None and io_thread.id == threading.get_ident()
+        ):
             return _INTERRUPTS
         return "the interpreter has ended its threads; use `atexit`" if sys.is_finalizing() else ""
 
     def _is_own_thread(self) -> bool:
         io_thread = self._io_thread
-        return get_ident() in (self._deferred.thread, io_thread and io_thread.id)
+        return threading.get_ident() in (self._deferred.thread, io_thread and io_thread.id)
 
     def _is_stalled(self, timeout_s: float = _STALLED_S) -> bool:
         try:
@@ -292,7 +301,7 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
 
     def _pass_interrupted_sender(self) -> None:
         """Let a handler's request pass the senders that wait for their turn, because one may be interrupted."""
-        thread = get_ident()
+        thread = threading.get_ident()
         if thread == self._deferred.thread or (thread == self._main_thread and thread in self._waiting.copy().values()):
             for link in self._core.connection.links.values():
                 link.send_queue.last_served = thread
@@ -303,7 +312,7 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
         """Close the client now, or as soon as the code that the caller has interrupted allows it."""
         if self._pid != os.getpid() or sys.is_finalizing():
             return
-        thread = get_ident()
+        thread = threading.get_ident()
         if self._is_own_thread():
             start_daemon("fdn-client-close", self._close_now)
         elif self._lock._is_owned() or thread in self._deferred.senders:
@@ -326,9 +335,9 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
             return
         self._closer = 0
         senders = self._deferred.senders
-        was_sending = get_ident() in senders
+        was_sending = threading.get_ident() in senders
         try:
-            senders.add(get_ident())  # the `close` of a second signal must leave the sockets open too
+            senders.add(threading.get_ident())  # the `close` of a second signal must leave the sockets open too
             if is_borrowed:
                 self._lock.release()
             self._deferred.wait_all(self)
@@ -337,10 +346,10 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
             if is_borrowed and not self._lock._is_owned():
                 self._lock.acquire()
             if not was_sending:
-                senders.discard(get_ident())
+                senders.discard(threading.get_ident())
 
     def _close_if_due(self) -> None:
-        if self._closer == get_ident() and self._closer not in self._deferred.senders:
+        if self._closer == threading.get_ident() and self._closer not in self._deferred.senders:
             self._closer = 0
             self._close_now()
 
@@ -352,11 +361,14 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
             self._after_lock()
             return
         try:
-            for subscription in list(self._durable_subscriptions):
-                subscription._abort()
-            self._run_steps(self._stops.confirm_goodbye())
+            self._say_goodbye()
         finally:  # also when `close` is interrupted
             self._shut_down()
+
+    def _say_goodbye(self) -> None:
+        for subscription in list(self._durable_subscriptions):
+            subscription._abort()
+        self._run_steps(self._stops.confirm_goodbye())
 
     def _shut_down(self) -> None:
         """Fail all pending work, send BYE, and end the threads and the sockets."""
@@ -412,7 +424,7 @@ def _close_at_exit() -> None:
         try:
             if waits and not client._in_memory:  # a node in memory may have ended with its loop
                 client._deferred.wait_all(client)
-                client._run_steps(client._stops.confirm_goodbye())
+                client._say_goodbye()
         except KeyboardInterrupt:
             waits = False
         client._shut_down()

@@ -18,7 +18,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from threading import get_ident
 from typing import Any, Final, Protocol
 
 from fdn.errors import DeadlineExceeded, Overloaded, Unreachable
@@ -99,7 +98,7 @@ class DeferredSends:
             Error: The caller needs the result, and must not wait.
             Overloaded: The queue is full.
         """
-        thread = get_ident()
+        thread = threading.get_ident()
         obstacle = owner._wait_obstacle()
         if obstacle and (needs_result or sys.is_finalizing()):
             raise cannot_wait(obstacle)
@@ -171,7 +170,7 @@ class DeferredSends:
         return message.result
 
     def _wait(self, owner: _Owner, message: _Message) -> None:
-        while message.send is not None and get_ident() != self.thread and not owner._wait_obstacle():
+        while message.send is not None and threading.get_ident() != self.thread and not owner._wait_obstacle():
             try:
                 message.ended.get(timeout=POLL_S)
             except queue.Empty:
@@ -181,7 +180,7 @@ class DeferredSends:
                 self._worker.start(self._send_all)  # the caller may have interrupted `_put`
 
     def _send_all(self) -> None:
-        self.thread = get_ident()
+        self.thread = threading.get_ident()
         # By target, the start and the error of the last attempt that has used up its time.
         outages: dict[str, tuple[float, Exception | None]] = {}
         while self.queued:

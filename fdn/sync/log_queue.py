@@ -53,12 +53,13 @@ class LogQueue:
 
     Attributes:
         lines: The lines, oldest first. A line stays until its handlers have returned.
+        writing: The lock of the thread that writes the lines.
     """
 
     def __init__(self) -> None:
         self.lines: collections.deque[_Line] = collections.deque()
         self._omitted = 0
-        self._writing: Any = threading.RLock()
+        self.writing: Any = threading.RLock()
         self._worker = SerialWorker("fdn-log", self.lines)
 
     def add(self, logger: str, text: str, is_warning: bool = True, *, is_sendable: bool = True) -> None:
@@ -72,11 +73,11 @@ class LogQueue:
     @property
     def current(self) -> _Line | None:
         """The line whose handlers run on this thread, or None."""
-        return self.lines[0] if self._writing._is_owned() and self.lines else None
+        return self.lines[0] if self.writing._is_owned() and self.lines else None
 
     def write(self) -> None:
         """Write the lines on this thread, unless it is inside a logging handler or another writer is slow."""
-        if self._writing._is_owned() or holds_logging_lock() or not self._write_all():
+        if self.writing._is_owned() or holds_logging_lock() or not self._write_all():
             self.write_in_background()
 
     def write_in_background(self) -> None:
@@ -85,7 +86,7 @@ class LogQueue:
 
     def _write_all(self) -> bool:
         try:
-            if not self._writing.acquire(timeout=_WRITER_S):
+            if not self.writing.acquire(timeout=_WRITER_S):
                 return False
             while self.lines:
                 line = self.lines[0]
@@ -98,8 +99,8 @@ class LogQueue:
                     self.add(line.logger, f"omitted {omitted} log line(s), because a logging handler was slow")
             return True
         finally:
-            if self._writing._is_owned():
-                self._writing.release()
+            if self.writing._is_owned():
+                self.writing.release()
 
 
 def _write(line: _Line) -> None:

@@ -4,6 +4,7 @@ import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from fdn.client.client_operations import Steps
 from fdn.errors import ConfigError
 from fdn.services.streams.consumers.handler_adapters import event_handler
 from fdn.services.streams.consumers.options import durable_options
@@ -19,10 +20,19 @@ __all__ = ("client_subscription", "subscribe_durably")
 
 async def subscribe_durably(client: Any, pattern: str, handler: Any, **options: Any) -> DurableSubscription[Any]:
     """Open a durable subscription of an `fdn.Client`, which closes it when it disconnects."""
-    subscription = await client_subscription(
-        client._port, client._durable_subscriptions.discard, pattern, handler, **options
-    )
+    operations = client._operations
+
+    def forget(closed: DurableSubscription[Any]) -> None:
+        client._durable_subscriptions.discard(closed)
+        operations.close_hooks.pop(closed, None)
+
+    def leave_at_exit() -> Steps[None]:
+        for report in subscription._last_reports():
+            yield from operations.request_if_open(report.NAME, report.to_payload(), None)
+
+    subscription = await client_subscription(client._port, forget, pattern, handler, **options)
     client._durable_subscriptions.add(subscription)
+    operations.close_hooks[subscription] = leave_at_exit
     return subscription
 
 

@@ -164,17 +164,21 @@ class GroupFeed:
             if not await self._settle(leave=False):
                 self._has_outcomes.clear()
 
-    async def _settle(self, *, leave: bool) -> bool:
-        """Send one batch of outcomes. Returns whether another request is needed."""
+    def next_report(self, *, leave: bool) -> SettleEvents:
+        """Return the request with the next batch of outcomes. Only the last batch leaves the group."""
         # An outcome's size is about that of its error and its traceback, and 16 for the rest.
         sizes = itertools.accumulate(16 + len(each[3]) + len(each[4]) for each in self._outcomes)
         # The sum counts the leading outcomes that fit into one request.
         batch = self._outcomes[: sum(size <= _REPORT_CHARACTERS_MAX for size in sizes)]
         outcomes, leave = cast("list[EventOutcome]", batch), leave and len(batch) == len(self._outcomes)
-        report = SettleEvents(*self._identity, outcomes, self._options.retries, self._options.backoff_s, leave)
+        return SettleEvents(*self._identity, outcomes, self._options.retries, self._options.backoff_s, leave)
+
+    async def _settle(self, *, leave: bool) -> bool:
+        """Send one batch of outcomes. Returns whether another request is needed."""
+        report = self.next_report(leave=leave)
         await with_retries(lambda: self._send_request(report), _RETRY_BACKOFF_S, on_retry=self._on_retry)
-        del self._outcomes[: len(batch)]
-        for outcome in batch:
+        del self._outcomes[: len(report.outcomes)]
+        for outcome in report.outcomes:
             # `outcome[1]` is the pull, which is forgotten with its last event.
             if left := self._holding.pop(outcome[1]) - 1:
                 self._holding[outcome[1]] = left

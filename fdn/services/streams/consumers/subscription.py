@@ -38,6 +38,7 @@ from typing import Any, Final, Generic, Self, TypeVar
 
 from fdn.errors import BadRequest, Error, NotFound, is_outage
 from fdn.messages.failure_log import FailureLog
+from fdn.messages.loop_ack_warning import report_close
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.scopes.background import cancel, cancel_all, done_within, start_task
 from fdn.scopes.context import scope_var
@@ -54,6 +55,7 @@ from fdn.services.streams.consumers.requests import (
     PULL_EVENTS_MAX,
     JoinGroup,
     ReadEvents,
+    SettleEvents,
 )
 from fdn.system_requests.retry import with_retries
 from fdn.system_requests.typed import Port
@@ -135,6 +137,7 @@ class DurableSubscription(Generic[T]):
         self._has_tried = self._has_joined = False
         self._is_noticed = False  # whether the program has closed the subscription, or has seen its error
         self._is_paused = False
+        self._has_looped = False  # whether the program has begun a `for` loop
         self._watchers = 0  # tasks in `wait_closed`
         self._joins = itertools.count()
         # wakes `_join_forever`; `ConsumersPart` also sets it when a stream begins to store matching subjects
@@ -167,6 +170,8 @@ class DurableSubscription(Generic[T]):
         if isinstance(error, Exception):
             self.mark_failed(error)
         elif error is None:
+            if self._has_looped and self._holds_event():
+                report_close(self._port.warnings, f"the durable group {self.durable}")
             self.mark_handled()
         await self.close()
 
@@ -179,7 +184,8 @@ class DurableSubscription(Generic[T]):
 
         After an exception that is a mistake. Without one, it may be harmless.
         """
-        if any(it is None or it is asyncio.current_task() or _has_returned(it) for it in self._reading):
+        self._has_looped = True
+        if self._holds_event():
             place = f"the loop over the durable group {self.durable}"
             detail = "a new loop acknowledges the event at which the last loop was left"
             kind = LOOP_ACKNOWLEDGES if is_after_error else LOOP_ACKNOWLEDGES.never_refused
@@ -188,6 +194,10 @@ class DurableSubscription(Generic[T]):
             except BadRequest as refusal:
                 self.mark_failed(refusal)  # otherwise a program that catches every error would be refused for ever
                 raise
+
+    def _holds_event(self) -> bool:
+        """Return whether `mark_handled` would acknowledge an event."""
+        return any(it is None or it is asyncio.current_task() or _has_returned(it) for it in self._reading)
 
     async def __anext__(self) -> DurableEvent[T]:
         if self._handler is not None:
@@ -296,6 +306,10 @@ class DurableSubscription(Generic[T]):
         if _handling.get() is not self:
             cancel(*self._workers)
         await self.close()
+
+    def _last_reports(self) -> list[SettleEvents]:
+        """Return the requests that leave the groups, for a client whose event loop has ended. `close` sends its own."""
+        return [] if self.closed else [feed.next_report(leave=True) for feed in self._feeds.values()]
 
     def _spawn(self, work: Coroutine[Any, Any, None], tasks: "set[asyncio.Task[None]]") -> None:
         def on_done(task: "asyncio.Task[None]") -> None:

@@ -192,3 +192,52 @@ def test_a_close_ends_the_drain_of_a_blocking_client_without_an_error(node, drai
         node.hears("events", UNSUBSCRIBE)
         objects[closed].close()
         assert draining.result(20) is None
+
+
+PATCHED_AFTER_FORK = """
+import os, sys, threading, fdn.sync
+
+client = fdn.sync.Client(sys.argv[1], timeout=20)
+if not os.fork():
+    threading.RLock = threading._PyRLock  # as a gevent worker does
+    client.connect()
+    print(type(client._lock) is threading._PyRLock, flush=True)
+    client.close()
+    os._exit(0)
+os.wait()
+"""
+
+
+def test_a_child_that_patches_threading_after_its_fork_gets_the_patched_locks(node):
+    ran = subprocess.run([sys.executable, "-c", PATCHED_AFTER_FORK, node.endpoint], capture_output=True, check=True)
+    assert ran.stdout == b"True\n"
+
+
+READS_AND_EXITS = {
+    "blocking": """
+client = fdn.sync.Client(sys.argv[1], timeout=20)
+events = client.subscribe("orders", durable="cron")
+events.next(20)
+events.mark_handled()
+""",
+    "asyncio": """
+async def main():
+    events = await fdn.Client(sys.argv[1], timeout=20).subscribe("orders", durable="cron")
+    await events.next(20)
+    events.mark_handled()
+    return events
+events = asyncio.run(main())
+""",
+}
+
+
+@pytest.mark.parametrize("kind", READS_AND_EXITS)
+def test_an_exit_without_close_reports_the_last_event_and_leaves_the_durable_group(kind, tmp_path):
+    with fdn.sync.Node(bind="tcp://127.0.0.1:0", data_dir=str(tmp_path)) as member:
+        member.streams.create("orders", "orders")
+        member.publish("orders", 1)
+        program = f"import asyncio, sys, fdn.sync\n{READS_AND_EXITS[kind]}"
+        ran = subprocess.run([sys.executable, "-c", program, member.endpoint], capture_output=True, check=True)
+        with fdn.sync.Client(member.endpoint, timeout=20) as client:
+            (group,) = client.call("fdn.stream.groups", {"stream": "orders"}, channel="coordination")
+        assert (ran.stderr, group["consumers"], group["handled"]) == (b"", [], 1)
