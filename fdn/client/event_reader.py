@@ -50,13 +50,17 @@ class EventReader(Generic[_Event]):
     _begun = 0  # the number of events that the handler has begun
     _runner: Any = None  # the task or thread of the handler's loop
     _ended: Any = None  # with a handler, a flag that is set when its loop ends
-    _reported: object = None  # identifies the event of the last warning in `_report_new_loop`
+    _reported: object = None  # identifies the event of the last warning in `_begin_loop`
+    _has_looped = False  # whether the program has begun a `for` loop
 
     if TYPE_CHECKING:
         pattern: str
+        queue: str
 
         # The subclass that supplies the events implements these methods.
         def _defer_report(self) -> Callable[[], None]: ...  # returns a function that reports the last event as handled
+        def _unreported(self) -> object: ...  # identifies the last event if it awaits its report; otherwise falsy
+        def _warning_log(self) -> WarningLog: ...
         def _is_closed(self) -> bool: ...
         def _meta_of(self, event: _Event) -> Mapping[int, Any]: ...
         # the conflation series of the event that was read last
@@ -83,13 +87,23 @@ class EventReader(Generic[_Event]):
 
         return logging.getLogger(type(self).__module__)
 
-    def _report_new_loop(self, warnings: "WarningLog", unhandled: object) -> None:
-        """Warn that the program begins a new `for` loop while an event of an earlier loop is still unreported."""
-        from fdn.messages.loop_ack_warning import report_new_loop
+    def _begin_loop(self) -> None:
+        """Warn if the program begins a new `for` loop while an event of an earlier loop is still unreported."""
+        self._has_looped = True
+        if unhandled := self._unreported():
+            from fdn.messages.loop_ack_warning import report_new_loop
 
-        is_repeated = self._reported == unhandled
-        self._reported = unhandled
-        report_new_loop(warnings, self.pattern, is_repeated=is_repeated)
+            is_repeated = self._reported == unhandled
+            self._reported = unhandled
+            report_new_loop(self._warning_log(), self.pattern, is_repeated=is_repeated)
+
+    def _mark_handled_at_close(self) -> None:
+        """Report the last event as handled. Warn if a loop was left at an event that the group could get back."""
+        if self._has_looped and self.queue and self._unreported():
+            from fdn.messages.loop_ack_warning import report_close
+
+            report_close(self._warning_log(), self.pattern)
+        self.mark_handled()
 
     def _begin_handling(
         self,
@@ -97,7 +111,6 @@ class EventReader(Generic[_Event]):
         retries: int,
         concurrency: int,
         ordered_by: OrderedBy | None,
-        warnings: "Callable[[], WarningLog]",
     ) -> None:
         """Start the handler's loop, if the subscription has a handler."""
         if handler is None:
@@ -105,7 +118,7 @@ class EventReader(Generic[_Event]):
         if concurrency > 1:
             from fdn.client.concurrent_runs import ConcurrentRuns
 
-            self._runs = ConcurrentRuns(self, concurrency, ordered_by, warnings().warn)
+            self._runs = ConcurrentRuns(self, concurrency, ordered_by, self._warning_log().warn)
         self._handler = handler
         self._retries = retries
         self._ended = self._new_flag()

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     import asyncio
 
     from fdn.client.driver import Driver
+    from fdn.warnings.log import WarningLog
 
 __all__ = (
     "BaseService",
@@ -258,7 +259,7 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
         if handler is not None:
             inbox.backlog.find_holdup = lambda at_node: self._holdup(self.pending + at_node)
             inbox.is_handling = self._is_handling
-        self._begin_handling(handler, retries, concurrency, ordered_by, lambda: client._warnings)
+        self._begin_handling(handler, retries, concurrency, ordered_by)
 
     def __repr__(self) -> str:
         return f"<subscription {self.pattern!r} queue={self.queue!r} pending={self.pending}>"
@@ -321,9 +322,11 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
             self._unsubscribe()
         super()._on_loop_ended()
 
-    def _check_new_loop(self) -> None:
-        if self._inbox.unreported:
-            self._report_new_loop(self._client._warnings, self._inbox.unreported)
+    def _unreported(self) -> int:
+        return self._inbox.unreported
+
+    def _warning_log(self) -> "WarningLog":
+        return self._client._warnings
 
     def _read_steps(self, timeout_s: float) -> Steps[ClientEvent | None]:
         """Report the previous event as handled, and return the next one. Return None after the timeout or at the end.
@@ -386,7 +389,7 @@ class ClientSubscription(BaseSubscription[Decoded]):
         await self.close()
 
     def __aiter__(self) -> "ClientSubscription[Decoded]":
-        self._check_new_loop()
+        self._begin_loop()
         return self
 
     async def __anext__(self) -> ClientEvent[Decoded]:
@@ -433,7 +436,7 @@ class ClientSubscription(BaseSubscription[Decoded]):
             return
         has_succeeded = reader.done() and not reader.cancelled() and not reader.exception()
         if has_succeeded or reader is load_asyncio().current_task():
-            self.mark_handled()
+            self._mark_handled_at_close()
 
     async def _read(self, timeout_s: float = FOREVER) -> ClientEvent | None:
         self._reader = load_asyncio().current_task()

@@ -183,6 +183,7 @@ class Subscription(Generic[I_co]):
         self._has_long_drain = False
         self._warnings = recorder.warnings
         self._reported: object = None  # the receipt of the last event that a new `async for` found unhandled
+        self._has_looped = False  # whether the program has begun an `async for`
         self._meters = recorder.tables["event.in"]
         self.pattern = valid_pattern(pattern)
         self._meters.declare(self.pattern)
@@ -260,10 +261,11 @@ class Subscription(Generic[I_co]):
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if error is None:
-            self.mark_handled()
+            self._mark_handled_at_close()
         await self.close()
 
     def __aiter__(self) -> "Subscription[I_co]":
+        self._has_looped = not self._is_for_client
         if (task := asyncio.current_task(self._loop)) is not None:
             self._reader = weakref.ref(task)
         # This task begins a new `async for` while its last at-least-once event is unhandled, which earns a warning.
@@ -356,6 +358,14 @@ class Subscription(Generic[I_co]):
             elif reader is None or reader in own or reader.done():
                 self._unhandled.pop(reader).handled()
 
+    def _mark_handled_at_close(self) -> None:
+        """Call `mark_handled`. Warn if this task has left a loop at an event that the group could get back."""
+        if self._has_looped and self.queue and asyncio.current_task() in self._unhandled:
+            from fdn.messages.loop_ack_warning import report_close
+
+            report_close(self._warnings, self.pattern)
+        self.mark_handled()
+
     def _take_receipt(self) -> Receipt | None:
         """Take over the receipt of this task's last event. For readers that forward events."""
         return self._unhandled.pop(asyncio.current_task(), None) if self._unhandled else None
@@ -424,7 +434,7 @@ class Subscription(Generic[I_co]):
             self.end()
             self._detach(self)
         if sys.exception() is None:
-            self.mark_handled()
+            self._mark_handled_at_close()
         for reader in tuple(self._unhandled):
             self._unhandled.pop(reader).give_back()
         self._drop_waiting("the subscription was closed")

@@ -29,6 +29,7 @@ from fdn.runner.on_thread import on_thread
 from fdn.runner.thread_pool import WorkerThreads
 from fdn.sync.readers import BlockingReader, BlockingStream
 from fdn.values.durations import Duration, to_seconds
+from fdn.warnings.log import WarningLog
 
 if TYPE_CHECKING:
     from fdn.sync.node import Node
@@ -97,7 +98,7 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
             subscription._warns_of_discards = True
         with contextlib.suppress(RuntimeError):  # the node has just stopped
             node._node._loop.call_soon_threadsafe(node._node._blocking_readers.add, self)
-        self._begin_handling(handler, retries, concurrency, ordered_by, lambda: subscription._warnings)
+        self._begin_handling(handler, retries, concurrency, ordered_by)
 
     def __repr__(self) -> str:
         return f"<blocking {self._subscription!r}>"
@@ -142,9 +143,11 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
             with contextlib.suppress(RuntimeError):  # the node has stopped
                 self._node._loop.call_soon_threadsafe(self._on_handled, receipt)
 
-    def _check_new_loop(self) -> None:
-        if self._receipt is not None:
-            self._report_new_loop(self._subscription._warnings, self._receipt)
+    def _unreported(self) -> Receipt | None:
+        return self._receipt
+
+    def _warning_log(self) -> WarningLog:
+        return self._subscription._warnings
 
     def _unsubscribe(self) -> None:
         self._was_closed = True

@@ -55,7 +55,6 @@ class BlockingReader(EventReader[T]):
     if TYPE_CHECKING:
 
         def _next(self, timeout: float | None = None) -> T | None: ...
-        def _check_new_loop(self) -> None: ...
         async def _drain(self) -> None: ...
         def _unsubscribe(self) -> None: ...
 
@@ -64,11 +63,11 @@ class BlockingReader(EventReader[T]):
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if error is None and self._reader == threading.get_ident():
-            self.mark_handled()
+            self._mark_handled_at_close()
         self.close()
 
     def __iter__(self) -> Self:
-        self._check_new_loop()
+        self._begin_loop()
         return self
 
     def __next__(self) -> T:
@@ -79,7 +78,7 @@ class BlockingReader(EventReader[T]):
     def close(self) -> None:
         """End the subscription. This thread's last event counts as handled, unless an exception is being handled."""
         if sys.exception() is None and self._reader == threading.get_ident():
-            self.mark_handled()
+            self._mark_handled_at_close()
         self._unsubscribe()
 
     def drain(self) -> None:

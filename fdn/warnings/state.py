@@ -28,10 +28,11 @@ __all__ = (
 
 LOOP_ACKNOWLEDGES: Final = WarningKind(
     id="loop_acknowledges",
-    harm="An exception or `break` has left a loop over a subscription, and a new loop begins. "
-    "The new loop acknowledges the last event, although its handling may have failed. "
-    "A `break` is harmless, so `strict` refuses only a new loop inside an `except` block.",
-    remedy="call mark_handled() before the new loop; after an error, call mark_failed(error) on a durable "
+    harm="An exception or `break` has left a loop over a subscription. "
+    "A new loop, or the end of the subscription, acknowledges the last event, although it may be unhandled. "
+    "A `break` after the handling is harmless, so `strict` refuses only a new loop inside an `except` block.",
+    remedy="handle the event, and call mark_handled() before break; "
+    "after an error, call mark_failed(error) on a durable "
     "subscription, or let the error leave the subscription's block",
     is_refused=True,
 )

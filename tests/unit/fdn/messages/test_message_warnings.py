@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import contextvars
+import functools
 import threading
 from collections.abc import AsyncIterator
 from typing import Any, Literal
@@ -212,3 +213,42 @@ async def test_a_client_publishes_through_a_node_that_is_cut_off(delivery, caplo
         await other.publish("a", delivery=delivery)
         with reported(caplog, "published_while_cut_off"):
             await alone.publish("a", "secret", delivery=delivery)
+
+
+GROUPS = pytest.mark.parametrize("group", ["queue", "durable"])
+
+
+@GROUPS
+@pytest.mark.parametrize("is_client", [False, True])
+@virtual
+async def test_a_close_acknowledges_the_event_at_which_a_loop_was_left_and_warns(group, is_client, caplog):
+    async with Cluster(1, strict=True) as cluster, cluster.client(strict=True) as client:
+        await client.streams.create("jobs", "durable")
+        subscribe = functools.partial((client if is_client else cluster[0]).subscribe, group, **{group: "workers"})
+        async with await subscribe() as events:
+            await cluster[0].publish(group, 1, delivery="at_least_once")
+            assert await events.next(5)
+        assert "loop_acknowledges" not in caplog.text
+        with reported(caplog, "loop_acknowledges"):
+            async with await subscribe() as events:
+                await cluster[0].publish(group, 2, delivery="at_least_once")
+                async for _ in events:
+                    break
+        async with await subscribe() as events:
+            assert await events.next(5) is None
+
+
+@GROUPS
+def test_a_blocking_close_warns_after_an_interrupted_loop(group, caplog, tmp_path):
+    with (
+        fdn.sync.Node(bind="tcp://127.0.0.1:0", data_dir=str(tmp_path)) as node,
+        fdn.sync.Client(node.endpoint) as client,
+    ):
+        if group == "durable":
+            node.streams.create("jobs", "jobs")
+        for reader in (node, client):
+            with reported(caplog, "loop_acknowledges"), reader.subscribe("jobs", **{group: f"g{id(reader)}"}) as events:
+                node.publish("jobs", delivery="at_least_once")
+                with contextlib.suppress(KeyboardInterrupt):
+                    for _ in events:
+                        raise KeyboardInterrupt
