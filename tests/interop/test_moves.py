@@ -56,7 +56,8 @@ class Traffic:
             commands.append(peer.tell("publish", to=peer.name("out"), body=number))
             script.publish(peer.name("in"), number)
         assert script.call(peer.name("echo"), self.rounds) == self.rounds
-        assert [peer.result(command) for command in commands][0] == self.rounds
+        answer, *_ = map(peer.result, commands)
+        assert answer == self.rounds
         self.rounds += 1
 
     def _group(self) -> Any:
