@@ -172,6 +172,7 @@ class Flow:
             self._replay.abandon(call)
             raise
         if row.has_undo and (undone := self._history.steps.get(UNDO + row.key)) and undone.kind == "step":
+            await _await_lost_races()  # changed code may delay the winner, which still cancels this branch
             reason = f"the code uses the result of the step {row.name}, which was cancelled and undone"
             await self._replay.park(reason, "resume, which runs the step again", is_mismatch=True)
         return await self._outcome(call, row, self._result_reader(signature), raises)

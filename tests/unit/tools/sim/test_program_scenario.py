@@ -35,3 +35,7 @@ def test_a_retried_workflow_parks_where_the_check_predicts():
 
 def test_a_check_gives_a_cancelled_call_no_entry_of_a_later_one():
     assert [it.failure for it in run_seeds(PROGRAMS, [917039])] == [None]
+
+
+def test_a_step_added_to_a_races_winner_parks_no_loser_whose_step_was_undone():
+    assert [it.failure for it in run_seeds(PROGRAMS, [7])] == [None]
