@@ -2,7 +2,7 @@
 
 `replay` works in rounds. A round fixes the end of each stream at its first fetch, and yields the events up to those
 ends. It stops early at the first event after `until`. Without `follow` there is one round. With `follow`, the rounds go
-on, and the last is the first one that starts after `until`.
+on, and the last is the first one that starts after `until`. Between rounds, a following replay looks for new streams.
 """
 
 import collections
@@ -48,6 +48,7 @@ class ReplayCursor:
     Attributes:
         events: The events that are fetched and not yet read.
         end: The last sequence number to read. None takes the stream's end at the next fetch.
+        has_failed: Whether the replay goes on without this cursor.
     """
 
     def __init__(
@@ -56,6 +57,7 @@ class ReplayCursor:
         self.stream = stream
         self.events: collections.deque[StoredEvent] = collections.deque()
         self.end: int | None = None
+        self.has_failed = False
         self._port = port
         self._next = start  # 0 is the oldest retained event
         # `about` selects the events that mention one of these keys or trace ids.
@@ -97,6 +99,21 @@ class ReplayCursor:
         return await with_retries(read, 1.0, limit_s=limit_s, on_retry=warn, is_read=True, clock=self._port)
 
 
+class _LateCursor(ReplayCursor):
+    """The cursor of a stream that was created during a following replay. Its deletion does not end that replay."""
+
+    async def fill(self, *, wait: bool = False, outage_s: float = _OUTAGE_S) -> bool:
+        try:
+            return await super().fill(wait=wait, outage_s=outage_s)
+        except Error as error:
+            if self._uid is not None:  # otherwise the stream has no leader yet
+                if not isinstance(error, NotFound):
+                    raise  # a new cursor would repeat the stream's events
+                _log.warning("the replay leaves stream %s: %s", self.stream, error)
+            self.has_failed = True
+            return False
+
+
 async def find_streams(port: Port, pattern: str, timeout_s: float | None = None) -> list[str]:
     """Return the names of the streams that can hold subjects of `pattern`.
 
@@ -110,6 +127,15 @@ async def find_streams(port: Port, pattern: str, timeout_s: float | None = None)
             hint = f"pass a pattern such as '{pattern}.>' instead of a stream's name, or {hint}"
         raise NotFound(f"no stream stores {pattern!r}", hint=hint)
     return names
+
+
+async def _later_streams(port: Port, pattern: str, cursors: list[ReplayCursor]) -> list[str]:
+    """Return the names of the matching streams that have no cursor. A failed search finds none."""
+    known = {cursor.stream for cursor in cursors}
+    try:
+        return [name for name in await find_streams(port, pattern) if name not in known]
+    except Error:
+        return []
 
 
 async def replay(
@@ -134,7 +160,7 @@ async def replay(
         from_sequence: The first sequence number. It needs a pattern within one stream, or `stream`.
         stream: Read only this stream.
         speed: 1 keeps the original pauses between events, and 10 is ten times as fast. None is full speed.
-        follow: Go on with new events.
+        follow: Go on with new events. Without `stream` and `from_sequence`, that includes streams created later.
         payload: The payload type. None yields plain values.
 
     Raises:
@@ -156,6 +182,7 @@ async def replay(
     outage_s, origin = math.inf if follow else _OUTAGE_S, None
     # Events carry the cluster's time, so `until` is compared with this clock plus the difference.
     skew_s = await port.cluster_time() - port.wall() if follow and until is not None else 0.0
+    finds_at = math.inf if stream or from_sequence else port.steady() + POLL_S
     while True:
         is_last = not follow or port.wall() + skew_s > until_at
         # A heap of each cursor's next event: its time, and the cursor's index.
@@ -185,6 +212,11 @@ async def replay(
                 heapq.heappush(heads, (cursor.events[0].time, place))
         if is_last:
             return
+        cursors = [cursor for cursor in cursors if not cursor.has_failed]
+        if port.steady() >= finds_at:
+            finds_at = port.steady() + POLL_S
+            later = await _later_streams(port, pattern, cursors)
+            cursors += [_LateCursor(port, name, pattern, 0, since_at) for name in later]
         for cursor in cursors:
             cursor.end = None
         if heads or len(cursors) > 1:

@@ -49,3 +49,25 @@ async def test_a_replay_ends_or_follows_and_never_skips_silently():
             await node.publish("orders.new", number)
         with pytest.raises(fdn.NotFound, match="removed the events 4 to 5"):
             await anext(events)
+
+
+@pytest.mark.parametrize("is_client", [False, True])
+@virtual
+async def test_a_following_replay_reads_a_later_stream_and_outlasts_it(is_client):
+    async def follow():
+        async for event in (client if is_client else node).replay("*.a", follow=True):
+            seen.append(event.subject)  # noqa: PERF401
+
+    async with ordering() as cluster, cluster.client() as client:
+        node, seen = cluster[0], []
+        following = asyncio.create_task(follow())
+        await cluster.advance(1)
+        await node.streams.create("users", ["users.>"])
+        await node.publish("users.a")
+        await cluster.advance(12)
+        await node.streams.delete("users")
+        await cluster.advance(1)
+        await node.publish("orders.a")
+        await cluster.advance(6)
+        assert (seen, following.done()) == (["users.a", "orders.a"], False)
+        following.cancel()
