@@ -26,7 +26,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.messages.holdups import HOLDUP, LASTING_S, MARK, MARKS, Holdup
+from fdn.messages.holdups import GAP, HOLDUP, LASTING_S, MARK, MARKS, Holdup
 from fdn.messages.payloads import encode
 from fdn.runtime.data.data_plane import Ticket
 from fdn.runtime.data.flow_accounts import TICK_S
@@ -50,7 +50,7 @@ _PACED_FROM: Final = 8192  # counted messages, from which a run holds its credit
 _PACE_S: Final = 0.8 * TICK_S  # so short that the run never moves to a flow
 _MARKS_PER_WINDOW: Final = 16
 _PROGRESS_S: Final = LASTING_S + 10  # without a sign of progress for this long, `handler_stuck` names a silent client
-_RETRY_S: Final = 0.05  # for a mark that has found the connection full
+_RETRY_S: Final = 0.05  # for a notice that has found the connection full
 _LINE_CHARACTERS_MAX: Final = 1000
 # Queries after a client's last message. One can miss a message that a thread is moving between two queues.
 _LATE_QUERIES: Final = 4
@@ -98,6 +98,7 @@ class ClientWindow:
         self._paced: list[Ticket] = []
         self._pace_timer: asyncio.TimerHandle | None = None
         self._retry: asyncio.TimerHandle | None = None
+        self._gap_retry: asyncio.TimerHandle | None = None
         self._messages = 0  # messages sent since the last holdup query that has got a reply
         self._messages_at_query: int | None = None  # `_messages` at the first unanswered query
         self._queries_left = 0  # see `_LATE_QUERIES`
@@ -156,6 +157,12 @@ class ClientWindow:
             ticket.held += 1
             self._paced.append(ticket)
 
+    def report_gap(self) -> None:
+        """Tell the client that this node may have missed events of its subscription."""
+        cancel(self._gap_retry)
+        if self.has_marks and not self._send(GAP, 0):
+            self._gap_retry = self._loop.call_later(_RETRY_S, self.report_gap)
+
     def on_notice(self, envelope: Envelope) -> None:
         """Handle a returned mark, or the reply to a holdup query. An unreadable notice does not change the window."""
         try:
@@ -189,7 +196,7 @@ class ClientWindow:
 
     def close(self) -> None:
         """Send no further mark."""
-        cancel(self._retry)
+        cancel(self._retry, self._gap_retry)
         self._release_paced()
         self.has_marks = False
 

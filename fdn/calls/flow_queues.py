@@ -259,7 +259,7 @@ class FlowQueues:
                 send_reply()
 
         intake = self.backlogs[session].queues[INTAKE.path[0]]
-        timer = self._loop.call_later(_ROUTING_WAIT_S, reply_if_stalled, intake[0])
+        timer: asyncio.TimerHandle = self._loop.call_later(_ROUTING_WAIT_S, reply_if_stalled, intake[0])
         message = WaitingMessage(INTAKE, ping, ticket, on_turn)
         self.put(session, message)
 

@@ -44,7 +44,7 @@ from fdn.errors import (
     from_wire,
     to_wire,
 )
-from fdn.messages.holdups import HOLDUP, MARK
+from fdn.messages.holdups import GAP, HOLDUP, MARK
 
 if TYPE_CHECKING:
     from fdn.client.former_node import FormerNode
@@ -561,6 +561,9 @@ class Core(CoreJobs, ConnectionListener):
                 self.connection.links["events"].has_streams = True
             case Kind.CORE if received.to in (MARK, HOLDUP) and type(received.body) is int:
                 self._on_backlog_request(link, received, now)
+            case Kind.CORE if received.to == GAP and received.id in self._inboxes:
+                for reader in self._inboxes[received.id].readers:
+                    reader.on_gap()
             case Kind.CORE if received.to == MOVED and channel == "events" and received.body != 0:
                 dropped = f"has dropped {received.body}" if type(received.body) is int else "may have dropped"
                 self.overtaken = f"the former node {dropped} waiting event(s), because newer ones would overtake them"

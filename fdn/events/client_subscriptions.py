@@ -221,6 +221,7 @@ class ClientSubscriptions:
         self._windows[key] = ClientWindow(origin, envelope.id, window_bytes, self._loop)
         on_dropped = functools.partial(self._drops.report, "event", subscription.pattern, "a client reads too slowly")
         self._queues[key] = ClientEventQueue(self._windows[key], self._settings, on_dropped, is_latest=request.latest)
+        subscription._on_gap = self._windows[key].report_gap
         subscription._use_queue(self._queues[key])
         task = self._start(self._serve(origin, envelope.id, subscription, timeout_s, request.moved))
         self._forwarding[key], self._subscriptions[key] = task, subscription

@@ -24,6 +24,7 @@ from fdn.transports.wire.envelope import Envelope, Kind
 __all__ = ("MissedEvents",)
 
 _SINCE_VERSION: Final = (0, 6)
+_UNCOUNTED: Final = ("", "")  # stands for all interests, after a link has broken with events that may be in flight
 _notices = msgspec.msgpack.Decoder(list[tuple[str, str, Annotated[int, msgspec.Meta(ge=1, le=2**48)]]])
 
 
@@ -54,6 +55,10 @@ class MissedEvents:
                 self._counts.setdefault(node, collections.Counter())[pattern, group] += 1
                 if group:
                     left.remove(group)  # only one member of a group would have got the event
+
+    def on_link_broken(self, node: str) -> None:
+        """Note that a silent member may not have got the last events on its link."""
+        self._counts.setdefault(node, collections.Counter())[_UNCOUNTED] = 1
 
     def on_view(self) -> None:
         """Notify the members that have recovered, and forget the members that are gone."""
@@ -90,3 +95,5 @@ class MissedEvents:
             interest = subscription.pattern, subscription.queue
             if count := counts.pop(interest, 0) if subscription.queue else counts.get(interest):
                 subscription._note_missed(count)
+            elif _UNCOUNTED in counts:
+                subscription._on_gap()

@@ -159,6 +159,8 @@ class Events:
             self.gate,
         )
         plane.protocols[MISSED_EVENTS] = lambda *notice: self.publisher.get_backlogs().missed.on_notice(*notice)
+        self._broken_links: list[str] = []  # the nodes whose open link the newest view has closed
+        plane.links.on_events_link_forgotten = self._broken_links.append
         # Announcements that have not begun, by timeout. None is for changes that no caller awaits.
         self._announcements: dict[float | None, asyncio.Task[tuple[str, ...]]] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -263,11 +265,23 @@ class Events:
 
     def on_view(self, view: View) -> None:
         """Pass a membership change to the routing table, the broadcast trees and the publisher."""
+        silent = list(self.silent.by_node)
         self.silent.on_view(view)
+        self._report_gaps(view, silent)
         self._interests.on_view(view)
         self._interests.set_silent(self.silent.by_node)
         self._trees.set_neighbours(view.broadcast_peers)
         self.publisher.on_view(view)
+
+    def _report_gaps(self, view: View, were_silent: list[str]) -> None:
+        """Report the events that no publisher can count: those in flight at a cut, whichever side has noticed it."""
+        while self._broken_links:
+            if (node := self._broken_links.pop()) in self.silent.by_node:
+                self.publisher.get_backlogs().missed.on_link_broken(node)
+        ended = (view.members.get(node) for node in were_silent if node not in self.silent.by_node)
+        if any(it.status in ("alive", "suspect") for it in ended if it is not None):
+            for subscription in self._local:
+                subscription._on_gap()
 
     def on_event(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Handle an EVENT: pass it to the client gateway, to acknowledged delivery, or to the local subscriptions."""

@@ -179,6 +179,7 @@ class Subscription(Generic[I_co]):
         # A program that iterates decides itself when to stop, so its unread events are logged as information.
         self._warns_of_discards = False
         self._is_for_client = False
+        self._on_gap: Callable[[], object] = bool  # tells a client at once that events may have been missed
         # An iterator's drain is short, because publishers may wait for its queue, and its reader for the drain.
         self._has_long_drain = False
         self._warnings = recorder.warnings
@@ -413,6 +414,7 @@ class Subscription(Generic[I_co]):
             self.deliver = deliver_with_count
         self._unreported += count
         self._queue.dropped += count
+        self._on_gap()
 
     def _count_superseded(self) -> None:
         self.superseded += 1

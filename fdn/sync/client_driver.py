@@ -361,11 +361,11 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
             self._after_lock()
             return
         try:
-            self._say_goodbye()
+            self._confirm_goodbye()
         finally:  # also when `close` is interrupted
             self._shut_down()
 
-    def _say_goodbye(self) -> None:
+    def _confirm_goodbye(self) -> None:
         for subscription in list(self._durable_subscriptions):
             subscription._abort()
         self._run_steps(self._stops.confirm_goodbye())
@@ -424,7 +424,7 @@ def _close_at_exit() -> None:
         try:
             if waits and not client._in_memory:  # a node in memory may have ended with its loop
                 client._deferred.wait_all(client)
-                client._say_goodbye()
+                client._confirm_goodbye()
         except KeyboardInterrupt:
             waits = False
         client._shut_down()

@@ -72,6 +72,7 @@ class DataLinks:
         on_close: Callbacks that `close` calls first.
         on_dropped: Called with the arguments of `DropLog.report` for lost casts and events.
         on_events_link_open: Called with a node id and the connection when lane 0 of its `events` link has opened.
+        on_events_link_forgotten: Called with a node id when `forget` closes an open `events` link.
         patterns_of: Returns the subscribed patterns that match a subject, by node.
         service_of: Returns the service that a target belongs to.
         on_peer_lost: Called with a node id and a reason when the calls in flight to that node can get no reply any
@@ -139,6 +140,7 @@ class DataLinks:
         # Called whenever a link has opened; `DataPlane` starts congestion control with it.
         self.on_opened: Callable[[], None] = lambda: None
         self.on_events_link_open: Callable[[str, Connection], None] = lambda node, connection: None
+        self.on_events_link_forgotten: Callable[[str], None] = lambda node: None
         self.on_dial: Callable[[str, Channel], None] = lambda node, channel: None
         self.on_rerouted: Callable[[str], None] = lambda node: None
         self.is_starved: Callable[[], bool] = bool  # whether the machine lacks processors
@@ -196,6 +198,8 @@ class DataLinks:
             self._lanes.pop((node, channel), None)
             for link in () if first is None else (first, *first.siblings):
                 self._sent_before.pop(link, None)
+                if channel is Channel.EVENTS and link.connection is not None:
+                    self.on_events_link_forgotten(node)
                 link.close()
 
     def lanes_of(self, link: Link) -> Lanes | None:

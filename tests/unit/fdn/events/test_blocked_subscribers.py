@@ -115,3 +115,23 @@ async def test_missed_counts_the_events_that_skip_a_frozen_node(queue):
         await send(cluster[0], range(104, 140))
         events = await read(subscription)
         assert sum(missed for _, missed in events) == 140 - len(events) > 0
+
+
+@pytest.mark.parametrize(("trouble", "size", "seconds"), [("cut", 3, 12), ("cut", 5, 3), ("crash", 3, 12)])
+@virtual
+async def test_on_gap_runs_after_a_cut_between_nodes_although_no_further_event_comes(trouble, size, seconds):
+    async with Cluster(size) as cluster, cluster.client(1) as client:
+        gaps = []
+        for name in ("first", "second"):
+            await client.subscribe("news.*", lambda _: None, on_gap=lambda name=name: gaps.append(name))
+        await send(cluster[0], range(4))
+        if trouble == "cut":
+            cluster.partition([1, client], [0, *range(2, size)])
+        else:
+            cluster.kill(2)
+        await cluster[0].publish("news.a", 4)
+        await asyncio.sleep(seconds)
+        assert not gaps
+        cluster.heal()
+        await asyncio.sleep(10)
+        assert set(gaps) == ({"first", "second"} if trouble == "cut" else set())
