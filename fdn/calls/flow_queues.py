@@ -243,6 +243,8 @@ class FlowQueues:
             session.reply(reply)
             return
 
+        timer: asyncio.TimerHandle
+
         def send_reply() -> None:
             timer.cancel()
             message.send = None
@@ -259,7 +261,7 @@ class FlowQueues:
                 send_reply()
 
         intake = self.backlogs[session].queues[INTAKE.path[0]]
-        timer: asyncio.TimerHandle = self._loop.call_later(_ROUTING_WAIT_S, reply_if_stalled, intake[0])
+        timer = self._loop.call_later(_ROUTING_WAIT_S, reply_if_stalled, intake[0])
         message = WaitingMessage(INTAKE, ping, ticket, on_turn)
         self.put(session, message)
 
