@@ -78,6 +78,7 @@ class ClientGateways:
             kernel.parts.load,
         )
         self.calls.call_all = self._call_all
+        barrier.sources.append(self.calls.unsent)
         self.services = ClientServices(
             kernel.dispatcher,
             kernel.streams,
@@ -120,6 +121,7 @@ class ClientGateways:
 
     async def see_off(self) -> None:
         """Send the remaining messages to the clients with `handover`, and wait for their BYE."""
+        self.goodbyes.hurry(drains_all=True)
         self.services.drain_all()
         self.events.subscriptions.drain_all()
         await self.goodbyes.wait_gone(SILENCE_S)

@@ -69,7 +69,12 @@ class RemainingWork:
             consumers: The node's consumers of job queues, if it has any.
         """
         stages = self._drain_stages(unaware, consumers)
-        return await drain(stages, self._kernel.settings.drain_timeout_s, self._kernel.loop, self._on_stage_ended)
+        timeout_s = self._kernel.settings.drain_timeout_s
+        half_time = self._kernel.loop.call_later(timeout_s / 2, self._hurry_clients)
+        try:
+            return await drain(stages, timeout_s, self._kernel.loop, self._on_stage_ended)
+        finally:
+            half_time.cancel()
 
     async def take_last_messages(self) -> None:
         """Make the remaining clients stop sending, and finish the messages that they have sent until then."""
@@ -161,6 +166,10 @@ class RemainingWork:
                 stages.append(Stage("jobs", consumers.drain, consumers.unfinished))
             stages.append(stage)
         return tuple(stages)
+
+    def _hurry_clients(self) -> None:
+        if self._clients.built is not None:
+            self._clients.built.goodbyes.hurry(drains_all=False)
 
     async def _drain_handlers(self) -> None:
         # Event handlers and cast handlers may each create work for the other kind.

@@ -5,19 +5,30 @@ message may go to each instance, so it waits in the queues of all of them.
 
 Such a message would wait behind the pinned messages of a hung instance, and hold up the other instances. So while
 pinned messages wait, it gets its instance at its arrival.
+
+A waiting cast was accepted while an instance was ready. If all instances drain before it leaves, it still goes to the
+last one, whose drain waits for it.
 """
 
+import contextlib
+import functools
+from collections.abc import Iterator
+
 from fdn.calls.caller import Caller
-from fdn.calls.flow_queues import FlowKeys, FlowQueues
+from fdn.calls.flow_queues import FlowKeys, FlowQueues, WaitingMessage
 from fdn.errors import Error
 from fdn.messages.route_directory import Route
-from fdn.runtime.data.send_options import key_of, node_of_key, options_from_wire
+from fdn.runtime.data.send_options import SendOptions, key_of, node_of_key, options_from_wire
+from fdn.runtime.data.unsent import Unsent
 from fdn.runtime.links.sessions import Session
-from fdn.transports.wire.envelope import Envelope
+from fdn.transports.channel import Channel
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("CastFlows",)
 
 _ANY_INSTANCE = ""
+_MATCH = int(MetaKey.MATCH)
+_ROUTES_MAX = 4096
 
 
 class CastFlows:
@@ -26,6 +37,7 @@ class CastFlows:
     def __init__(self, caller: Caller, queues: FlowQueues) -> None:
         self._caller = caller
         self._queues = queues
+        self._last_routes: dict[tuple[str, str], Route] = {}  # by the target and the match of waiting casts
 
     def of(self, envelope: Envelope, chosen: str = "") -> FlowKeys:
         """Return the flow to a message's service, or to the one instance that its target, key or `chosen` names."""
@@ -60,6 +72,36 @@ class CastFlows:
         full = [it for it in route.nodes if (service, it) in backlog.queues]
         return self._caller.allowances.choose(route, route.next_but(full) if full else route.next(), full)
 
+    def remember_route(self, envelope: Envelope) -> None:
+        """Note the ready instances for a cast that begins to wait."""
+        if not self._queues.backlogs or len(self._last_routes) >= _ROUTES_MAX:
+            self._last_routes.clear()
+        self._last_route(envelope.to, _match_of(envelope))
+
+    def last_resort(self, message: WaitingMessage) -> str:
+        """Return the node that was last ready for a waiting cast. Return "" while any instance is ready."""
+        envelope = message.envelope
+        # Without receivers, the cast had no instance at its arrival.
+        if not message.flow.receivers or (route := self._last_route(envelope.to, _match_of(envelope))) is None:
+            return ""
+        return node_of_key(key_of(envelope.meta) or envelope.to, route.nodes)
+
+    def unsent(self) -> Iterator[Unsent]:
+        """Yield the waiting casts that only a draining instance can take, for `fdn.calls.send_barrier`."""
+        last_route = functools.cache(self._last_route)
+        for message in self._queues.messages():
+            envelope = message.envelope
+            is_routed_cast = envelope.kind == Kind.CAST and message.flow.receivers
+            if is_routed_cast and (route := last_route(envelope.to, _match_of(envelope))) is not None:
+                yield Unsent(message, Channel.DATA, tuple(route.nodes), envelope.to)
+
+    def _last_route(self, target: str, match: str) -> Route | None:
+        """Return the last route to ready instances, or None while the target has such a route."""
+        with contextlib.suppress(Error):
+            self._last_routes[target, match] = self._caller.route(target, SendOptions(match=match) if match else None)
+            return None
+        return self._last_routes.get((target, match))
+
     def is_offered(self, envelope: Envelope, node: str) -> bool:
         """Return whether a node still takes the messages for an envelope's target."""
         route = self._route_of(envelope)
@@ -70,3 +112,8 @@ class CastFlows:
             return self._caller.route(envelope.to, None)
         except Error:
             return None  # the attempt to send reports the error
+
+
+def _match_of(envelope: Envelope) -> str:
+    match = envelope.meta.get(_MATCH) if envelope.meta else None
+    return match if isinstance(match, str) else ""

@@ -10,7 +10,10 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
 from fdn.calls.client_probe import PROBE
+from fdn.messages.holdups import HURRY
+from fdn.messages.payloads import encode
 from fdn.runtime.links.sessions import Session
+from fdn.transports.wire.envelope import Envelope, Kind
 
 __all__ = ("SILENCE_S", "ClientGoodbyes")
 
@@ -39,6 +42,12 @@ class ClientGoodbyes:
         self._sent_to = sent_to
         self._end_session = end_session
         self._loop = loop
+
+    def hurry(self, *, drains_all: bool) -> None:
+        """Tell the leaving clients to take their backlogs along. `drains_all` says that no backlog grows further."""
+        for session in self._sessions:
+            if session.is_leaving:
+                session.reply(Envelope(Kind.CORE, HURRY, body=encode(drains_all)))
 
     async def wait_leaving(self) -> None:
         """Return when the clients have sent their last messages."""

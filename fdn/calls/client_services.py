@@ -109,6 +109,7 @@ class ClientServices:
         self._arrived = arrived
         self._end_session = end_session
         self._announce_s = settings.events.subscribe_timeout_s
+        self._drain_timeout_s = settings.drain_timeout_s
         self._max = settings.calls.client_services_max
         self._session_max = settings.events.client_subscriptions_max
         self._owner_max = max(1, self._max // 2)  # so that one client with many connections leaves capacity for others
@@ -375,7 +376,7 @@ class ClientServices:
         """Send a client the jobs that no other client of this node takes, and then END."""
         while provider in served.providers:
             if announced := _extent_of_drain(served, provider):
-                await self._turn_callers_away(name, served)
+                await self._turn_callers_away(name, served, provider)
             while True:
                 await asyncio.sleep(_DRAIN_POLL_S)  # also lets a job's new task take its first step
                 if provider not in served.providers or not self._has_jobs_for(name, served, provider):
@@ -387,12 +388,18 @@ class ClientServices:
                 served.wake_all()
         await self._send_end(served, provider)
 
-    async def _turn_callers_away(self, name: str, served: ServingClients) -> None:
+    async def _turn_callers_away(self, name: str, served: ServingClients, provider: ServingClient) -> None:
         """Announce that a name or a variant takes no new work here, and wait for the messages on their way."""
         _update_offer(served)
         with contextlib.suppress(Error):  # a record that is too large reaches no member
             await self._announce(self._announce_s)
-        await self._arrived(name)
+        while provider in served.providers:
+            began, progress = self._loop.time(), provider.window.progress
+            await self._arrived(name)
+            # That wait has a timeout, which the client's own backlog may have used up.
+            is_busy = progress is None or progress != provider.window.progress
+            if not is_busy or not 0 < self._drain_timeout_s / 2 <= self._loop.time() - began:
+                return
 
     async def _send_end(self, served: ServingClients, provider: ServingClient) -> None:
         outlet = provider.session.outlet()

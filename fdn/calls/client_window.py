@@ -26,7 +26,7 @@ from typing import Final
 
 import msgspec
 
-from fdn.messages.holdups import GAP, HOLDUP, LASTING_S, MARK, MARKS, Holdup
+from fdn.messages.holdups import GAP, HOLDUP, LASTING_S, MARK, MARKS, OPEN_MARK, Holdup
 from fdn.messages.payloads import encode
 from fdn.runtime.data.data_plane import Ticket
 from fdn.runtime.data.flow_accounts import TICK_S
@@ -69,19 +69,21 @@ class ClientWindow:
         has_marks: Whether the client has the feature `marks`.
         is_closed: Whether further messages must wait at the node.
         is_stuck: Whether the client has reported a lasting holdup.
+        is_silent: Whether the client has left a holdup query unanswered until the next one.
         on_taken: Called when the client has returned a mark, or the count is waived.
-        on_stuck: Called at each change of `is_stuck`.
+        on_stuck: Called at each change of `is_stuck` or `is_silent`.
     """
 
     def __init__(self, session: Session, number: int, bytes_max: int, loop: asyncio.AbstractEventLoop) -> None:
         self.has_marks = MARKS in session.hello.features
-        self.is_closed = self.is_stuck = False
+        self.is_closed = self.is_stuck = self.is_silent = False
         self.on_taken: Callable[[], None] = lambda: None
         self.on_stuck: Callable[[], None] = lambda: None
         self._session = session
         self._number = number
         self._loop = loop
         self._bytes_max = bytes_max
+        self._is_unlimited = False
         # The bytes between two marks.
         self._step = min(_STEP_BYTES_MAX, bytes_max // 4)
         # Totals of bytes: sent to the client, named in the last mark, and acknowledged by a returned mark.
@@ -185,11 +187,13 @@ class ClientWindow:
             self._progress_at = self._loop.time()
         if not self.has_marks or not (self._queries_left or waiting or waiting_here):
             return None
-        is_silent = self._messages_at_query is not None
         if self._messages_at_query is None:
             self._messages_at_query = self._messages
+        elif not self.is_silent:
+            self.is_silent = True
+            self.on_stuck()
         self._send(HOLDUP, waiting_here)
-        if is_silent:
+        if self.is_silent:
             waiting = max(waiting, waiting_here + self._messages - 1)  # the first message may be the one that runs
             return Holdup(self, waiting, lambda: _SILENT) if waiting > 0 else None
         return Holdup(line, waiting, lambda: line, held_s) if self.is_stuck else None
@@ -207,7 +211,7 @@ class ClientWindow:
 
     def _is_full(self) -> bool:
         is_at_count = self._counted - self._counted_taken >= self._counted_max and not self._is_count_waived
-        return is_at_count or self._sent - self._taken >= self._bytes_max
+        return (is_at_count or self._sent - self._taken >= self._bytes_max) and not self._is_unlimited
 
     def _mark(self) -> None:
         self._retry = None
@@ -224,7 +228,11 @@ class ClientWindow:
         return self._session.outlet().try_send(Envelope(Kind.CORE, to, self._number, 0, meta, encode(value)))
 
     def _on_mark(self, total: int) -> None:
-        if self._taken < total <= self._marked:
+        if total == OPEN_MARK:
+            self._is_unlimited = True
+            self.is_closed = False
+            self.on_taken()
+        elif self._taken < total <= self._marked:
             self._taken = total
             self._is_count_waived = False
             while self._marks and self._marks[0][0] <= total:
@@ -241,6 +249,7 @@ class ClientWindow:
         self._last_report = waiting, held_s if 0 <= held_s < DEADLINE_S_MAX else 0.0, line[:_LINE_CHARACTERS_MAX]
         if waiting:
             self._progress_at = self._loop.time() if self._last_report[1] < LASTING_S else -math.inf
-        if self.is_stuck != (self._last_report[1] >= LASTING_S):
-            self.is_stuck = not self.is_stuck
+        if self.is_silent or self.is_stuck != (self._last_report[1] >= LASTING_S):
+            self.is_silent = False
+            self.is_stuck = self._last_report[1] >= LASTING_S
             self.on_stuck()

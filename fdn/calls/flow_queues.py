@@ -182,6 +182,11 @@ class FlowQueues:
         """Return the number of one session's waiting messages."""
         return self.backlogs[session].count if session in self.backlogs else 0
 
+    def messages(self) -> Iterator[WaitingMessage]:
+        """Yield the waiting messages of all sessions."""
+        for backlog in self._distinct_backlogs():
+            yield from backlog.messages()
+
     def messages_of(self, session: Session) -> Iterable[WaitingMessage]:
         """Return one session's waiting messages."""
         return self.backlogs[session].messages() if session in self.backlogs else ()
@@ -193,10 +198,9 @@ class FlowQueues:
 
     def unsent(self) -> Iterator[Unsent]:
         """Yield the waiting events whose node is chosen. A waiting cast chooses its node only when it leaves."""
-        for backlog in self._distinct_backlogs():
-            for message in backlog.messages():
-                if message.flow.node and message.turn is None:
-                    yield Unsent(message, Channel.EVENTS, (message.flow.node,), message.envelope.to)
+        for message in self.messages():
+            if message.flow.node and message.turn is None:
+                yield Unsent(message, Channel.EVENTS, (message.flow.node,), message.envelope.to)
 
     def must_wait(self, session: Session, flow: FlowKeys) -> bool:
         """Return whether a message of this flow must wait behind an earlier message."""

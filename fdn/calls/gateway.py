@@ -173,6 +173,7 @@ class Gateway:
         self._streams = streams
         self._queues = queues
         self._flows = CastFlows(caller, queues)
+        self.unsent = self._flows.unsent
         self._handover = handover
         self._backlogs = queues.backlogs
         self._fence = queues.fence
@@ -470,6 +471,7 @@ class Gateway:
             self.dropped += 1
             self._drops.report("cast", envelope.to, f"{waiting} casts of a client without credit wait")
         else:
+            self._flows.remember_route(envelope)
             node = self._flows.choose(origin, envelope)
             send = functools.partial(self._forward_cast_to, node) if node else self._forward_cast
             self._queues.put(origin, WaitingMessage(self._flows.of(envelope, node), envelope, ticket, send))
@@ -484,15 +486,15 @@ class Gateway:
 
     async def _forward_cast(self, message: WaitingMessage, node: str = "") -> None:
         envelope = message.envelope
-        if node:
-            envelope = msgspec.structs.replace(envelope, to=f"{envelope.to}@{node}")
+        if node := node or self._flows.last_resort(message):
+            envelope = msgspec.structs.replace(envelope, to=f"{envelope.to.partition('@')[0]}@{node}")
         _check_public(envelope.to)
         await self._wait_for_start(envelope.to, message.arrived_at + self._start_wait_s)
         scope = one_way_scope(envelope.meta, envelope.deadline_ms, message.arrived_at)
         scope_var.set(scope)
         options = options_from_wire(envelope.meta) or self._no_options
         if options is not None:
-            await self._cast_with(envelope.to, envelope.body, options)
+            await self._cast_with(envelope.to, envelope.body, options.without_match() if node else options)
         elif (route := self._caller.fast_route(envelope.to, envelope.body)) is None or not self._caller.forward_casts(
             route, (envelope.body,), scope if envelope.meta or envelope.deadline_ms else None
         ):

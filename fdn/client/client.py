@@ -650,6 +650,8 @@ class Client(ClientMethods):
 
                 self._jobs = JobTasks(self)
             self._jobs.start(job)
+        elif job.deadline_at and job.is_expired(self._clock()):
+            self._core.expire(job, self._clock())
         else:
             job.service.context.copy().run(self._run_inline, job)
 

@@ -14,7 +14,7 @@ from fdn.messages.allowances import Allowances
 
 if TYPE_CHECKING:
     from fdn.client.fence import Fence
-    from fdn.client.serving import ClientJob
+    from fdn.client.serving import ClientJob, ServedName
     from fdn.messages.received_reports import Reports
 
 __all__ = ("MOVED", "ClientLink")
@@ -38,6 +38,10 @@ class ClientLink:
             The link sends no message until its node has answered the name of that connection.
         fences: The fences of former nodes, which hold new messages back.
         jobs: By the node's request id, the incoming calls that run or wait. Casts have the id 0, and are not listed.
+        called_at: The time at which the last CALL or CAST was read. The node pings an idle client with a CALL.
+        silence_s: The length of a recent pause between those, which a call may have spent in the socket.
+        silence_counts_until: The time until which calls from that pause may be read.
+        held_services: The services that begin no job until the node has replied to a ping, with the time of that ping.
         has_receivers: Whether this connection has carried a SUBSCRIBE, and so perhaps replies and reports.
         has_handover: Whether the node has the feature `handover`.
         is_dormant: Whether the link has outlived the rest of its connection.
@@ -70,6 +74,8 @@ class ClientLink:
         self.is_former_named = False
         self.fences: list[Fence] = []
         self.jobs: dict[int, ClientJob] = {}
+        self.called_at = self.silence_s = self.silence_counts_until = 0.0
+        self.held_services: dict[ServedName, float] = {}
         self.has_receivers = self.has_handover = False
         self.dialled = False
         self.ready = False

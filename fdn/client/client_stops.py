@@ -29,6 +29,7 @@ __all__ = ("ClientStops",)
 _MEMBERS_S: Final = 35.0  # longer than a node waits for its members' last messages, in the environment `prod`
 _OLD_MEMBERS_S: Final = 5.0  # the same for a node without the feature `handover`
 _HANDLERS_S: Final = 1.0  # how long a close lets the running handlers of casts and events finish
+_STREAMS_S: Final = 10.0  # after this time, the drain of a service logs the open streams that it waits for
 _POLL_S: Final = 0.005  # between two checks for the end of handlers
 _PROGRESS_POLL_S: Final = 0.1
 _REPEAT_S: Final = 1.0  # a ping is repeated after this time, because a node drops a reply for a full connection
@@ -181,12 +182,22 @@ class ClientStops:
             )
             yield from self._wait_idle(service, self._clock() + self._operations.timeout_s)
         else:
-            while service.expects_messages:
-                yield Wait(service.signal, FOREVER)
-            yield from self._wait_idle(service, FOREVER)
+            yield from self._wait_finished(service, self._clock() + _STREAMS_S)
+            jobs = (it for it in self._running_jobs() if it.service is service)
+            if streams := sum(it.streamed or it.request is not None for it in jobs):
+                self._core.notices.warn(
+                    f"the drain of {service.title} waits for {streams} open stream(s): "
+                    "end them in the handler, or call withdraw() or close()"
+                )
+            yield from self._wait_finished(service, FOREVER)
         yield from self._confirm("data")  # the withdrawal needs no credit, and would overtake a large reply
         self._core.receivers.withdraw(service)
         yield from self._wait_idle(service, FOREVER)
+
+    def _wait_finished(self, service: ServedName, until: float) -> Steps[None]:
+        while service.expects_messages and self._clock() < until:
+            yield Wait(service.signal, until)
+        yield from self._wait_idle(service, until)
 
     def _wait_idle(self, service: ServedName, until: float) -> Steps[None]:
         while (service.running or service.queued) and not self._operations.closed and self._clock() < until:

@@ -2,14 +2,19 @@
 
 A job has two ends. It is `over` when its caller needs no reply any more, and `done` when its handler has finished. Only
 `_finish_job` frees its slot, so the driver must end every job that it was told to start, even a cancelled one.
+
+A deadline travels as the time that is left, and a paused client cannot tell how long a call has waited in its socket.
+So after a silence that is longer than a call's timeout, the client pings first. The node's CANCEL precedes the reply.
 """
 
+from collections.abc import Callable
 from typing import Any, Final
 
 from fdn.client.client_link import ClientLink
 from fdn.client.client_send_queue import QueuedEnvelope
 from fdn.client.codec import TO_CALLEE, Kind, ReceivedEnvelope, encode
 from fdn.client.connection import ConnectionEffect
+from fdn.client.pending import Confirmation
 from fdn.client.serving import CancelJob, ClientJob, ServedName, StartJob
 from fdn.errors import (
     BadRequest,
@@ -30,6 +35,8 @@ TO_CALLER: Final = "reply"
 # burst waits in the socket.
 _READ_PAUSE_S: Final = 50e-6  # the read pause for each message to a half-full queue
 _READ_PAUSE_MESSAGES: Final = 64  # messages that share one read pause
+_SILENCE_S_MIN: Final = 0.05
+_HOLD_S_MAX: Final = 1.0  # a node drops the reply to a ping if the connection is full
 
 
 class CoreJobs:
@@ -40,6 +47,7 @@ class CoreJobs:
     _effects: list[ConnectionEffect | StartJob | CancelJob]
     _services: dict[str, ServedName]
     _backlogged_count: int
+    confirm: Callable[[ClientLink], Confirmation]
 
     # -- called by the driver
 
@@ -81,6 +89,11 @@ class CoreJobs:
             self.drops.report("cast", job.service.name, reason)
         self._finish_job(job, Kind.END if job.streamed else Kind.ERROR, encode(to_wire(Error(reason))), now)
 
+    def expire(self, job: ClientJob, now: float) -> None:
+        """End a job whose deadline has passed before its handler began. Its caller needs no reply."""
+        job.end()
+        self.abandon(job, EXPIRED, now)
+
     def fail(self, job: ClientJob, error: BaseException, now: float) -> None:
         """End a job with its handler's exception. A failed cast is logged, because it has no waiting caller."""
         from fdn.values.exception_reports import message_of, release_frames
@@ -121,6 +134,9 @@ class CoreJobs:
 
     def _on_call(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
         """Start, queue or refuse an incoming CALL or CAST."""
+        if now - link.called_at > _SILENCE_S_MIN or link.held_services:
+            self._note_silence(link, now)
+        link.called_at = now
         service = self._services.get(received.to)
         if service is None:
             if received.kind == Kind.CALL:
@@ -129,6 +145,8 @@ class CoreJobs:
                 self.drops.report("cast", received.to, "the client does not serve it any more")
             return
         job = ClientJob(service, received, link, now)
+        if now < link.silence_counts_until and job.number and 0 < received.deadline_ms <= 1000 * link.silence_s:
+            self._hold(service, link, now)
         rejection = service.validate(job)
         # `begin` takes a free slot, and `admit` otherwise queues the job. Both return False if they have no capacity.
         if rejection is None and ((begins := service.begin()) or service.admit(job)):
@@ -147,6 +165,35 @@ class CoreJobs:
         else:
             service.dropped += 1
             self.drops.report("cast", service.name, rejection or "too many requests wait for the handler")
+
+    def _note_silence(self, link: ClientLink, now: float) -> None:
+        """Record the pause before a call, and end the holds whose ping has got no reply."""
+        silence_s = now - max(link.called_at, link.dialled_at)
+        if silence_s > link.silence_s or now >= link.silence_counts_until:
+            link.silence_s = silence_s
+            link.silence_counts_until = now + silence_s
+        for service, since in list(link.held_services.items()):
+            if now >= since + _HOLD_S_MAX:
+                self._end_hold(service, link, now)
+
+    def _hold(self, service: ServedName, link: ClientLink, now: float) -> None:
+        """Begin no job of a service until the node's earlier messages are read."""
+        # A task worker announces each run instead, and the node revokes the unannounced ones.
+        if service in link.held_services or service.replies_if_cancelled or not link.ready:
+            return
+
+        def on_reply() -> None:
+            link.silence_s = 0.0
+            self._end_hold(service, link, now)
+
+        service.holds += 1
+        link.held_services[service] = now
+        self.confirm(link).signal.add(on_reply)
+
+    def _end_hold(self, service: ServedName, link: ClientLink, now: float) -> None:
+        if link.held_services.pop(service, None) is not None:
+            service.holds -= 1
+            self.fill_slots(service, now)
 
     def _on_cast_run(self, link: ClientLink, run: ReceivedEnvelope, now: float) -> None:
         """Start or queue the casts of a RUN. If the service cannot take them together, handle each as a CAST."""
@@ -207,6 +254,8 @@ class CoreJobs:
         for job in link.jobs.values():
             self._cancel_job(job)
         link.jobs.clear()
+        for service, since in list(link.held_services.items()):
+            self._end_hold(service, link, since)
 
     def _grant_items(self, job: ClientJob) -> None:
         granted = job.request.grant() if job.request is not None and not job.over else None

@@ -8,7 +8,11 @@ The client's main connection dials the next node at once. The former one stays o
 4. The former node has confirmed the last of those messages.
 
 Steps 2 and 3 are seamless only if the node drains, and has the feature `handover`. Otherwise the subscriptions end at
-once, and report a gap. Wire format: `docs/spec/0001-wire.md`, section 6.4.
+once, and report a gap.
+
+A stopping node cannot wait for a long backlog. After its notice `fdn.hurry`, the client takes all that waits there.
+It leaves a group's unread at-least-once events to the node, which redelivers them.
+Wire format: `docs/spec/0001-wire.md`, section 6.4.
 """
 
 from collections.abc import Iterator
@@ -16,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 from fdn.client.client_link import ClientLink
 from fdn.client.client_send_queue import QueuedEnvelope
-from fdn.client.codec import Kind, ReceivedEnvelope, encode
+from fdn.client.codec import Kind, Meta, ReceivedEnvelope, encode
 from fdn.client.connection import ConnectionListener, Phase
 from fdn.client.fence import Fence
 from fdn.client.held_messages import HeldMessages
@@ -24,7 +28,7 @@ from fdn.client.inbox import Inbox
 from fdn.client.pending import Confirmation, Pending
 from fdn.client.serving import ServedName
 from fdn.errors import Error
-from fdn.messages.holdups import MARK
+from fdn.messages.holdups import HURRY, MARK, OPEN_MARK
 
 if TYPE_CHECKING:
     from fdn.client.core import Core
@@ -68,6 +72,8 @@ class FormerNode(ConnectionListener):
         # The plain subscriptions that this node had not confirmed. The next node's events may begin earlier.
         self._ignored: set[int] = set()
         self._is_finished = False  # whether `_pings` are the final confirmations
+        self._hurries = False
+        self._given_back: set[int] = set()  # the group members whose at-least-once events stay with this node
         for receiver in core.receivers.all():
             self._begin_move(receiver, drains, now)
         for link in self.links:
@@ -94,6 +100,8 @@ class FormerNode(ConnectionListener):
             if number not in self._draining and (receiver.confirmed or has_no_successor or misses_anyway):
                 self._draining.add(number)
                 self._unsubscribe(receiver, "drain")
+        if self._hurries:
+            self._give_back()
         if now >= self._awaits_others_until:
             self._awaits_others_until = 0.0
         is_late = now >= self._repeats_at
@@ -140,6 +148,11 @@ class FormerNode(ConnectionListener):
         receiver = self._core.receivers.get(received.id)
         if received.kind == Kind.CORE and link.name == "coordination":
             return  # the node's notices concern only its own clients
+        if received.kind == Kind.CORE and received.to == HURRY:
+            self._on_hurry(link, drains_all=received.body is True)
+            return
+        if received.id in self._given_back and received.kind == Kind.EVENT and Meta.SEQUENCE in received.meta:
+            return
         if receiver is None or receiver.channel != link.name or received.kind in (Kind.CALL, Kind.CAST):
             self._core.on_envelope(link, received, now)
         elif received.kind in (Kind.END, Kind.ERROR):
@@ -192,6 +205,24 @@ class FormerNode(ConnectionListener):
         # A withdrawal would fail the running calls of a service, so an older node keeps it until the BYE.
         if isinstance(receiver, Inbox) or link.has_handover:
             self._unsubscribe(receiver, "" if isinstance(receiver, Inbox) else "drain")
+
+    def _on_hurry(self, link: ClientLink, *, drains_all: bool) -> None:
+        """Open the windows of the draining receivers, whose backlogs are bounded. `HeldMessages` keeps the excess."""
+        self._hurries = True
+        for receiver in self._receivers.values():
+            if receiver.channel == link.name and (drains_all or receiver.number in self._draining):
+                link.send_queue.put(QueuedEnvelope(Kind.CORE, MARK, receiver.number, encode(OPEN_MARK)))
+
+    def _give_back(self) -> None:
+        """Drop the unread at-least-once events of each group member that the next node has confirmed."""
+        receivers, link = self._core.receivers, self.connection.links["events"]
+        for inbox in receivers.inboxes.values():
+            if inbox.queue and inbox.confirmed and not inbox.is_draining and inbox.number not in self._given_back:
+                self._given_back.add(inbox.number)
+                inbox.give_back(link)
+                if (held := receivers.held.get(inbox.number)) is not None:
+                    held.drop_numbered(link)
+                    receivers.release(held)
 
     def _unsubscribe(self, receiver: Inbox | ServedName, how: str) -> None:
         self.connection.links[receiver.channel].send_queue.put(QueuedEnvelope(Kind.UNSUBSCRIBE, how, receiver.number))

@@ -25,6 +25,9 @@ Items: TypeAlias = Iterable[Any] | AsyncIterable[Any]
 async def serve_job(client: Driver, job: ClientJob) -> None:
     """Run the handler of a job, and reply with its result, its items or its error."""
     handler, core = job.service.handler, client._core
+    if job.deadline_at and job.is_expired(client._clock()):
+        client._run_now(core.expire, job, client._clock())
+        return
     try:
         result = handler.call(job, client._request_items(job) if handler.takes_items else None)
         if handler.is_generator:

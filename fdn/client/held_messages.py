@@ -94,6 +94,12 @@ class HeldMessages:
                 leg.awaits_end = False
                 leg.is_over = True
 
+    def drop_numbered(self, link: ClientLink) -> None:
+        """Drop a connection's at-least-once events of a consumer group, which its node gives back."""
+        for leg in self._legs:
+            if leg.link is link:
+                leg.envelopes = collections.deque(it for it in leg.envelopes if Meta.SEQUENCE not in it[0].meta)
+
     def release(self, *, everything: bool = False) -> Iterator[tuple[ClientLink, ReceivedEnvelope, float]]:
         """Remove and yield the envelopes whose turn has come, while the receiver's queue has space."""
         while self._legs:

@@ -9,6 +9,7 @@ own numbers across connections.
 """
 
 import collections
+import math
 import types
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple
@@ -130,6 +131,7 @@ class _Numbering(NamedTuple):
     link: "ClientLink"
     epoch: int
     base: int
+    kept_max: float = math.inf  # the inbox's last number that is not given back
 
 
 class Inbox:
@@ -296,14 +298,27 @@ class Inbox:
         while self._numberings and number > (oldest := self._numberings[0]).base:
             last = self._numberings[1].base if len(self._numberings) > 1 else self._last_number
             if oldest.link.ready and oldest.link.epoch == oldest.epoch:
-                yield oldest.link, min(number, last) - oldest.base
+                yield oldest.link, int(min(number, last, oldest.kept_max)) - oldest.base
             if number < last or len(self._numberings) == 1:
                 return
             del self._numberings[0]
 
     def owes_report(self, link: "ClientLink") -> bool:
         """Return whether an at-least-once event from a link is not reported yet."""
-        return self._reported < self._last_number and any(it.link is link for it in self._numberings)
+        return any(it.link is link and self._reported < min(self._last_number, it.kept_max) for it in self._numberings)
+
+    def give_back(self, link: "ClientLink") -> None:
+        """Drop a link's unread at-least-once events, and never report them. Its node gives them back to the group."""
+        for place, numbering in enumerate(self._numberings):
+            last = self._numberings[place + 1].base if place + 1 < len(self._numberings) else self._last_number
+            if numbering.link is not link or numbering.epoch != link.epoch:
+                continue
+            numbers = range(numbering.base + 1, last + 1)
+            returned = [it._number for it in self._waiting if it._number in numbers]
+            self._numberings[place] = numbering._replace(kept_max=returned[0] - 1 if returned else last)
+            self._waiting = collections.deque(it for it in self._waiting if it._number not in numbers)
+            for _ in returned:
+                self.backlog.on_taken()
 
     def is_repeated(self, received: ReceivedEnvelope) -> bool:
         """Return whether another node has delivered a stamped event before, or a newer event of its series.

@@ -100,6 +100,10 @@ class ClientJob:
             self._reply = StreamSendWindow(pair_of(self.meta.get(Meta.WINDOW)))
         return self._reply
 
+    def is_expired(self, now: float) -> bool:
+        """Return whether a job with a deadline must not begin. An earlier handler may have blocked the loop."""
+        return self.deadline_at <= now and not self.service.replies_if_cancelled
+
     def end(self) -> None:
         """Mark the job as needing no further reply, and wake a handler that waits on one of its streams."""
         self.over = True
@@ -139,6 +143,7 @@ class ServedName:
         is_draining: Whether the program wants no further jobs.
         is_drained: Whether the last job of a drain has arrived.
         running: The number of running jobs.
+        holds: The number of links that keep it from beginning a job, because a CANCEL may be unread.
         refusals: The number of consecutive refusals of the offer.
         dropped: The number of casts that found the queue full, or did not match the handler.
         superseded: The number of waiting casts that a newer cast of their series has replaced.
@@ -182,7 +187,7 @@ class ServedName:
         self.error: Error | None = None
         self.withdrawn = False
         self.is_draining = self.is_drained = False
-        self.running = 0
+        self.running = self.holds = 0
         self.dropped = self.superseded = self.expired = self.refusals = 0
         # Whether any node has ever accepted the offer.
         self._was_confirmed = False
@@ -272,7 +277,7 @@ class ServedName:
 
     def begin(self) -> bool:
         """Count a new job as running, and return True. Return False if the job has to wait."""
-        if self._waiting or self.running >= self.concurrency:
+        if self._waiting or self.running >= self.concurrency or self.holds:
             return False
         self.running += 1
         return True
@@ -318,7 +323,7 @@ class ServedName:
 
         `running` counts the job until `on_done`.
         """
-        while self._waiting and self.running < self.concurrency:
+        while self._waiting and self.running < self.concurrency and not self.holds:
             job = self._waiting.popleft()
             if self.backlog:
                 self.backlog.on_taken()

@@ -219,6 +219,9 @@ class ClientSubscriptions:
         timeout_s = None if request.timeout_ms is None else max(0.0, request.timeout_ms / 1000)
         window_bytes = min(self._window_bytes, _LATEST_WINDOW_BYTES) if request.latest else self._window_bytes
         self._windows[key] = ClientWindow(origin, envelope.id, window_bytes, self._loop)
+        if request.queue:
+            window = self._windows[key]
+            window.on_stuck = lambda: self._events.set_blocked(subscription, is_blocked=window.is_silent)
         on_dropped = functools.partial(self._drops.report, "event", subscription.pattern, "a client reads too slowly")
         self._queues[key] = ClientEventQueue(self._windows[key], self._settings, on_dropped, is_latest=request.latest)
         subscription._on_gap = self._windows[key].report_gap

@@ -18,10 +18,11 @@ from fdn.messages.route_directory import BalancingPolicy
 from fdn.messages.subject_matching import PatternTrie, is_pattern
 from fdn.runtime.membership.view import EMPTY_VIEW, Member, NodeState, View
 
-__all__ = ("MISSED_EVENTS", "Interests", "QueueGroup", "SubjectRoute")
+__all__ = ("MISSED_EVENTS", "Interests", "QueueGroup", "SubjectRoute", "VacantGroups")
 
 MISSED_EVENTS: Final = "fdn.missed"  # the core protocol that tells a member how many events each interest has lost
 _ROUTES_MAX: Final = 4096
+_VACANCIES_MAX: Final = 1024
 
 
 class _MemberInterests(NamedTuple):
@@ -87,6 +88,43 @@ class SubjectRoute:
         self.skipped: dict[str, list[str]] = {}
 
 
+class VacantGroups:
+    """Remembers the queue groups that have recently lost a member, so that a publisher can name the group it misses.
+
+    Args:
+        memory_s: How long a group is remembered.
+    """
+
+    def __init__(self, memory_s: float, clock: Callable[[], float]) -> None:
+        self._memory_s = memory_s
+        self._clock = clock
+        self._left_at: dict[tuple[str, str], float] = {}  # by pattern and group, the oldest first
+        self._by_subject: PatternTrie[tuple[str, str]] = PatternTrie()
+
+    def on_left(self, pattern: str, group: str) -> None:
+        """Note that a subscription has ended. It has no effect outside a group."""
+        if not group:
+            return
+        if self._left_at.pop((pattern, group), None) is None:
+            self._by_subject.add(pattern, (pattern, group))
+        self._left_at[pattern, group] = self._clock()
+        if len(self._left_at) > _VACANCIES_MAX:
+            self._forget(next(iter(self._left_at)))
+
+    def of(self, subject: str, route: SubjectRoute) -> set[str]:
+        """Return the remembered groups of a subject that its route lacks."""
+        while self._left_at and self._clock() >= next(iter(self._left_at.values())) + self._memory_s:
+            self._forget(next(iter(self._left_at)))
+        if not self._left_at:
+            return set()
+        groups = {group for _, group in self._by_subject.matching(subject)}
+        return groups.difference(route.absent, [it.name for it in route.groups])
+
+    def _forget(self, interest: tuple[str, str]) -> None:
+        del self._left_at[interest]
+        self._by_subject.discard(interest[0], interest)
+
+
 class Interests:
     """Maps subjects to interested nodes. This node's own interests take effect at once.
 
@@ -100,6 +138,7 @@ class Interests:
             action and a subject, and returns the error that denies them.
         is_stored: Whether a durable stream may store a subject. Such routes, stamped ones, and those that skip an
             absent node are cached in `stored_routes`.
+        vacancies: Learns of the queue groups that other nodes leave.
         routes: The cached routes on which an event can leave at once.
     """
 
@@ -108,7 +147,9 @@ class Interests:
         self._own = own
         self.balance: Callable[[str, Sequence[str]], BalancingPolicy | None] = lambda group, nodes: None
         self.restrict: Callable[[str], Callable[[str, str], Error | None] | None] = lambda node: None
+        self.vacancies = VacantGroups(0.0, float)
         self._view = EMPTY_VIEW
+        self._blocked: set[tuple[str, str, str]] = set()  # the interests with `blocked`, as `_all` yields them
         # a cache of decoded interests, filled only when this node publishes
         self._decoded: dict[bytes, tuple[Interest, ...]] = {}
         self._remote_interests: dict[str, _MemberInterests] = {}  # by node id
@@ -139,6 +180,9 @@ class Interests:
                 and (encoded_interests := sections(encoded)[1])
             ):
                 remote[node] = _interests_of(member, encoded_interests)
+            if (before := self._remote_interests.get(node)) is not None and before != remote.get(node):
+                for pattern, group in sorted(_groups_of(before) - _groups_of(remote.get(node))):
+                    self.vacancies.on_left(pattern, group)
         me = view.members.get(self._me)
         drains = me is not None and me.state is NodeState.DRAINING
         if remote != self._remote_interests or drains != self._own_drains:
@@ -202,7 +246,7 @@ class Interests:
     def _build_route(self, subject: str) -> SubjectRoute:
         # These dicts with None values are ordered sets of node ids.
         plain: dict[str, None] = {}
-        groups: dict[str, dict[str, None]] = {}
+        groups: dict[str, dict[str, bool]] = {}  # True if the node's members are all blocked
         patterns: dict[str, list[str]] = {}
         absent: dict[str, dict[str, None]] = {}
         for pattern, node, name in self.matching(subject):
@@ -212,7 +256,8 @@ class Interests:
             if pattern not in patterns.setdefault(node, []):
                 patterns[node].append(pattern)
             if name:
-                groups.setdefault(name, {})[node] = None
+                members = groups.setdefault(name, {})
+                members[node] = members.get(node, True) and (pattern, node, name) in self._blocked
             else:
                 plain[node] = None
         route = SubjectRoute(tuple(plain), tuple(self._group(name, nodes) for name, nodes in sorted(groups.items())))
@@ -227,9 +272,10 @@ class Interests:
         route.is_stamped = any(map(self._drains, plain))
         return route
 
-    def _group(self, name: str, nodes: Collection[str]) -> QueueGroup:
+    def _group(self, name: str, nodes: Mapping[str, bool]) -> QueueGroup:
         # A draining node is the last resort. Otherwise a moving client would get events from two nodes in turn.
         staying = [node for node in nodes if not self._drains(node)] or list(nodes)
+        staying = [node for node in staying if not nodes[node]] or staying
         healthy = tuple(sorted(filter(self._is_node_healthy, staying))) or tuple(sorted(staying))
         # All subjects share one rotation. Otherwise the first node would get the first event of every subject.
         group = self._groups.get((name, healthy))
@@ -248,7 +294,10 @@ class Interests:
 
     def _all(self) -> Iterator[tuple[str, str, str]]:
         """Yield the pattern, node id and queue group of every interest that the permissions allow."""
+        self._blocked.clear()
         for interest in self._own():
+            if interest.blocked:
+                self._blocked.add((interest.pattern, self._me, interest.queue))
             yield interest.pattern, self._me, interest.queue
         # Rebuilding the cache drops the entries that no member has any more.
         former, self._decoded = self._decoded, {}
@@ -259,6 +308,8 @@ class Interests:
             for interest in interests:
                 if drains and not interest.moving:
                     continue  # a draining node gets events only for the clients that have yet to move
+                if interest.blocked:
+                    self._blocked.add((interest.pattern, node, interest.queue))
                 if check_permission is None or not check_permission("subscribe", interest.pattern):
                     yield interest.pattern, node, interest.queue
 
@@ -266,6 +317,14 @@ class Interests:
 def _valid_interests(interests: tuple[Interest, ...]) -> tuple[Interest, ...]:
     """Return the interests without a peer's invalid entries."""
     return tuple(interest for interest in interests if is_pattern(interest.pattern))
+
+
+def _groups_of(member: _MemberInterests | None) -> set[tuple[str, str]]:
+    """Return the pattern and the name of each queue group for which a member gets events."""
+    if member is None or b"queue" not in member.encoded:  # an interest without a group omits that key
+        return set()
+    groups = (it for it in decode_interests(member.encoded) if it.queue and (it.moving or not member.drains))
+    return {(it.pattern, it.queue) for it in groups if is_pattern(it.pattern)}
 
 
 def _interests_of(member: Member, encoded: bytes) -> _MemberInterests:

@@ -6,7 +6,7 @@ An *interest* is a subscribed pattern with its queue group. In a queue group, on
 import bisect
 import collections
 import itertools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from fdn.events.event_runs import SharedRun
@@ -27,15 +27,22 @@ class LocalQueueGroup:
 
     Args:
         members: Each member, with its name in the rendezvous hashing of keys.
+        blocked: The members that take no turn while another one does. They keep their keys.
         pins: The keys that stay with a member.
     """
 
     __slots__ = ("_hash_ids", "_members", "_next", "_pins")
 
-    def __init__(self, members: Mapping[Subscription[Any], str], pins: "KeyPins", first: int = 0) -> None:
+    def __init__(
+        self,
+        members: Mapping[Subscription[Any], str],
+        blocked: Collection[Subscription[Any]],
+        pins: "KeyPins",
+        first: int = 0,
+    ) -> None:
         self._hash_ids = members
         self._pins = pins
-        order = tuple(members)
+        order = tuple(it for it in members if it not in blocked) or tuple(members)
         first %= len(order)
         self._members = (*order[first:], *order[:first])
         self._next = itertools.cycle(self._members).__next__
@@ -64,7 +71,7 @@ class LocalQueueGroup:
         A key gets its member even if that is full. Any other event gets the next member whose queue has free space, or
         simply the next member if all are full.
         """
-        if meta and len(self._members) > 1 and (key := key_of(meta)) is not None:
+        if meta and len(self._hash_ids) > 1 and (key := key_of(meta)) is not None:
             return self._member_of(key)
         for _ in self._members:
             member = self._next()
@@ -76,7 +83,7 @@ class LocalQueueGroup:
         if (pinned := self._pins.member_of(self._members[0].queue, key)) in self._hash_ids:
             return pinned
         rank = rank_by(key)
-        return max(self._members, key=lambda it: rank(self._hash_ids[it]))
+        return max(self._hash_ids, key=lambda it: rank(self._hash_ids[it]))
 
 
 class KeyPins:
@@ -126,6 +133,7 @@ class LocalSubscriptions:
         self._interests: list[Interest] = []  # the keys of `_interest_counts`, sorted
         # The subscriptions that still get events, but are not announced.
         self._withdrawn: set[Subscription[Any]] = set()
+        self._blocked: set[Subscription[Any]] = set()  # the group members whose clients do not reply
         self._patterns: PatternTrie[Subscription[Any]] = PatternTrie()
         self._groups: dict[tuple[Subscription[Any], ...], LocalQueueGroup] = {}
         self._changes = 0
@@ -144,18 +152,18 @@ class LocalSubscriptions:
         return subscription in self._all
 
     def add(self, subscription: Subscription[Any]) -> bool:
-        """Add a subscription. Return whether the node has gained an interest."""
+        """Add a subscription. Return whether the node's interests may have changed."""
         self._all[subscription] = self._changes
         self._patterns.add(subscription.pattern, subscription)
         self._invalidate()
-        return self._count(subscription, 1)
+        return self._count(subscription, 1) or bool(self._blocked)
 
     def withdraw(self, subscription: Subscription[Any]) -> bool:
-        """Stop announcing a subscription, but keep delivering to it. Return whether the node has lost an interest."""
+        """Stop announcing a subscription, but keep delivering to it. Return whether the interests may have changed."""
         if subscription in self._withdrawn or subscription not in self._all:
             return False
         self._withdrawn.add(subscription)
-        return self._count(subscription, -1)
+        return self._count(subscription, -1) or bool(self._blocked)
 
     def discard(self, subscription: Subscription[Any]) -> bool:
         """Remove a subscription. Return whether the node has lost an interest."""
@@ -164,15 +172,30 @@ class LocalSubscriptions:
         lost_interest = self.withdraw(subscription)
         del self._all[subscription]
         self._withdrawn.discard(subscription)
+        self._blocked.discard(subscription)
         self._patterns.discard(subscription.pattern, subscription)
         for index, count in enumerate((subscription.dropped, subscription.failed, subscription.expired)):
             self._closed_counts[index] += count
         self._invalidate()
         return lost_interest
 
+    def set_blocked(self, member: Subscription[Any], *, is_blocked: bool) -> bool:
+        """Set whether the client of a group member is blocked. Return whether that is a change."""
+        if member not in self._all or is_blocked == (member in self._blocked):
+            return False
+        self._blocked ^= {member}
+        self._invalidate()
+        return True
+
     def interests(self) -> tuple[Interest, ...]:
         """Return the sorted interests that this node announces to the cluster."""
-        return tuple(self._interests)
+        if not self._blocked:
+            return tuple(self._interests)
+        counts = collections.Counter((it.pattern, it.queue) for it in self._blocked - self._withdrawn)
+        blocked = {key for key, count in counts.items() if count == self._interest_counts[key]}
+        return tuple(
+            Interest(it.pattern, it.queue, blocked=(it.pattern, it.queue) in blocked) for it in self._interests
+        )
 
     def groups_of(self, pattern: str) -> list[str]:
         """Return the queue group of each announced subscription to exactly this pattern. Empty text is no group."""
@@ -236,5 +259,5 @@ class LocalSubscriptions:
         group_rotation = self._groups.get(members)
         if group_rotation is None:
             hash_ids = {it: str(self._all[it]) for it in members}
-            group_rotation = self._groups[members] = LocalQueueGroup(hash_ids, self.pins, self._changes)
+            group_rotation = self._groups[members] = LocalQueueGroup(hash_ids, self._blocked, self.pins, self._changes)
         return group_rotation

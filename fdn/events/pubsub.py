@@ -26,7 +26,7 @@ from fdn.events.broadcast_trees import EventTrees, EventTreesStats, TreeEvent
 from fdn.events.event_runs import SharedRun
 from fdn.events.handler_options import check_concurrency
 from fdn.events.handler_subscriptions import HandledSubscription, OrderedBy
-from fdn.events.interests import MISSED_EVENTS, Interests
+from fdn.events.interests import MISSED_EVENTS, Interests, VacantGroups
 from fdn.events.local_subscriptions import LocalSubscriptions, SubjectSubscriptions
 from fdn.events.predecessor import Predecessor
 from fdn.events.publisher import Publisher
@@ -110,6 +110,7 @@ class Events:
         publisher: The sending side.
         gate: Passes the events of durable streams to their part.
         predecessor: Recognises the events for this node's former process.
+        vacancies: The queue groups that have recently lost a member.
         silent: The members that may only be cut off or paused.
         for_clients: Publishes the events that clients send.
         flush_members: Waits until the members' earlier events for a pattern have arrived, within a timeout.
@@ -140,6 +141,7 @@ class Events:
         self._local = LocalSubscriptions()
         self._trees = EventTrees(node, generation, plane, settings.events, loop, self._on_tree_event)
         self._interests = Interests(node, self.interests)
+        self.vacancies = self._interests.vacancies = VacantGroups(settings.delivery.member_wait_s, loop.time)
         self.silent = SilentMembers(settings.delivery.member_wait_s, loop)
         self.silent.on_given_up.append(lambda node, reason: self._interests.set_silent(self.silent.by_node))
         self.predecessor = Predecessor(loop)
@@ -250,6 +252,12 @@ class Events:
         except BaseException:
             await subscription.close()
             raise
+
+    def set_blocked(self, member: Subscription[Any], *, is_blocked: bool) -> None:
+        """Set whether the client of a group member is blocked, so that publishers prefer the other members."""
+        if self._local.set_blocked(member, is_blocked=is_blocked) and not self._closed:
+            self._interests.own_changed()
+            self._schedule_announcement(None)
 
     def balance_groups(self, balance: Callable[[str, Sequence[str]], BalancingPolicy | None]) -> None:
         """Set the function that returns the load balancer for a queue group's name and nodes."""
@@ -473,12 +481,14 @@ class Events:
     def _detach(self, subscription: Subscription[Any]) -> None:
         """Remove a subscription that has ended, and announce a lost interest without waiting."""
         self.predecessor.on_unsubscribed(subscription.pattern)
+        self.vacancies.on_left(subscription.pattern, subscription.queue)
         if self._local.discard(subscription) and not self._closed:
             self._interests.own_changed()
             self._schedule_announcement(None)
 
     async def _withdraw(self, subscription: Subscription[Any]) -> None:
         """Stop announcing a draining subscription, and wait for the events that are still on their way to it."""
+        self.vacancies.on_left(subscription.pattern, subscription.queue)
         if self._local.withdraw(subscription) and not self._closed:
             self._interests.own_changed()
             await self._announced(None)

@@ -10,11 +10,13 @@ from typing import Final, NamedTuple
 
 from fdn.values.units import format_duration
 
-__all__ = ("GAP", "HOLDUP", "LASTING_S", "MARK", "MARKS", "Holdup", "HoldupClock", "describe")
+__all__ = ("GAP", "HOLDUP", "HURRY", "LASTING_S", "MARK", "MARKS", "OPEN_MARK", "Holdup", "HoldupClock", "describe")
 
 LASTING_S: Final = 20.0  # the duration from which a holdup is reported
 # Between a node and its client. Wire format: spec 0001, section 6.3.
 MARKS: Final = "marks"  # the feature of clients that reply to `MARK` and `HOLDUP`
+HURRY: Final = "fdn.hurry"  # tells a leaving client that its node will not wait for its backlog
+OPEN_MARK: Final = -1  # returned in place of a mark, it opens the window for good
 MARK: Final = "fdn.mark"  # the `to` of a CORE that the client returns when it has taken the earlier messages
 GAP: Final = "fdn.gap"  # the `to` of a CORE that tells a client that its node may have missed events
 HOLDUP: Final = "fdn.holdup"  # the `to` of a CORE that requests a client's holdup, and of its reply

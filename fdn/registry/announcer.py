@@ -125,7 +125,12 @@ class RecordAnnouncer:
         if names or patterns:
             marked = Offers(
                 services=offers.services,
-                interests=tuple(Interest(it.pattern, it.queue, moving=it in patterns) for it in interests),
+                interests=tuple(
+                    Interest(
+                        it.pattern, it.queue, moving=Interest(it.pattern, it.queue) in patterns, blocked=it.blocked
+                    )
+                    for it in interests
+                ),
                 aside=offers.aside,
                 moving=tuple(it.name for it in offers.services if it.name in names),
             )

@@ -241,6 +241,8 @@ class AckedDelivery:
         # The destination and the queue group of each copy. The group is empty for plain subscribers.
         copies: list[tuple[Destination, str]] = []
         route = self._events.publisher.route(subject)  # look up again: the subscribers may have changed during the wait
+        for vacant in sorted(self._events.vacancies.of(subject, route)):
+            self._events.recorder.drops.report("event", subject, f"the consumer group {vacant} has no member any more")
         if route.is_stamped:
             message.meta |= self._events.publisher.new_stamp()
         # A plain subscriber is one outside any queue group.
