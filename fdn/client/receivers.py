@@ -265,6 +265,8 @@ class ReceiverTable:
             receiver.on_confirmed(received.body)
         elif received.kind == Kind.REPLY and isinstance(receiver, ServedName):
             receiver.on_confirmed()
+            link = self._connection.links["data"]
+            link.called_at = link.called_at or now  # a silence begins with the first service
         elif received.kind == Kind.ERROR and isinstance(receiver, Inbox):
             del self.inboxes[receiver.number]
             self._end_at_formers(receiver)

@@ -2,15 +2,16 @@
 
 import asyncio
 import dataclasses
+import functools
 import itertools
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import fdn
 from tools.sim.cluster.workloads._excuses import nodes_of
 from tools.sim.cluster.workloads._messages import CLASSES, Message, Messages
 from tools.sim.cluster.workloads._runs import insist
-from tools.sim.cluster.workloads._traffic import Bursts, LongWork, draw_timeout, living_nodes, was_hit
+from tools.sim.cluster.workloads._traffic import Bursts, LongWork, draw_timeout, living, living_nodes, was_hit
 from tools.sim.cluster.world import DRAIN_S, Answer, Process, Workload, World
 from tools.sim.history import Outcome
 
@@ -274,6 +275,21 @@ class Calls(Workload):
             answer = await self.world.ask(caller, f"call {callee.name} {number}", call, _EXPECTED)
             is_answered = answer.value == f"{number} {callee.id}"
             self.world.require(is_answered, "calls: a node of the healed cluster does not answer", answer)
+        await self._judge_selection(process)
+
+    async def _judge_selection(self, process: Process) -> None:
+        """Let all clients serve one name. Several of them may share a node, where `match` and `key` must also hold."""
+        world = self.world
+        clients = [(it, it.api) for it in living(world) if isinstance(it.api, fdn.Client)]
+        for number, (server, client) in enumerate(clients):
+            serve = functools.partial(client.serve, "calls-shared", _returning(number), version=f"{number + 1}.0")
+            await insist(world, server, "serve calls-shared", serve)
+        for number in range(len(clients)):
+            for options in ({"match": f"version={number + 1}.0"}, {"key": f"k{number}"}):
+                calls = (process.api.call("calls-shared", **options) for _ in range(3))
+                replies = {(await world.ask(process, "call calls-shared", it, _EXPECTED)).value for it in calls}
+                is_right = replies == {number} if "match" in options else len(replies) == 1
+                world.require(is_right, "calls: a match or a key reached another client", (options, replies))
 
     def _judge_runs(self, number: int, request: _Request) -> None:
         world = self.world
@@ -296,3 +312,7 @@ class Calls(Workload):
         world.require(is_excused or not is_cancelled, "calls: a stop cancelled a running call", evidence)
         if answer.outcome is Outcome.UNKNOWN:
             world.reach("calls: a call without an answer ran")
+
+
+def _returning(number: int) -> Callable[[], int]:
+    return lambda: number
