@@ -80,7 +80,8 @@ class LocalQueueGroup:
         return self._next()
 
     def _member_of(self, key: Key) -> Subscription[Any]:
-        if (pinned := self._pins.member_of(self._members[0].queue, key)) in self._hash_ids:
+        pinned = self._pins.member_of(self._members[0].queue, key)
+        if pinned is not None and pinned in self._hash_ids:
             return pinned
         rank = rank_by(key)
         return max(self._hash_ids, key=lambda it: rank(self._hash_ids[it]))

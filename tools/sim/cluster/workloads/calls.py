@@ -285,11 +285,11 @@ class Calls(Workload):
             serve = functools.partial(client.serve, "calls-shared", _returning(number), version=f"{number + 1}.0")
             await insist(world, server, "serve calls-shared", serve)
         for number in range(len(clients)):
-            for options in ({"match": f"version={number + 1}.0"}, {"key": f"k{number}"}):
-                calls = (process.api.call("calls-shared", **options) for _ in range(3))
+            for match, key in ((f"version={number + 1}.0", None), (None, f"k{number}")):
+                calls = (process.api.call("calls-shared", match=match, key=key) for _ in range(3))
                 replies = {(await world.ask(process, "call calls-shared", it, _EXPECTED)).value for it in calls}
-                is_right = replies == {number} if "match" in options else len(replies) == 1
-                world.require(is_right, "calls: a match or a key reached another client", (options, replies))
+                is_right = replies == {number} if match else len(replies) == 1
+                world.require(is_right, "calls: a match or a key reached another client", (match or key, replies))
 
     def _judge_runs(self, number: int, request: _Request) -> None:
         world = self.world
