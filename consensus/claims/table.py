@@ -37,6 +37,7 @@ from fdn.consensus.claims.wait_queue import ClaimQueue
 __all__ = ("ClaimTable", "OnQueueChanged")
 
 _CLAIM_BYTES: Final = 64  # the approximate size of a claim, an item or a queue, without its strings
+_RESERVE_DIVISOR: Final = 8  # the reserve for claims is this fraction of `bytes_max`
 # The kinds that have a lock delay: a held claim blocks the waiters for a while after its session has ended.
 _LOCK_DELAY_KINDS: Final = frozenset({ClaimKind.LOCK, ClaimKind.ELECTION, ClaimKind.SEMAPHORE})
 
@@ -56,6 +57,7 @@ class ClaimTable:
     Attributes:
         has_seen_absence: Whether the last snapshot or a later command has an absent waiter. A member before 0.6.0
             would derive another state from such a log.
+        has_reserve: Whether claims may exceed `bytes_max` by an eighth. Items never may, so a full queue can drain.
     """
 
     def __init__(
@@ -73,11 +75,22 @@ class ClaimTable:
         self._owned: dict[int, dict[int, ClaimQueue]] = {}  # by session, then by claim number
         self._bytes = 0
         self.has_seen_absence = False
+        self.has_reserve = False
 
     @property
     def size(self) -> int:
         """The approximate size of all queues, claims and items, in bytes."""
         return self._bytes
+
+    @property
+    def needs_reserve(self) -> bool:
+        """Whether the table is half full, and has no reserve for claims yet."""
+        return not self.has_reserve and 2 * self._bytes > self._bytes_max
+
+    @property
+    def excludes_old_members(self) -> bool:
+        """Whether a member before 0.6.0 would derive another state from the log."""
+        return self.has_seen_absence or self.has_reserve
 
     def __len__(self) -> int:
         return len(self._queues)
@@ -168,7 +181,7 @@ class ClaimTable:
         queue = self._queues.get((ClaimKind.QUEUE, name)) or ClaimQueue(ClaimKind.QUEUE, name)
         kept = bisect.bisect_right(queue.items, after, key=lambda item: item.number)
         added = sum(map(_size_of, items)) - sum(map(_size_of, queue.items[kept:]))
-        self._check_limits(queue, max((item.value for item in items), key=len, default=b""), added)
+        self._check_limits(queue, max((item.value for item in items), key=len, default=b""), added, is_item=True)
         self._register(queue)
         queue.items[kept:] = items
         self._bytes += added
@@ -282,7 +295,7 @@ class ClaimTable:
     def _push(self, push: PushItem, index: int) -> int:
         item = Item(index, push.value)
         queue = self._queues.get((ClaimKind.QUEUE, push.name)) or ClaimQueue(ClaimKind.QUEUE, push.name)
-        self._check_limits(queue, push.value, _size_of(item))
+        self._check_limits(queue, push.value, _size_of(item), is_item=True)
         self._register(queue)
         queue.items.append(item)
         self._bytes += _size_of(item)
@@ -333,7 +346,7 @@ class ClaimTable:
         if not owned:
             del self._owned[claim.session]
 
-    def _check_limits(self, queue: ClaimQueue, value: bytes, added: int) -> None:
+    def _check_limits(self, queue: ClaimQueue, value: bytes, added: int, *, is_item: bool = False) -> None:
         """Raise `ClaimRefused` if the queue's name, `value`, or `added` further bytes exceed a limit."""
         name = queue.name
         if (queue.kind, name) not in self._queues:
@@ -342,9 +355,12 @@ class ClaimTable:
             raise ClaimRefused(f"a name may have 1 to {self._name_bytes_max} bytes: {name[:40]!r}", is_limit=True)
         if len(value) > self._value_bytes_max:
             raise ClaimRefused(f"a value of {len(value)} bytes exceeds {self._value_bytes_max}", is_limit=True)
-        if added > 0 and self._bytes + added > self._bytes_max:
+        bytes_max = self._bytes_max
+        if self.has_reserve and not is_item:
+            bytes_max += bytes_max // _RESERVE_DIVISOR
+        if added > 0 and self._bytes + added > bytes_max:
             raise ClaimRefused(
-                f"{self._bytes} bytes are held in locks and queues, {added} more exceed {self._bytes_max}",
+                f"{self._bytes} bytes are held in locks and queues, {added} more exceed {bytes_max}",
                 is_limit=True,
             )
 

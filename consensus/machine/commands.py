@@ -27,6 +27,7 @@ __all__ = (
     "Get",
     "Guard",
     "KeyValue",
+    "OpenReserve",
     "OpenSession",
     "Operation",
     "Operator",
@@ -268,6 +269,13 @@ class SetAbsentWaiters(msgspec.Struct, frozen=True, array_like=True, tag="Absent
     claims: tuple[int, ...]
 
 
+class OpenReserve(msgspec.Struct, frozen=True, array_like=True, tag="Reserve/1"):
+    """Let claims exceed the size limit of the wait queues, so that a full job queue stops no consumer and no lock.
+
+    Members before 0.6.0 do not know this command, so the leader proposes it only if none of them holds the log.
+    """
+
+
 class SessionCommand(msgspec.Struct, frozen=True, array_like=True, tag="Do/1"):
     """An operation in a session, which is applied once however often it is retried. Dissertation section 6.3.
 
@@ -283,7 +291,7 @@ class SessionCommand(msgspec.Struct, frozen=True, array_like=True, tag="Do/1"):
     operation: Operation
 
 
-Command = OpenSession | CloseSession | ExpireSessions | SetAbsentWaiters | SessionCommand
+Command = OpenSession | CloseSession | ExpireSessions | SetAbsentWaiters | OpenReserve | SessionCommand
 
 
 class FailureCode(enum.Enum):

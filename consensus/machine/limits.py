@@ -15,7 +15,8 @@ class MachineLimits:
         operations_max: Comparisons of one transaction, and operations of each of its branches.
         rows_max: Entries that one read returns. A longer result is truncated, and the caller continues at the next key.
         bytes_max: Bytes of all keys and values together.
-        lines_bytes_max: Bytes of all waiters, holders and queue items, names included.
+        lines_bytes_max: Bytes of all waiters, holders and queue items, names included. After `OpenReserve`, waiters
+            and holders may take an eighth more.
         sessions_max: Sessions that are open at a time.
         window_max: Results that are cached for one session until it acknowledges them.
         answers_bytes_max: Bytes of keys and values in the cached results of all sessions. Past it, only short results

@@ -24,6 +24,7 @@ from fdn.consensus.machine.commands import (
     FailureCode,
     Get,
     KeyValue,
+    OpenReserve,
     OpenSession,
     Operation,
     RefillQueue,
@@ -70,8 +71,12 @@ class _RestoredHead(_Head, frozen=True):
     skipped: int = 0  # written only after a restore, so that all versions make equal snapshots before one
 
 
-# This also decodes a plain `_Head`, with `skipped` as 0.
-_heads = msgspec.msgpack.Decoder(_RestoredHead)
+class _ReserveHead(_RestoredHead, frozen=True):
+    has_reserve: bool = False  # likewise written only after `OpenReserve`
+
+
+# This also decodes the shorter heads, with the defaults of the missing fields.
+_heads = msgspec.msgpack.Decoder(_ReserveHead)
 _sessions = msgspec.msgpack.Decoder(MachineSession)
 _rows = msgspec.msgpack.Decoder(KeyValue)
 _wait_queues = msgspec.msgpack.Decoder(ClaimQueue)
@@ -86,6 +91,7 @@ class MachineState:
     wait_queues: list[ClaimQueue]
     store: KeyValueStore
     skipped: int = 0
+    has_reserve: bool = False
 
 
 def read_state(chunks: Iterable[bytes], limits: MachineLimits) -> MachineState:
@@ -109,7 +115,7 @@ def read_state(chunks: Iterable[bytes], limits: MachineLimits) -> MachineState:
         raise RemoteProtocolError("the snapshot cannot be read: it ends too early") from None
     except (msgspec.MsgspecError, ValueError) as error:
         raise RemoteProtocolError(f"the snapshot cannot be read: {error}") from error
-    return MachineState(head.index, sessions, wait_queues, store, head.skipped)
+    return MachineState(head.index, sessions, wait_queues, store, head.skipped, head.has_reserve)
 
 
 class Machine:
@@ -199,6 +205,8 @@ class Machine:
                 changes = self._end_sessions(sessions, expired=True)
             case SetAbsentWaiters():
                 self.wait_queues.set_absent(command.kind, command.name, command.claims, self.index)
+            case OpenReserve():
+                self.wait_queues.has_reserve = True
         if changes:
             self.history.add(changes)
         return result
@@ -210,7 +218,9 @@ class Machine:
         the chunks on another thread: a large state takes long. Cached results are stored and encoded in log order.
         """
         head = _Head(_FORMAT, self.index, len(self._sessions), len(self._store), len(self.wait_queues))
-        if self.skipped:
+        if self.wait_queues.has_reserve:
+            head = _ReserveHead(**msgspec.structs.asdict(head), skipped=self.skipped, has_reserve=True)
+        elif self.skipped:
             head = _RestoredHead(*msgspec.structs.astuple(head), self.skipped)  # type: ignore[call-arg]
         packed = [_encode(head), *map(_encode, self._sessions), *map(_encode_wait_queue, self.wait_queues)]
         return _chunks(packed, self._store.dump())
@@ -227,6 +237,7 @@ class Machine:
         """Replace the state in one step with the result of `read_state`."""
         self._sessions.load(state.sessions)
         self.wait_queues.load(state.wait_queues)
+        self.wait_queues.has_reserve = state.has_reserve
         self._store = state.store
         self.index, self.skipped = state.index, state.skipped
         self.history.reset(state.index)

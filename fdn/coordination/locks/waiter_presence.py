@@ -112,7 +112,7 @@ class WaiterPresence:
         due, self._due = self._due, {}
         if self._is_closed or self._group.is_stopped or not self._group.is_leader:
             return
-        may_skip = self._may_skip()
+        may_skip = self.is_log_upgraded()
         for key in due:
             if (queue := self._table.get(*key)) is None:
                 continue
@@ -124,21 +124,21 @@ class WaiterPresence:
         self._group.flush()
 
     def excludes(self, node: str) -> bool:
-        """Return whether the log holds a verdict that a member cannot apply."""
-        return self._table.has_seen_absence and node in self._members and predates_presence(self._members[node])
+        """Return whether the log holds a command that a member cannot apply."""
+        return self._table.excludes_old_members and node in self._members and predates_presence(self._members[node])
 
     def close(self) -> None:
         """Stop proposing."""
         self._is_closed = True
         cancel(self._grace)
 
-    def _may_skip(self) -> bool:
-        """Return whether each member that holds the log, or may get it, applies the verdicts."""
+    def is_log_upgraded(self) -> bool:
+        """Return whether each member that holds the log, or may get it, applies the commands of 0.6.0."""
         if not self._is_confirmed or not self._upgraded.issuperset(self._group.configuration.members):
             return False
-        # After the first verdict, the autopilot gives the log to no older member.
+        # After the first such command, the autopilot gives the log to no older member.
         older = filter(predates_presence, self._members.values())
-        return self._table.has_seen_absence or all(it.is_stateless for it in older)
+        return self._table.excludes_old_members or all(it.is_stateless for it in older)
 
     def _judge(self, queue: ClaimQueue) -> list[int]:
         """Return the sorted numbers of a queue's absent waiters, and remember their sessions."""

@@ -102,7 +102,7 @@ class AutopilotDriver:
             dead = {node for node in self._visitors if node in members and members[node].status == "dead"}
             self._visitors = visitors(members) | dead.intersection(configuration.members)
             self._known = _lasting_candidates(self._consensus, configuration, self._visitors)
-            if self._group.machine.wait_queues.has_seen_absence:  # an older member would misread this log
+            if self._group.machine.wait_queues.excludes_old_members:  # an older member would misread this log
                 self._known = {node: it for node, it in self._known.items() if not predates_presence(members[node])}
         return self._known
 

@@ -9,6 +9,7 @@ queue. A *nonce* identifies the log's history at a revision, so that a watcher n
 
 import asyncio
 import collections
+import contextlib
 import itertools
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, Final
@@ -23,10 +24,12 @@ from fdn.consensus.machine import (
     ExpireSessions,
     Get,
     KeyChange,
+    OpenReserve,
     Result,
     SetAbsentWaiters,
     TxnResult,
     decode_command,
+    encode_command,
 )
 from fdn.consensus.machine.commands import TruncatedEntries
 from fdn.consensus.raft import RaftRole
@@ -68,6 +71,7 @@ _STALE_OK_CONDITIONS: Final = frozenset({WaitCondition.HELD, WaitCondition.GONE,
 # The tags of the commands that only the leader itself may propose.
 _EXPIRES: Final = b"ExpireSessions"
 _ABSENT: Final = b"Absent"
+_RESERVE: Final = b"Reserve"
 _HEAD_BYTES: Final = 32  # the prefix of a command that contains its tag, however it is encoded
 _gets = msgspec.msgpack.Decoder(Get)
 _numbers = msgspec.msgpack.Decoder(int)
@@ -109,6 +113,8 @@ class Responder:
     def serve(self, requester: str, requests: Iterable[ConsensusRequest]) -> None:
         """Serve a batch of requests, and reply to each as soon as possible."""
         self.presence.propose_changes()  # first, so that no command of this batch admits a waiter that is absent
+        if self._group.machine.wait_queues.needs_reserve:
+            self._open_reserve()
         for request in requests:
             if request.about is ConsensusRequestKind.COMMAND:
                 self._propose(requester, request)
@@ -134,11 +140,18 @@ class Responder:
         self._claim_waits.on_queue_changed(queue, settled)
         self.presence.on_queue_changed(queue, settled)
 
+    def _open_reserve(self) -> None:
+        """Propose the reserve for claims, ahead of a batch. Each batch repeats that until the command is applied."""
+        if self._group.is_leader and self.presence.is_log_upgraded():
+            with contextlib.suppress(Error):  # this node stops, which the batch's own replies report
+                self._group.submit(encode_command(OpenReserve()), lambda outcome: None)
+
     def _propose(self, requester: str, request: ConsensusRequest) -> None:
         # The search for the tag avoids decoding every command.
         head = request.body[:_HEAD_BYTES]
-        if (_EXPIRES in head or _ABSENT in head) and _is_of_leader(request.body):
-            self._reply(requester, request, BadRequest("only the leader can expire a session or skip a waiter"))
+        if (_EXPIRES in head or _ABSENT in head or _RESERVE in head) and _is_of_leader(request.body):
+            refusal = BadRequest("only the leader can expire a session, skip a waiter or open the reserve")
+            self._reply(requester, request, refusal)
             return
         try:
             self._group.submit(request.body, lambda outcome: self._reply(requester, request, outcome))
@@ -292,7 +305,7 @@ class Responder:
 
 def _is_of_leader(command: bytes) -> bool:
     try:
-        return isinstance(decode_command(command), ExpireSessions | SetAbsentWaiters)
+        return isinstance(decode_command(command), ExpireSessions | SetAbsentWaiters | OpenReserve)
     except RemoteProtocolError:
         return False
 
