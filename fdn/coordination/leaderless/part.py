@@ -20,7 +20,8 @@ from fdn.consensus.storage.rollback_mark import Trust
 from fdn.coordination.leaderless.crdt_driver import SPACE, EventualDriver
 from fdn.coordination.leaderless.crdts import CrdtKind, ObjectUpdate
 from fdn.coordination.leaderless.registers import RegisterNetwork, RegisterRequest, Registers
-from fdn.coordination.leaderless.replica_rollback import SPACE as ROLLBACK_SPACE
+from fdn.coordination.leaderless.replica_holders import KEY_PREFIX, ReplicaHolders
+from fdn.coordination.leaderless.replica_holders import SPACE as ROLLBACK_SPACE
 from fdn.coordination.leaderless.replica_rollback import ReplicaRollback
 from fdn.errors import ConfigError, Conflict, Error, Unreachable
 from fdn.parts import PartOf
@@ -56,7 +57,9 @@ class _HandOverPayload(msgspec.Struct, forbid_unknown_fields=True):
 
 class _Replicas(msgspec.Struct):
     name: str = ""
+    key: str = ""
     replicas: tuple[str, ...] = ()
+    first_id_of: str = ""
 
 
 class _CrdtReadPayload(msgspec.Struct, forbid_unknown_fields=True):
@@ -101,12 +104,18 @@ class LeaderlessPart(Part):
         self._hand_over_task: asyncio.Task[str] | None = None
         # Why the last hand-over has failed, or empty.
         self._obstacle = ""
-        self._rollback: ReplicaRollback | None = None
         # The damage that the start has found in the storage, and the time until which `problems` reports it.
         self._loss, self._loss_shown_until = "", 0.0
         cluster = RegisterNetwork(self._send_request, self._staying)
         self.eventual = EventualDriver(control, settings, self._persist, loop, rng, wall)
         self.registers = Registers(cluster, settings, self._persist, loop, rng, wall)
+        self._holders, self._rollback = self._recovery_from(())
+
+    def _recovery_from(self, stored: Sequence[Copy]) -> tuple[ReplicaHolders, ReplicaRollback]:
+        first_ids = [copy for copy in stored if copy.key.startswith(KEY_PREFIX)]
+        others = [copy for copy in stored if not copy.key.startswith(KEY_PREFIX)]
+        holders = ReplicaHolders(first_ids, self._persist, self.registers.start_refill)
+        return holders, ReplicaRollback(others, self._persist, self.registers, holders, self._identity)
 
     async def start(self) -> None:
         """Load the stored data, and begin a recovery if the file may have lost writes.
@@ -115,7 +124,9 @@ class LeaderlessPart(Part):
             ConfigError: The storage cannot be read.
         """
         folder = self._identity.folder
+        wall_ms = int(self.kernel.wall() * 1000)
         if folder is None or (self._is_stateless and not self._identity.has_copies):
+            self._rollback.begin_empty(wall_ms)
             return
         storage = CopyStorage(folder / COPIES_FILE)
         self._thread = StorageThread(storage, f"fdn-copies-{self._identity.name}", self._loop, self._on_failure)
@@ -126,11 +137,12 @@ class LeaderlessPart(Part):
         for copy in found:
             if copy.space != ROLLBACK_SPACE:
                 (self.eventual if copy.space == SPACE else self.registers).restore(copy)
-        stored = [copy for copy in found if copy.space == ROLLBACK_SPACE]
-        self._rollback = ReplicaRollback(stored, self._persist, self.registers.fetch)
+        self._holders, self._rollback = self._recovery_from([copy for copy in found if copy.space == ROLLBACK_SPACE])
         # `Trust.CURRENT` is 0, so a true value means that the file may have lost writes.
         if storage.trust:
-            self._rollback.begin(storage.trust, int(self.kernel.wall() * 1000))
+            self._rollback.begin(storage.trust, wall_ms)
+        elif not found:
+            self._rollback.begin_empty(wall_ms)
         # After a rollback, this node's earlier entries may be lost, so it writes under another id.
         self.eventual.write_as(self._rollback.writer)
         if storage.trust is Trust.ROLLED_BACK:
@@ -139,7 +151,7 @@ class LeaderlessPart(Part):
             _log.error("%s; this node takes the missing values from the other members", self._loss)
 
     def problems(self) -> Iterator[Problem]:
-        name, waiting = self._identity.name, self._rollback.waiting if self._rollback else {}
+        name, waiting = self._identity.name, self._rollback.waiting
         problem = functools.partial(Problem, subject=f"copies@{name}", level="critical", node=name, look="fdn members")
         if self._loop.time() < self._loss_shown_until:
             reason = f"{self._loss}; values that no other member holds are lost; check the disk"
@@ -219,8 +231,8 @@ class LeaderlessPart(Part):
     async def close(self) -> None:
         """Stop all work, and close the storage. Idempotent."""
         await stop_task(self._hand_over_task)
-        if self._rollback is not None:
-            await self._rollback.close()
+        await self._holders.close()
+        await self._rollback.close()
         self.eventual.close()
         await self.registers.close()
         if self._thread is not None:
@@ -229,6 +241,7 @@ class LeaderlessPart(Part):
     def on_view(self, view: View) -> None:
         """Update the anti-entropy peers, and cancel the hand-over if this node has stopped retiring."""
         self._members = view.members
+        self._holders.on_members(self._stateful_members())
         if self._hand_over_task is not None and not self.kernel.consensus.is_retiring:
             self._hand_over_task.cancel()
             self._hand_over_task, self._obstacle = None, ""
@@ -255,14 +268,11 @@ class LeaderlessPart(Part):
                     hint="list only nodes without the setting `stateless` in `replicas`",
                 )
             case "fdn.quorum.load":
-                me, registers = self._identity.name, read(payload, _Replicas)
-                if self._rollback is not None and me in registers.replicas:
-                    await self._rollback.wait_until_current(
-                        registers.name, [it for it in registers.replicas if it != me]
-                    )
-                return self.registers.load(payload)
+                return await self._load(payload)
             case "fdn.quorum.store":
-                return await self.registers.store(payload)
+                await self.registers.store(payload)
+                self._note_held(read(payload, _Replicas))
+                return True
             case "fdn.quorum.read":
                 done = await self.registers.operate(read(payload, RegisterRequest), None)
                 # `said` is the version that each replica has reported.
@@ -286,6 +296,20 @@ class LeaderlessPart(Part):
         # The remaining request is `fdn.eventual.read`.
         query = read(payload, _CrdtReadPayload)
         return self.eventual.read(query.kind, query.name, query.key)
+
+    async def _load(self, payload: Any) -> Any:
+        request = read(payload, _Replicas)
+        if request.first_id_of:
+            return self._holders.first_ids(request.name).get(request.first_id_of, "")
+        if self._identity.name in request.replicas:
+            await self._rollback.wait_until_current(request.name, request.replicas)
+        found = self.registers.load(payload)
+        self._note_held(request)
+        return found
+
+    def _note_held(self, request: _Replicas) -> None:
+        if self._identity.name in request.replicas and self.registers.holds(request.key):
+            self._rollback.note_held(request.name, request.replicas)
 
     async def _send_request(self, member: str, request: str, payload: Any, timeout_s: float) -> Any:
         found = next((it for it in self._members.values() if it.name == member and it.status in _LIVE_STATUSES), None)

@@ -9,13 +9,14 @@ import asyncio
 import contextlib
 import heapq
 import random
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Annotated, Any, Final
 
 import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.consensus.registers import (
+    NEVER,
     CopiesFull,
     LoadRegister,
     Quorum,
@@ -67,6 +68,12 @@ class RegisterRequest(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     sloppy: bool = False
     value: Any = None
     timeout_s: float = TIMEOUT_S
+
+    @property
+    def is_linearizable(self) -> bool:
+        """Whether every read quorum overlaps every write quorum."""
+        majority = len(self.replicas) // 2 + 1
+        return not self.sloppy and (self.r or majority) + (self.w or majority) > len(self.replicas)
 
 
 class _Load(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
@@ -173,12 +180,30 @@ class Registers:
         register = self._copies.load(request.key)
         return [list(register.stamp), register.value]
 
-    async def fetch(self, name: str, replica: str) -> None:
-        """Fetch and store all registers of a name that another replica holds."""
+    def holds(self, key: str) -> bool:
+        """Return whether a register has a value or a tombstone here."""
+        return self._copies.load(key) != NEVER
+
+    async def first_id(self, name: str, replica: str, of: str) -> str:
+        """Return the first node id that `replica` knows for the replica `of`; empty if it knows none."""
+        fields = {"name": name, "key": "", "first_id_of": of}
+        try:
+            return str(await self._cluster.send_request(replica, "fdn.quorum.load", fields, _ATTEMPT_S))
+        except BadRequest:  # a member before 0.6.0
+            return ""
+
+    async def start_refill(self, replica: str, name: str, replicas: Collection[str]) -> None:
+        """Read from a replica, which makes an empty one fetch the registers of the name."""
+        fields = {"name": name, "key": "", "replicas": [*replicas]}
+        await self._cluster.send_request(replica, "fdn.quorum.load", fields, TIMEOUT_S)
+
+    async def fetch(self, name: str, replica: str) -> bool:
+        """Fetch and store all registers of a name that another replica holds. Return whether it holds any."""
         fields = {"name": name, "key": "", "page": True}
         while page := await self._cluster.send_request(replica, "fdn.quorum.load", fields, TIMEOUT_S):
             await asyncio.gather(*(self.store({"key": key, "stamp": stamp, "value": it}) for key, stamp, it in page))
             fields["key"] = page[-1][0]
+        return bool(fields["key"])
 
     def _page(self, name: str, after: str) -> list[Any]:
         own = (it for it in self._copies.own() if it[0] > after and it[0].startswith(f"{name}/"))
@@ -287,6 +312,9 @@ class Registers:
             except Error as error:
                 if run.done.done():
                     return
+                if error.facts.get("refills") and not request.is_linearizable:
+                    fields["replicas"] = ()  # the replica then answers with what it has
+                    continue
                 run.errors[step.replica] = error.message
                 # The request for a stand-in, or None to retry the same node.
                 instead = operation.failed(step)

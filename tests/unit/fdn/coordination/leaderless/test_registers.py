@@ -91,3 +91,55 @@ async def test_refuses_what_does_not_fit():
             await (await node._parts.load("leaderless")).handle_request(
                 "fdn.quorum.store", {"key": "a", "stamp": [2**63, 1], "value": b""}
             )
+
+
+async def replace(cluster, name):
+    cluster.kill(name)
+    if cluster[name].settings.data_dir:
+        await cluster.wipe(name)
+    await cluster.advance(20)
+    await cluster.start(name)
+    await cluster.advance(5)
+
+
+@pytest.mark.parametrize("settings", [{}, {"data_dir": ""}], ids=["disks", "memory"])
+@virtual
+async def test_registers_survive_the_replacement_of_each_replica_without_a_read(settings):
+    async with Cluster(3, **settings) as cluster:
+        await cluster[0].quorum("carts", THREE).write("a", b"1")
+        for name in THREE:  # a restart must not make a replica forget its peers
+            await cluster.stop(name)
+            await cluster.start(name)
+            await cluster.advance(5)
+        for name in THREE:
+            await replace(cluster, name)
+        cluster.kill("n2")
+        assert (await cluster[0].quorum("carts", THREE).read("a")).value == b"1"
+
+
+@virtual
+async def test_a_replaced_replica_counts_only_for_weak_quorums_until_it_has_refilled():
+    async with Cluster(3) as cluster:
+        await cluster[0].quorum("carts", THREE).write("a", b"old")
+        await cluster.stop("n3")
+        await cluster[0].quorum("carts", THREE).write("a", b"new")
+        await cluster.start("n3")
+        cluster.kill("n2")
+        await replace(cluster, "n1")
+        with pytest.raises(NoQuorum, match=r"started empty.*wait for n2"):
+            await cluster[0].quorum("carts", THREE).read("a")
+        assert await cluster[0].quorum("carts", THREE, r=2, w=1).read("a")
+        await cluster.start("n2")
+        await cluster.advance(5)
+        cluster.kill("n2")
+        assert (await cluster[0].quorum("carts", THREE).read("a")).value == b"new"
+
+
+@virtual
+async def test_a_replica_without_a_predecessor_counts_while_another_is_down():
+    async with Cluster(2) as cluster:
+        await cluster[0].quorum("carts", THREE).write("a", b"1")
+        await cluster.start("n3")
+        cluster.kill("n2")
+        assert (await cluster[0].quorum("carts", THREE).read("a")).value == b"1"
+        assert not [it for it in await cluster[0].problems.ls() if it.kind == "store_rolled_back"]
