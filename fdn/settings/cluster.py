@@ -308,7 +308,7 @@ class ReplicaSettings:
     # Seconds that CRDT sets and maps keep tombstones. A member that was away for longer restores the removed entries.
     removed_s: Seconds = duration(7 * 86400.0, 60.0, 10 * 365 * 86400.0)
 
-    # Total keys, elements and counts in all CRDTs. Further ones raise Overloaded.
+    # Total keys, elements and counts in all CRDTs, with tombstones. Further ones raise Overloaded.
     parts_max: int = within(1_000_000, 1, 100_000_000)
 
     # Quorum registers that this node stores, including deleted ones. The node refuses further registers.

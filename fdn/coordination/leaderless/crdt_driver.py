@@ -39,7 +39,7 @@ from fdn.topologies.anti_entropy import (
     decode,
     encode,
 )
-from fdn.topologies.anti_entropy.messages import Entries
+from fdn.topologies.anti_entropy.messages import Compare, Entries
 from fdn.topologies.errors import RemoteProtocolError
 from fdn.topologies.identity import NodeId
 
@@ -50,6 +50,7 @@ _log = logging.getLogger("fdn.coordination.leaderless.eventual")
 EVENTUAL: Final = "fdn.eventual"
 SPACE: Final = "eventual"  # the namespace of CRDT entries on the disk
 _PURGE_EVERY_S: Final = 60.0
+_WARN_EVERY_S: Final = 600.0
 _SYNCS_PER_NEW_PEER: Final = 3  # about this many members compare with a new member, at any cluster size
 _CLOCK_SKEW_MAX_S: Final = 86400.0  # the largest accepted clock skew
 _BROADCAST_BYTES_MAX: Final = 32 << 10  # per broadcast, unless one value is larger; a broadcast carries 64 KiB
@@ -65,6 +66,10 @@ class EventualDriver:
         settings: The section `replicas`.
         persist: Persists a write. Returns a future of its completion, or None if the node has no disk.
         wall: Returns the seconds since 1970.
+
+    Attributes:
+        unconfirmed: On a node without a disk, the keys of the local changes that no lasting member is known to hold.
+        is_lasting: Returns whether a copy on a member confirms a change. The owner sets it.
     """
 
     def __init__(
@@ -97,9 +102,12 @@ class EventualDriver:
         # The local changes of this pass of the loop, for `_broadcast`.
         self._outgoing: list[VersionedEntry] = []
         self._future_entries = 0  # the number of entries dropped for a timestamp in the future
+        self._warns_again_at = 0.0  # about refused entries
         # The disk writes of the current local change. `_carry_out` adds them while `change` feeds the core.
         self._pending_writes: list[asyncio.Future[None]] = []
         self._last_write: asyncio.Future[None] | None = None  # the disk writes in order
+        self.unconfirmed: dict[bytes, None] = {}
+        self.is_lasting: Callable[[str], bool] = lambda node: True
         self._purge_timer = loop.call_later(_PURGE_EVERY_S, self._purge_tombstones)
 
     def restore(self, copy: Copy) -> None:
@@ -116,20 +124,26 @@ class EventualDriver:
         self._purge_timer.cancel()
         self._pump.close()
 
-    async def change(self, change: ObjectUpdate) -> None:
+    async def change(self, change: ObjectUpdate) -> Iterator[bytes]:
         """Apply a local change, and return once it is on this node's disk, if the node has one.
+
+        Returns:
+            The changed entries, as messages for `store` on another member.
 
         Raises:
             Overloaded: The replica is full, or the value is too large.
         """
         self._pending_writes = []
+        earlier = len(self._outgoing)
         try:
             self._driven.feed(ApplyUpdate(change, int(self._wall() * 1000)))
         except ValueError as error:
             raise Overloaded(f"{change.kind} {change.name!r} cannot be changed: {error}") from None
         writes, self._pending_writes = self._pending_writes, []
+        changed = self._outgoing[earlier:]
         for each in writes:
             await each
+        return _batches(changed)
 
     def read(self, kind: CrdtKind, name: str, key: str | None = None) -> Any:
         """Return the local value of an object, or of one of its keys or elements."""
@@ -138,6 +152,14 @@ class EventualDriver:
     def batches(self) -> Iterator[bytes]:
         """Return every entry, as messages for `store` on another member."""
         return _batches(self._replica.entries())
+
+    def unconfirmed_batches(self) -> Iterator[bytes]:
+        """Return the entries of `unconfirmed`, as messages for `store` on another member."""
+        return _batches([entry for key in self.unconfirmed if (entry := self._replica.get(key)) is not None])
+
+    def compare_with(self, node: str) -> None:
+        """Begin a round of anti-entropy with a member."""
+        self._driven.feed(StartSync(NodeId(node)))
 
     async def store(self, sender: str, body: bytes) -> None:
         """Merge the entries of a retiring member or a backup, and return when they are on the disk.
@@ -160,7 +182,11 @@ class EventualDriver:
 
     def is_empty(self) -> bool:
         """Return whether this replica has no entries."""
-        return not self._replica.stats().entries
+        return not self.entry_count()
+
+    def entry_count(self) -> int:
+        """Return the number of entries, with the tombstones."""
+        return self._replica.stats().entries
 
     def root(self) -> bytes:
         """Return the root hash of the entries. Replicas with equal roots have equal content."""
@@ -186,8 +212,25 @@ class EventualDriver:
             _log.warning("message from %s dropped: %s", sender, error, extra={"peer": sender})
             return
         if isinstance(message, Entries):
-            message = Entries(tuple(self._without_future_entries(sender, message.entries)))
+            self._merge(sender, message.entries)
+            return
+        # A round begins with the sender's root. An equal root proves that the sender holds every local change.
+        if self.unconfirmed and message == Compare((("", self.root()),)) and self.is_lasting(sender):
+            self.unconfirmed.clear()
         self._driven.feed(AntiEntropyReceived(NodeId(sender), message))
+
+    def _merge(self, sender: str, entries: Iterable[VersionedEntry]) -> None:
+        before = self._replica.stats().ignored
+        message = Entries(tuple(self._without_future_entries(sender, entries)))
+        self._driven.feed(AntiEntropyReceived(NodeId(sender), message))
+        if self._replica.stats().ignored > before and self._loop.time() >= self._warns_again_at:
+            self._warns_again_at = self._loop.time() + _WARN_EVERY_S
+            _log.warning(
+                "CRDT changes from %s are refused, so the replicas differ: raise replicas.parts_max, "
+                "replicas.bytes_max or replicas.value_bytes_max on every node",
+                sender,
+                extra={"peer": sender},
+            )
 
     def _without_future_entries(self, sender: str, entries: Iterable[VersionedEntry]) -> Iterator[VersionedEntry]:
         """Drop entries with timestamps in the future, which no writer could overwrite until then."""
@@ -215,9 +258,12 @@ class EventualDriver:
                 # A local change. Entries from other members are only stored.
                 if source == self._me:
                     self._broadcast_soon(entry)
-                    if write is not None:
+                    if write is None:
+                        self.unconfirmed[entry.key] = None
+                    else:
                         self._pending_writes.append(write)
             case TombstonePurged(entry):
+                self.unconfirmed.pop(entry.key, None)
                 self._persist(Erase(SPACE, entry.key, entry.version))
 
     def _broadcast_soon(self, entry: VersionedEntry) -> None:

@@ -42,6 +42,7 @@ __all__ = (
     "TombstonePurged",
 )
 
+_HEADROOM_DIVISOR: Final = 2  # entries of other members may exceed the size limits by half
 _encode: Final = msgspec.msgpack.Encoder().encode
 # Decodes the key of an anti-entropy entry: the object's kind and name, the key or element, and the writer.
 _decoder: Final = msgspec.msgpack.Decoder(tuple[CrdtKind, str, str, str])
@@ -85,17 +86,25 @@ class CrdtReplica:
 
     Args:
         me: This node's id as a writer. Its earlier entries must be restored before it writes again.
-        settings: The settings of anti-entropy.
+        settings: The settings of anti-entropy. Its size limits apply to local changes. Entries of other members get
+            headroom, because all members may reach a limit at once, and must still converge.
         rng: The random source of anti-entropy.
     """
 
     def __init__(self, me: NodeId, settings: AntiEntropySettings, rng: random.Random) -> None:
         self._me = me
-        self._core = AntiEntropy(settings, rng)
+        self._settings = settings
+        with_headroom = msgspec.structs.replace(
+            settings,
+            entries_max=settings.entries_max + settings.entries_max // _HEADROOM_DIVISOR,
+            total_bytes_max=settings.total_bytes_max + settings.total_bytes_max // _HEADROOM_DIVISOR,
+        )
+        self._core = AntiEntropy(with_headroom, rng)
         self._clock = HybridClock()
         # The entries by the object's kind and name, then by key or element, then by writer.
         self._objects: dict[tuple[CrdtKind, str], dict[str, dict[str, CrdtEntry]]] = {}
         self._tombstones: list[tuple[int, bytes]] = []  # a heap of tombstones: removal time and entry key
+        self._tombstone_count = 0
         # The number of entries that `_index` could not interpret.
         self._ignored = 0
 
@@ -132,6 +141,10 @@ class CrdtReplica:
         """Make further changes under another id, because entries of the present id may be lost."""
         self._me = writer
 
+    def get(self, key: bytes) -> VersionedEntry | None:
+        """Return the entry of a key, or None."""
+        return self._core.get(key)
+
     def entries(self) -> list[VersionedEntry]:
         """Return every entry."""
         return [*self._core.entries().values()]
@@ -149,12 +162,27 @@ class CrdtReplica:
         for key, writer, stored in [*delta_of(change, entries, self._me, time)]:
             entry = VersionedEntry(_encode((change.kind, change.name, key, writer)), stored.version, stored.value)
             # `gone` marks a removal, which a full replica must still accept.
-            if not change.gone and not self._core.fits(entry):
-                raise ValueError("the CRDTs of this node fill replicas.bytes_max; remove some entries, or raise it")
+            if not change.gone:
+                self._check_room(entry)
             self._core.handle(LearnEntry(entry), now)
             self._index(entry)
             effects.append(EntryChanged(entry, self._me))
         return effects
+
+    def _check_room(self, entry: VersionedEntry) -> None:
+        """Raise `ValueError` if a local change exceeds a size limit."""
+        settings, held, stats = self._settings, self._core.get(entry.key), self._core.stats()
+        growth = len(entry.key) + len(entry.value) if held is None else len(entry.value) - len(held.value)
+        if held is None and stats.entries >= settings.entries_max:
+            limit = f"replicas.parts_max={settings.entries_max}"
+        elif growth > 0 and stats.total_bytes + growth > settings.total_bytes_max:
+            limit = f"replicas.bytes_max={settings.total_bytes_max}"
+        else:
+            return
+        raise ValueError(
+            f"the CRDTs of this node fill {limit}; raise it on every node. {self._tombstone_count} of their "
+            f"{stats.entries} entries are tombstones of removals, which stay for replicas.removed_s"
+        )
 
     def _index(self, entry: VersionedEntry) -> None:
         """Add an entry to the by-object index that reads use, and advance the hybrid clock past it."""
@@ -169,8 +197,12 @@ class CrdtReplica:
             self._ignored += 1  # an entry of a later release: it is replicated, but not interpreted
             return
         self._clock.observe(entry.version[0])
-        self._objects.setdefault((kind, name), {}).setdefault(key, {})[writer] = stored
+        writers = self._objects.setdefault((kind, name), {}).setdefault(key, {})
+        if writer in writers and removed_at_ms(writers[writer]) is not None:
+            self._tombstone_count -= 1
+        writers[writer] = stored
         if since_ms is not None:
+            self._tombstone_count += 1
             heapq.heappush(self._tombstones, (since_ms, entry.key))
 
     def _purge_tombstones(self, before_ms: int, now: float) -> list[ReplicaEffect]:
@@ -184,6 +216,7 @@ class CrdtReplica:
             kind, name, key, writer = _decoder.decode(packed)
             writers = self._objects[kind, name][key]
             del writers[writer]
+            self._tombstone_count -= 1
             if not writers:
                 del self._objects[kind, name][key]
             if not self._objects[kind, name]:

@@ -2,15 +2,16 @@
 
 The part is loaded by the first request, by the first message from a member, or by stored data in the data directory. A
 stateless node holds no replica, and forwards CRDT requests to a member that does. A retiring node first hands its data
-over to up to three other members.
+over to up to three other members. A stopping node without a disk does so with its unconfirmed CRDT changes.
 """
 
 import asyncio
+import contextlib
 import functools
 import hashlib
 import logging
 import random
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -19,6 +20,7 @@ from fdn.consensus.storage import Copy, CopyStorage, Forget, StorageError
 from fdn.consensus.storage.rollback_mark import Trust
 from fdn.coordination.leaderless.crdt_driver import SPACE, EventualDriver
 from fdn.coordination.leaderless.crdts import CrdtKind, ObjectUpdate
+from fdn.coordination.leaderless.first_sync import FirstSync
 from fdn.coordination.leaderless.registers import RegisterNetwork, RegisterRequest, Registers
 from fdn.coordination.leaderless.replica_holders import KEY_PREFIX, ReplicaHolders
 from fdn.coordination.leaderless.replica_holders import SPACE as ROLLBACK_SPACE
@@ -45,6 +47,7 @@ _LOSS_SHOWN_S: Final = 600.0
 _LIVE_STATUSES: Final = ("alive", "suspect")
 _HAND_OVER_SUBJECT: Final = "the eventual data and quorum registers"
 _SUCCESSORS_MAX: Final = 3
+_PEER_REPLY_S: Final = 1.5  # the wait for one reply of a member, during the first sync and the stop
 _STORES_MAX: Final = 64  # registers in flight to a successor
 
 
@@ -57,9 +60,14 @@ class _HandOverPayload(msgspec.Struct, forbid_unknown_fields=True):
 
 class _Replicas(msgspec.Struct):
     name: str = ""
-    key: str = ""
     replicas: tuple[str, ...] = ()
-    first_id_of: str = ""
+
+
+class _ReplicaRequest(_Replicas):
+    """The fields of `fdn.quorum.load` and `fdn.quorum.store` that concern a replica's recovery."""
+
+    key: str = ""
+    first_id_of: str = ""  # requests the first node id that is known for this replica of `name`
 
 
 class _CrdtReadPayload(msgspec.Struct, forbid_unknown_fields=True):
@@ -86,6 +94,10 @@ def _affinity(node: str, member: str) -> bytes:
     return hashlib.blake2b(f"{node} {member}".encode(), digest_size=8).digest()
 
 
+def _has_disk(member: Member) -> bool:
+    return member.raft_status is not None and member.raft_status.storage == "disk" and not member.is_stateless
+
+
 class LeaderlessPart(Part):
     """Runs quorum registers and CRDTs on the control plane."""
 
@@ -110,6 +122,10 @@ class LeaderlessPart(Part):
         self.eventual = EventualDriver(control, settings, self._persist, loop, rng, wall)
         self.registers = Registers(cluster, settings, self._persist, loop, rng, wall)
         self._holders, self._rollback = self._recovery_from(())
+        self._first_sync = FirstSync(self.eventual, control.send_request)
+        # Once a member with a disk was seen, only such a member confirms a change.
+        self._has_seen_disk = False
+        self.eventual.is_lasting = self._is_lasting
 
     def _recovery_from(self, stored: Sequence[Copy]) -> tuple[ReplicaHolders, ReplicaRollback]:
         first_ids = [copy for copy in stored if copy.key.startswith(KEY_PREFIX)]
@@ -137,6 +153,7 @@ class LeaderlessPart(Part):
         for copy in found:
             if copy.space != ROLLBACK_SPACE:
                 (self.eventual if copy.space == SPACE else self.registers).restore(copy)
+        self._first_sync.is_done = not self.eventual.is_empty()
         self._holders, self._rollback = self._recovery_from([copy for copy in found if copy.space == ROLLBACK_SPACE])
         # `Trust.CURRENT` is 0, so a true value means that the file may have lost writes.
         if storage.trust:
@@ -190,6 +207,47 @@ class LeaderlessPart(Part):
         # The tuple of risks is empty unless `is_last`.
         return StopSafety(("the last lasting copy of the eventual data",) * is_last)
 
+    async def leave(self) -> None:
+        """Store the unconfirmed CRDT changes of a node without a disk on another member, or log their loss."""
+        peers = self._peers()
+        if not self.eventual.is_empty():  # an equal root confirms the changes of those members
+            for member in peers:
+                if not _has_disk(member):
+                    self.eventual.compare_with(member.node)
+        if not self.eventual.unconfirmed:
+            return
+        peers.sort(key=lambda it: (not self._is_lasting(it.node), not it.reachable, it.state is NodeState.DRAINING))
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self.kernel.settings.stop_timeout_s):
+                for member in peers[:_SUCCESSORS_MAX]:
+                    is_stored = await self._store_on(member.node, self.eventual.unconfirmed_batches())
+                    if is_stored and self._is_lasting(member.node):
+                        return
+        # A cluster that never had a disk ends with its data, unless a member is only out of reach.
+        others = [it for it in self._members.values() if not it.me and not it.is_stateless]
+        is_missed = any(it.status != "left" and it.state is not NodeState.DRAINING for it in others)
+        if self.eventual.unconfirmed and (self._has_seen_disk or is_missed):
+            _log.warning(
+                "node %s stops without a data_dir, and its changes of %d CRDT entries may be lost: no member%s has "
+                "confirmed them; give the node a data_dir",
+                self._identity.name,
+                len(self.eventual.unconfirmed),
+                " with a data_dir" * self._has_seen_disk,
+            )
+
+    async def _store_on(self, node: str, batches: Iterable[bytes]) -> bool:
+        """Store CRDT entries on a member. Return whether it has confirmed them."""
+        try:
+            for body in batches:
+                batch = {"sender": self._identity.node, "entries": body}
+                await self._control.send_request(node, "fdn.eventual.store", batch, _PEER_REPLY_S)
+        except Error:
+            return False
+        return True
+
+    def _is_lasting(self, node: str) -> bool:
+        return not self._has_seen_disk or (node in self._members and _has_disk(self._members[node]))
+
     async def _hand_over_to(self, targets: Sequence[Member]) -> str:
         """Store all local data on each of `targets`. Return why that failed, or "" on success."""
         for member in targets:
@@ -214,6 +272,18 @@ class LeaderlessPart(Part):
     def _stateful_members(self) -> list[Member]:
         return [it for it in self._members.values() if it.status in _LIVE_STATUSES and not it.is_stateless]
 
+    def _peers(self) -> list[Member]:
+        return [it for it in self._stateful_members() if not it.me]
+
+    async def _forward_during_first_sync(self, name: str, payload: Any) -> Any:
+        """Wait briefly for the first sync. If it goes on, return a fuller member's reply; otherwise None."""
+        if not self._first_sync.is_done:
+            await self._first_sync.wait(self._peers())
+        if source := self._first_sync.source:
+            with contextlib.suppress(Error):  # a partitioned node still answers
+                return await self._control.send_request(source, name, payload, _PEER_REPLY_S)
+        return None
+
     async def _forward(self, name: str, payload: Any) -> Any:
         """Forward a request to a member with a replica.
 
@@ -231,6 +301,7 @@ class LeaderlessPart(Part):
     async def close(self) -> None:
         """Stop all work, and close the storage. Idempotent."""
         await stop_task(self._hand_over_task)
+        await self._first_sync.close()
         await self._holders.close()
         await self._rollback.close()
         self.eventual.close()
@@ -241,6 +312,7 @@ class LeaderlessPart(Part):
     def on_view(self, view: View) -> None:
         """Update the anti-entropy peers, and cancel the hand-over if this node has stopped retiring."""
         self._members = view.members
+        self._has_seen_disk = self._has_seen_disk or any(map(_has_disk, view.members.values()))
         self._holders.on_members(self._stateful_members())
         if self._hand_over_task is not None and not self.kernel.consensus.is_retiring:
             self._hand_over_task.cancel()
@@ -271,7 +343,7 @@ class LeaderlessPart(Part):
                 return await self._load(payload)
             case "fdn.quorum.store":
                 await self.registers.store(payload)
-                self._note_held(read(payload, _Replicas))
+                self._note_held(read(payload, _ReplicaRequest))
                 return True
             case "fdn.quorum.read":
                 done = await self.registers.operate(read(payload, RegisterRequest), None)
@@ -285,20 +357,26 @@ class LeaderlessPart(Part):
             case "fdn.eventual.change":
                 it = read(payload, _CrdtChangePayload)
                 change = ObjectUpdate(it.kind, it.name, it.key, bytes_of(it.value), it.amount, it.gone)
-                return await self.eventual.change(change)
+                if change.gone:  # a removal covers only the entries that a replica holds
+                    await self._forward_during_first_sync(name, payload)
+                changed = await self.eventual.change(change)
+                if source := self._first_sync.source:  # that member answers the reads, which must see this change
+                    await self._store_on(source, changed)
+                return None
             case "fdn.eventual.store":
                 batch = read(payload, _HandOverPayload)
                 if self.kernel.consensus.is_retiring:
                     raise Conflict("this node retires too", hint="retire one node at a time")
                 return await self.eventual.store(batch.sender, batch.entries) if batch.entries else None
             case "fdn.eventual.root":
-                return self.eventual.root()
+                return self.eventual.entry_count() if payload == {"count": True} else self.eventual.root()
         # The remaining request is `fdn.eventual.read`.
         query = read(payload, _CrdtReadPayload)
-        return self.eventual.read(query.kind, query.name, query.key)
+        found = await self._forward_during_first_sync(name, payload)
+        return self.eventual.read(query.kind, query.name, query.key) if found is None else found
 
     async def _load(self, payload: Any) -> Any:
-        request = read(payload, _Replicas)
+        request = read(payload, _ReplicaRequest)
         if request.first_id_of:
             return self._holders.first_ids(request.name).get(request.first_id_of, "")
         if self._identity.name in request.replicas:
@@ -307,7 +385,7 @@ class LeaderlessPart(Part):
         self._note_held(request)
         return found
 
-    def _note_held(self, request: _Replicas) -> None:
+    def _note_held(self, request: _ReplicaRequest) -> None:
         if self._identity.name in request.replicas and self.registers.holds(request.key):
             self._rollback.note_held(request.name, request.replicas)
 

@@ -2,6 +2,7 @@ import asyncio
 
 import pytest
 
+from fdn.coordination.leaderless import first_sync
 from fdn.errors import Overloaded
 from fdn.settings import ReplicaSettings
 from fdn.testing import Cluster, until, virtual
@@ -96,3 +97,87 @@ async def test_large_values_that_change_at_once_are_broadcast_one_by_one(caplog:
         await cluster.advance(0.5)
         assert set(await cluster[2].eventual.map("m").items()) == {"a", "b", "c"}
         assert "exceeds payload_bytes_max" not in caplog.text
+
+
+@pytest.mark.parametrize("is_slow", [False, True])
+@virtual
+async def test_a_new_member_reads_and_removes_converged_entries_at_once(is_slow, monkeypatch):
+    if is_slow:
+        monkeypatch.setattr(first_sync, "_WAIT_S", 0.02)
+        monkeypatch.setattr(first_sync, "_POLL_S", 1.0)
+    async with Cluster(1) as cluster:
+        seen = cluster[0].eventual.set("seen")
+        await asyncio.gather(*(seen.add(str(number)) for number in range(300)))
+        reader = await cluster.start("reader", data_dir="")
+        assert len(await reader.eventual.set("seen").elements()) == 300
+        await reader.eventual.counter("own").add()
+        assert await reader.eventual.counter("own").value() == 1
+        remover = await cluster.start("remover")
+        await remover.eventual.set("seen").discard("7")
+        await cluster.advance(5)
+        assert [await node.eventual.set("seen").has("7") for node in cluster.nodes] == [False] * 3
+
+
+@virtual
+async def test_a_new_member_that_is_cut_off_still_reads():
+    async with Cluster(2) as cluster:
+        cluster.partition([0])
+        assert await cluster[1].eventual.counter("c").value() == 0
+        cluster.heal()
+
+
+@pytest.mark.parametrize("ending", ["stop", "kill"])
+@pytest.mark.parametrize("changes_later", [False, True])
+@virtual
+async def test_a_stop_without_a_disk_warns_of_changes_that_no_server_holds(ending, changes_later, caplog):
+    async with Cluster(1) as cluster:
+        jobs = [await cluster.start(name, data_dir="") for name in ("a", "b")]
+        await jobs[0].eventual.counter("pages").add()
+        await cluster.advance(10 if ending == "kill" else 0.1)
+        await cluster.stop("n1") if ending == "stop" else cluster.kill("n1")
+        for number in range(3 * changes_later):
+            await jobs[0].eventual.set("seen").add(str(number))
+        await cluster.advance(10)
+        await cluster.stop("a")
+        await cluster.stop("b")
+        assert caplog.text.count("may be lost") == caplog.text.count("changes of 3 CRDT entries") == changes_later
+
+
+@virtual
+async def test_a_stop_without_a_disk_hands_over_a_change_whose_broadcast_was_lost(monkeypatch, caplog):
+    async with Cluster(1, replicas=ReplicaSettings(compare_interval_s=3600)) as cluster:
+        job = await cluster.start("job", data_dir="")
+        await job.eventual.counter("pages").add()
+        await cluster.advance(5)
+        monkeypatch.setattr((await job._parts.load("leaderless")).eventual, "_broadcast_soon", lambda entry: None)
+        await job.eventual.counter("pages").add()
+        await cluster.stop("job")
+        assert await cluster[0].eventual.counter("pages").value() == 2
+        assert "may be lost" not in caplog.text
+
+
+@virtual
+async def test_a_store_that_tombstones_fill_names_them_and_the_settings():
+    async with Cluster(1, replicas=ReplicaSettings(parts_max=3)) as cluster:
+        running = cluster[0].eventual.set("running")
+        for element in "abc":
+            await running.add(element)
+            await running.discard(element)
+        await running.add("a")
+        with pytest.raises(Overloaded, match=r"replicas.parts_max=3.* 2 of their 3 entries .*replicas.removed_s"):
+            await running.add("d")
+
+
+@pytest.mark.parametrize(("each", "converges"), [(7, True), (10, False)])
+@virtual
+async def test_replicas_that_fill_at_once_converge_or_warn(each, converges, caplog):
+    async with Cluster(2, replicas=ReplicaSettings(parts_max=10)) as cluster:
+        cluster.partition([0])
+        for node in cluster.nodes:
+            for number in range(each):
+                await node.eventual.set("seen").add(f"{node.name}/{number}")
+        cluster.heal()
+        await cluster.advance(15)
+        sizes = [len(await node.eventual.set("seen").elements()) for node in cluster.nodes]
+        assert (sizes == [2 * each] * 2) == converges
+        assert ("the replicas differ" in caplog.text) != converges

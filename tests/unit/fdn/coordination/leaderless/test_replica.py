@@ -139,6 +139,6 @@ def test_passes_on_what_it_does_not_understand():
 def test_is_bounded():
     replica = CrdtReplica(NodeId("a"), AntiEntropySettings(entries_max=1), random.Random(0))
     make(replica, ObjectUpdate(CrdtKind.SET, "o", "x"))
-    with pytest.raises(ValueError, match="entries_max"):
+    with pytest.raises(ValueError, match="parts_max=1"):
         make(replica, ObjectUpdate(CrdtKind.SET, "o", "y"))
     assert replica.read(CrdtKind.SET, "o") == ["x"]
