@@ -96,7 +96,7 @@ class RemainingWork:
     async def confirm_goodbye(self) -> None:
         """Wait until the clients and the members have confirmed this node's last messages."""
         clients = self._clients.built
-        await asyncio.gather(self._flush_sends(), *(() if clients is None else (clients.see_off(),)))
+        await asyncio.gather(self.flush_sends(), *(() if clients is None else (clients.see_off(),)))
 
     async def give_up_sends(self, timeout_s: float) -> set[str]:
         """Drop and count the queued messages, and wait for those in the sockets. Return the members that are late."""
@@ -152,7 +152,7 @@ class RemainingWork:
             Stage("clients", drain_clients, lambda: 0 if clients.built is None else clients.built.unfinished),
             Stage("events", self._drain_handlers, lambda: self._events.handling + self._busy_readers()),
             Stage("deliveries", self._drain_deliveries, lambda: 0 if acked.built is None else acked.built.unacked),
-            Stage("sends", self._flush_sends, self._links.queued),
+            Stage("sends", self.flush_sends, self._links.queued),
         )
         parts, stages = self._kernel.parts, []
         for stage in kernel_stages:
@@ -184,7 +184,8 @@ class RemainingWork:
         if self._acked.built is not None:
             await self._acked.built.drain()
 
-    async def _flush_sends(self) -> None:
+    async def flush_sends(self) -> None:
+        """Wait until the send queues are empty, and the members have confirmed their messages."""
         backlogs = self._events.publisher.backlogs
         while self._links.queued() or (backlogs is not None and backlogs.is_awaited):
             await self._kernel.caller.sleep(_FLUSH_POLL_S)

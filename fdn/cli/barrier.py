@@ -27,10 +27,8 @@ def command() -> None:
 def wait_(invocation: Invocation, /, name: str, parties: int, party: str, ttl: float, wait: float) -> None:
     """Block until all participants have reached barrier NAME, then print the number of the round."""
     with connected(invocation, reconnect=True) as client:
-        claim = client.claim("barrier", name, ttl=ttl, size=parties, party=party)
-        claim.acquire(wait)
-        claim.release()
-    invocation.emit({"name": name, "meeting": claim.token})
+        token = client.barrier(name, parties, party=party, ttl=ttl).wait(timeout=wait)
+    invocation.emit({"name": name, "meeting": token})
 
 
 add_ls(command, "barrier", "deployed", "List the participants that wait at barriers or are inside.")

@@ -57,6 +57,9 @@ class ClientClaimService(ClaimService):
     def is_ending(self) -> bool:
         return self.port.is_closed()
 
+    def closes(self) -> int:
+        return self.port.client._operations.closes
+
     async def execute(self, operation: "PushItem | ResizeSemaphore", timeout: float | None = None) -> Any:
         from fdn.consensus.claims import PushItem
 

@@ -103,6 +103,7 @@ class ClientOperations:
         self.progress_timeout_s = 0.0
         self._clock = clock
         self.closed = False  # true from the user's `close` until an operation dials again
+        self.closes = 0  # the number of closes that have begun
         # by owner, the operations that `ClientStops.confirm_goodbye` runs before the client disconnects
         self.close_hooks: dict[object, Callable[[], Steps[None]]] = {}
         self._rand = rand

@@ -223,6 +223,7 @@ class ClientStops:
             runs_handlers: False if no handler can run any more, because the event loop has ended.
         """
         core, operations = self._core, self._operations
+        operations.closes += 1
         if not runs_handlers:
             core.receivers.discard_backlogs()
         until = self._clock() + operations.timeout_s

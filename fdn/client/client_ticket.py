@@ -125,6 +125,10 @@ class ClientTicket(ClaimTicket):
             else:
                 await self._close_session(timeout_s)
 
+    async def wait_withdrawn(self, ends_at: float) -> None:
+        port = self._service.port
+        await ClaimCleanup.wait_for_pending(port, self.spec, ends_at - port.steady())
+
     async def release(self, done: bool, timeout: float | None = None) -> bool:
         if self._was_held is not None:
             return self._was_held
@@ -221,6 +225,8 @@ class ClientTicket(ClaimTicket):
             self._left_as_holder |= bool((yield from send("leave", sequence=_LEAVE, done=self._done)))
         elif self.spec.kind == "queue":
             yield from send("withdraw", sequence=_WITHDRAW)  # this does not count as a delivery attempt of the item
+        elif self.spec.kind == "barrier" and not self.number:
+            self.number = (yield from send("withdraw", sequence=_WITHDRAW)) or 0
         yield from self.lease.send_end_request("fdn.session.close", timeout_s)
         yield from self._end_lock_delay(timeout_s)
         self._may_exist = False

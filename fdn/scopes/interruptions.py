@@ -12,7 +12,7 @@ from types import FrameType
 
 from fdn.errors import Error
 
-__all__ = ("cannot_wait", "holds_logging_lock", "is_in_finalizer", "start_daemon")
+__all__ = ("cannot_wait", "holds_logging_lock", "is_in_finalizer", "is_in_signal_handler", "start_daemon")
 
 
 def holds_logging_lock() -> bool:
@@ -31,6 +31,20 @@ def is_in_finalizer() -> bool:
         if frame.f_code.co_name == "__del__" or frame.f_code is weakref.finalize.__call__.__code__:
             return True
         frame = frame.f_back
+    return False
+
+
+def is_in_signal_handler() -> bool:
+    """Return whether this thread is inside a signal handler: a function that was given the frame below it."""
+    frame = sys._getframe(1)
+    while (interrupted := frame.f_back) is not None:
+        code = frame.f_code
+        # The name after the named parameters is that of `*arguments`, if the function has those.
+        for name in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount + 1]:
+            value = frame.f_locals.get(name)
+            if any(it is interrupted for it in (value[-1:] if type(value) is tuple else (value,))):
+                return True
+        frame = interrupted
     return False
 
 

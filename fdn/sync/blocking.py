@@ -6,14 +6,16 @@ function decides where a coroutine runs: on a node's event loop, or with `run_at
 
 from __future__ import annotations  # evaluating annotations would slow the start of a script
 
+import contextlib
 import functools
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from types import FunctionType
+from types import AsyncGeneratorType, FunctionType
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, TypeAlias, TypeVar, cast, overload
 
 from fdn.client.client_operations import resolved
-from fdn.coordination.locks.with_blocks import OpenBlocks, block_place
+from fdn.coordination.locks.with_blocks import BlockPlace, OpenBlocks, block_place
+from fdn.errors import Error
 from fdn.scopes.interruptions import cannot_wait
 from fdn.system_requests.api_variants import add_lazily
 from fdn.system_requests.handle import Handle
@@ -91,6 +93,7 @@ def call_blocking(run: Run, function: Callable[..., Any], /, *arguments: Any, **
 def blocking_form(run: Run, value: Any) -> Any:
     """Wrap a `Handle` or an async iterator. Return every other value as it is."""
     if isinstance(value, Handle):
+        value._note_thread(threading.get_ident())
         return Blocking(run, value)
     return _items(run, value) if isinstance(value, AsyncIterator) else value
 
@@ -111,6 +114,8 @@ class Blocking:
         # The handle lists the methods that may be called directly, on the caller's thread.
         if name in self._handle._THREAD_SAFE:
             return found
+        if name in ("acquire", "try_acquire"):
+            return functools.partial(self._acquire, found, None)
         return (
             functools.partial(call_blocking, self._run, found) if callable(found) else blocking_form(self._run, found)
         )
@@ -126,16 +131,50 @@ class Blocking:
 
     def __enter__(self) -> Any:
         # An asyncio lock cannot see this thread's `with` statement, so this wrapper pairs each exit with its hold.
-        is_claim = hasattr(self._handle, "acquire")
-        # `__getattr__` supplies `acquire`, `__aenter__` and `__aexit__` in their blocking forms, so nothing is awaited.
-        entered = self.acquire() if is_claim else self.__aenter__()
-        self._entered.add(block_place(threading.get_ident()), entered if is_claim else self)
+        place = block_place(threading.get_ident())
+        if hasattr(self._handle, "acquire"):
+            return self._acquire(self._handle.acquire, place)
+        # `__getattr__` supplies `__aenter__` and `__aexit__` in their blocking forms, so nothing is awaited.
+        entered = self.__aenter__()
+        self._entered.add(place, self)
         return entered
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: object) -> None:
-        # `block_place` identifies the `with` block by the caller's frame, so call it only directly from these two
-        # methods.
-        (self._entered.pop(block_place(threading.get_ident())) or self).__aexit__(kind, error, traceback)
+        entered = None
+        try:
+            # `block_place` identifies the `with` block by the caller's frame, so call it only directly from these two
+            # methods.
+            entered = self._entered.pop(block_place(threading.get_ident())) or self
+            entered.__aexit__(kind, error, traceback)
+        except BaseException:  # the exception of a signal handler may have come before the release
+            entered = entered or self._entered.pop(block_place(threading.get_ident())) or self
+            with contextlib.suppress(Error):
+                self._run(entered._handle._abandon)
+            raise
+
+    def _acquire(
+        self, acquire: Callable[..., Any], place: BlockPlace | None, /, *arguments: Any, **options: Any
+    ) -> Any:
+        """Acquire a hold, for the block at `place` if there is one. After an interrupt, release a granted hold."""
+        granted: list[Any] = []
+
+        async def take() -> Any:
+            granted.append(await acquire(*arguments, **options))
+            return granted[0]
+
+        async def abandon() -> None:
+            if granted and isinstance(granted[0], Handle):
+                await granted[0]._abandon()
+
+        try:
+            hold = blocking_form(self._run, self._run(take))
+            if place is not None:
+                self._entered.add(place, hold)
+            return hold
+        except BaseException:
+            with contextlib.suppress(Error):
+                self._run(abandon)
+            raise
 
     def __iter__(self) -> Iterator[Any]:
         return _items(self._run, aiter(self._handle))
@@ -228,9 +267,12 @@ def _items(run: Run, items: AsyncIterator[Any]) -> Iterator[Any]:
     async def read() -> Any:
         return await anext(items, _END)
 
+    item = None
     try:
         while (item := run(read)) is not _END:
             yield blocking_form(run, item)
     finally:
-        if (close := getattr(items, "aclose", None)) is not None:
+        # A generator that has ended needs no close, and may have ended because its node has stopped.
+        has_ended = item is _END and isinstance(items, AsyncGeneratorType)
+        if not has_ended and (close := getattr(items, "aclose", None)) is not None:
             run(close)

@@ -34,7 +34,13 @@ from fdn.runner.slot_lending import holding_var, wait_in_slices
 from fdn.runtime.diagnostics.call_site import call_site
 from fdn.runtime.loops.loop_end import AT_ONCE_S
 from fdn.runtime.loops.plane_thread import PlaneLoop
-from fdn.scopes.interruptions import cannot_wait, holds_logging_lock, is_in_finalizer, start_daemon
+from fdn.scopes.interruptions import (
+    cannot_wait,
+    holds_logging_lock,
+    is_in_finalizer,
+    is_in_signal_handler,
+    start_daemon,
+)
 from fdn.scopes.process_exits import run_loop
 from fdn.settings import Settings
 from fdn.settings.policy import Policy
@@ -168,13 +174,20 @@ class Node(BlockingNodeVerbs):
             raise
 
     def stop(self) -> None:
-        """Drain, leave the cluster, and release everything. Idempotent. Ctrl-C cuts the drain short."""
+        """Drain, leave the cluster, and release everything. Idempotent. Ctrl-C cuts the drain short.
+
+        In a signal handler that has interrupted the job of a queue item, it only begins the stop, so that the job can
+        finish.
+        """
         if self._pid != os.getpid() or self._loop is None or self._loop.is_closed() or sys.is_finalizing():
             return
         if holds_logging_lock() or (self._wait_obstacle() and is_in_finalizer()):
             self._stop_on_thread()
             return
         self._check_thread()
+        if is_in_signal_handler() and self._has_item():
+            self._begin_stop(self._loop)
+            return
         try:
             self._deferred.wait_all(self)
             self._do(self._node.stop)
@@ -188,6 +201,21 @@ class Node(BlockingNodeVerbs):
         finally:
             self._end_loop()
             self._log.write()
+
+    def _has_item(self) -> bool:
+        """Return whether this thread works on a queue item, for which a drain would wait."""
+        consumers = getattr(vars(self._node).get("_claim_service"), "consumers", None)
+        thread = threading.get_ident()
+        with contextlib.suppress(Error):  # another thread has stopped the node
+            return consumers is not None and bool(self._do(lambda: resolved(consumers.is_held_by(thread))))
+        return False
+
+    def _begin_stop(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Begin to stop, and wait only for the queued messages, because a signal handler may end the process next."""
+        self._deferred.wait_all(self)
+        LoopCall(self._node.stop).start(loop)
+        with contextlib.suppress(Error, TimeoutError):
+            self._do(self._node._remaining.flush_sends, self.settings.stop_timeout_s)
 
     def _stop_on_thread(self) -> None:
         """Stop in the background, and wait for that unless the stop waits for this thread."""

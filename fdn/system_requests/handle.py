@@ -13,3 +13,9 @@ class Handle:
     __slots__ = ()
     _NEEDS_LOCK = False  # whether the blocking wrapper admits only one thread at a time
     _THREAD_SAFE: tuple[str, ...] = ()  # methods that the blocking wrapper calls directly, on the caller's thread
+
+    def _note_thread(self, thread: int) -> None:
+        """Note that the blocking wrapper passes this handle to a thread."""
+
+    async def _abandon(self) -> None:
+        """Release in the background what an interrupted blocking caller holds through this handle."""

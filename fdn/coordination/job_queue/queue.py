@@ -10,7 +10,11 @@ earlier consumers died (`_next_item`). It then moves to the queue `NAME.failed`.
 `DEFAULT_TRIES` is a 5 of a subclass of `int`, so `is` distinguishes it from an explicit 5.
 """
 
+import asyncio
+import functools
 import logging
+import math
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Final
 
@@ -22,6 +26,8 @@ from fdn.coordination.job_queue.dead_letter_queue import (
     describe_possible_duplicate,
     valid_tries,
 )
+from fdn.coordination.job_queue.loop_item import LoopItem
+from fdn.coordination.locks.claim_ticket import ClaimTicket
 from fdn.coordination.locks.claimable import Claimable
 from fdn.coordination.locks.claims import ClaimService, Hold
 from fdn.coordination.locks.lease import LeaseState
@@ -30,6 +36,7 @@ from fdn.system_requests.retry import with_retries
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.exception_reports import printable
 from fdn.values.raw_values import bytes_of
+from fdn.warnings.state import ITEM_FINISHED_EARLY
 
 __all__ = ("Queue",)
 
@@ -68,22 +75,56 @@ class Queue(Claimable):
     async def __aiter__(self) -> AsyncIterator[Hold]:
         """Yield each item, and wait through idle times and outages. The iteration ends when the node drains.
 
-        Asking for the next item finishes the last one, unless it is released. An unreleased item returns to the queue
-        when the loop ends by `break` or an exception.
+        An item belongs to its `async with` block, which may run in another task or thread. If no block has begun,
+        asking for the next item finishes an unreleased item, and `break` or an exception returns it to the queue.
         """
-        while (hold := await self._next_item(self._wait_for_item, self._is_retryable)) is not None:
-            error: BaseException | None = None
+        service = self._claim_service
+        closes = service.closes()
+        wait = functools.partial(self._wait_for_item, closes)
+        finished: Callable[[], Hold | None] = type(
+            None
+        )  # a weak reference to the last item that this loop has finished
+        while service.closes() == closes and (hold := await self._next_item(wait, self._is_retryable)) is not None:
+            restore = functools.partial(self._restore, hold._ticket)
+            item = hold._loop_item = LoopItem(hold._ticket, self._warn_finished_early, restore)
             try:
                 yield hold
-            except BaseException as ending:
-                error = ending
+            except BaseException as error:
+                if item.decide("returned") == "returned":
+                    await self._end_for_loop(item, hold._ticket, error)
                 raise
+            try:
+                if not service.port.blocks and not hold._ticket.is_released:
+                    await asyncio.sleep(0)  # lets a task that was just created for the item begin its block
             finally:
-                if not hold._ticket.is_released:
-                    try:
-                        await self.end(hold, error)
-                    except Conflict as loss:
-                        _log.warning("an item may run twice: %s", loss, extra={"queue": hold.name})
+                if item.decide("finished") == "finished":
+                    if finished() is not None:  # the program collects its items, as for a batch
+                        self._warn_finished_early()
+                    finished = weakref.ref(hold)
+                    await self._end_for_loop(item, hold._ticket, None)
+
+    async def _end_for_loop(self, item: LoopItem, ticket: ClaimTicket, error: BaseException | None) -> None:
+        try:
+            await self.end(Hold(ticket), error)
+        except Conflict as loss:
+            item.on_lost()
+            _log.warning("an item may run twice: %s", loss, extra={"queue": self._spec.name})
+
+    def _warn_finished_early(self) -> None:
+        detail = "the loop has finished an item that the program still uses, so a crash loses its job"
+        self._claim_service.port.warnings.warn(ITEM_FINISHED_EARLY, str(self._spec), detail)
+
+    async def _restore(self, ticket: ClaimTicket) -> bool:
+        """Store a failed item that a loop has finished. Its copy has fresh tries, so a limit makes it a dead letter."""
+        if not self._tries:
+            await self.put(ticket.value)
+            return True
+        return await self._copy_to_failed(
+            ticket.value, "failed after its loop had gone on", self._tries is DEFAULT_TRIES
+        )
+
+    def _holds_max(self) -> float:
+        return math.inf
 
     async def put(self, value: bytes | str, *, timeout: Duration | None = None) -> int:
         """Append an item, and return its increasing number.
@@ -132,6 +173,9 @@ class Queue(Claimable):
             Conflict: The item was lost to another taker, and the block has raised no error.
         """
         with hold._ticket.ending():
+            if hold._is_finished_by_loop():
+                await hold.release(done=error is None)
+                return
             try:
                 if isinstance(error, Exception) and not isinstance(error, NoQuorum):
                     await self._fail(hold, f" with {printable(error)!r}")
@@ -203,14 +247,17 @@ class Queue(Claimable):
             for each in exhausted:
                 each._ticket.release_in_background()
 
-    async def _wait_for_item(self) -> Hold | None:
+    async def _wait_for_item(self, closes: int) -> Hold | None:
         """Wait through idle times and outages. Return None when the node drains, or the client is closed."""
         service = self._claim_service
         last_error_type: type = DeadlineExceeded
 
+        def is_ending() -> bool:
+            return service.is_ending() or service.closes() != closes
+
         def should_retry(error: Error) -> bool:
             nonlocal last_error_type
-            if service.is_ending() or not self._is_retryable(error):
+            if is_ending() or not self._is_retryable(error):
                 return False
             # Log only when the type of the error changes. The walrus stores the new type after the old one is read.
             if not isinstance(error, DeadlineExceeded) and last_error_type is not (last_error_type := type(error)):
@@ -222,7 +269,7 @@ class Queue(Claimable):
                 lambda: self._acquire(self._spec, _IDLE_S), _RETRY_S, when=should_retry, clock=service.port
             )
         except Error as error:
-            if service.is_ending() or error.facts.get("closed"):
+            if is_ending() or error.facts.get("closed"):
                 return None
             raise
 
@@ -238,13 +285,17 @@ class Queue(Claimable):
 
     async def _dead_letter(self, hold: Hold, reason: str, is_retried: bool) -> bool:
         """Move an item to the dead-letter queue. Return False if that queue refuses it."""
+        if is_copied := await self._copy_to_failed(hold.value, reason, is_retried):
+            await hold.release()
+        return is_copied
+
+    async def _copy_to_failed(self, value: bytes, reason: str, is_retried: bool) -> bool:
+        name = self._spec.name
         refusal = None
         try:
-            await (self._claim_service.postpone(hold.name, hold.value) if is_retried else self.failed().put(hold.value))
+            await (self._claim_service.postpone(name, value) if is_retried else self.failed().put(value))
         except (BadRequest, Denied, NotFound) as error:
             refusal = error
-        text = describe_dead_letter(hold.name, hold.value, reason, refusal, is_retried)
-        _log.log(logging.ERROR if refusal else logging.WARNING, "%s", text, extra={"queue": hold.name})
-        if refusal is None:
-            await hold.release()
+        text = describe_dead_letter(name, value, reason, refusal, is_retried)
+        _log.log(logging.ERROR if refusal else logging.WARNING, "%s", text, extra={"queue": name})
         return refusal is None

@@ -5,6 +5,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+from fdn.coordination.locks.claim_ticket import ClaimTicket
 from fdn.scopes.context import current_scope
 
 __all__ = ("QueueConsumers",)
@@ -21,7 +22,7 @@ class QueueConsumers:
     def __init__(self) -> None:
         self.waiting: dict[int, Callable[[], object]] = {}
         self.is_used = self._is_draining = False
-        self._held: weakref.WeakKeyDictionary[object, asyncio.Task[Any] | None] = weakref.WeakKeyDictionary()
+        self._held: weakref.WeakKeyDictionary[ClaimTicket, asyncio.Task[Any] | None] = weakref.WeakKeyDictionary()
         self._exempt: weakref.WeakSet[asyncio.Task[Any]] = weakref.WeakSet()
         self._released = asyncio.Event()
 
@@ -35,14 +36,18 @@ class QueueConsumers:
         scope = current_scope()
         return scope is None or not (scope.call_id and scope.deadline_at)
 
-    def on_held(self, hold: object) -> None:
+    def on_held(self, hold: ClaimTicket) -> None:
         """Note that this task works on an item."""
         self._held[hold] = asyncio.current_task()
 
-    def on_released(self, hold: object) -> None:
+    def on_released(self, hold: ClaimTicket) -> None:
         """Note that an item is released or lost."""
         self._held.pop(hold, None)
         self._released.set()
+
+    def is_held_by(self, thread: int) -> bool:
+        """Return whether a thread of a blocking node works on an item."""
+        return any(ticket.thread == thread for ticket in self._held)
 
     def begin_drain(self, *exempt: "asyncio.Task[Any] | None") -> None:
         """Hand out no more items. The `exempt` tasks resume only after the drain, so it must not wait for them."""

@@ -443,12 +443,18 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
     ) -> Row | None:
         """Return the row of `key` as soon as `wanted(entry)` is true. The row of a missing key is None.
 
+        With `timeout=0`, the key is read once.
+
         Raises:
             DeadlineExceeded: The condition did not hold within `timeout`.
         """
         valid_text("the key", key)
         limit_s = self._timeout(timeout)
         ends_at = self._port.steady() + limit_s
+        if 0 <= limit_s <= _TICK_S:
+            row: Row | None = next(iter((await self._read({"key": key}, None))["rows"]), None)
+            if wanted(row):
+                return row
         since = 0  # the key must be read first, and again after a compaction
         while (left_s := ends_at - self._port.steady()) > _TICK_S:
             try:

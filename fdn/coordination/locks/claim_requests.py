@@ -6,7 +6,8 @@ session of its own (`fdn.session.open`), which it renews through any node.
 
 A client may give up on `fdn.line.enter` for a job queue before the reply has named its claim. That claim could hold an
 item that no worker sees. So the node finishes the request anyway, and keeps the number in `_newest_claims`. The
-client's `fdn.line.withdraw` with claim 0 then removes that claim.
+client's `fdn.line.withdraw` with claim 0 then removes that claim. The same holds for a barrier, whose participant needs
+the number to ask whether a round has counted it.
 """
 
 import asyncio
@@ -120,7 +121,7 @@ class ClaimRequests:
         self._loop = loop
         self._retries = retries
         self._is_confirmed = is_confirmed
-        self._newest_claims: dict[int, asyncio.Future[int]] = {}  # by session, the number of its newest job queue claim
+        self._newest_claims: dict[int, asyncio.Future[int]] = {}  # by session, the number of its newest claim
         self._waiters = ClientWaiters(self._poll, loop)
 
     async def close(self) -> None:
@@ -137,8 +138,6 @@ class ClaimRequests:
         match name:
             case "fdn.line.enter":
                 enter = read(payload, _AddClaimPayload)
-                if enter.kind is ClaimKind.BARRIER:
-                    await self._waiters.check_now(bounded(enter.timeout_s) / 4)
                 claim = await self._add_claim(enter)
                 if claim is not None and not claim["token"]:
                     self._waiters.watch(WaitQueueRequest(enter.kind, enter.name, WaitCondition.HELD, claim["claim"]))
@@ -180,16 +179,16 @@ class ClaimRequests:
     async def _add_claim(self, request: _AddClaimPayload) -> dict[str, Any] | None:
         """Add a claim.
 
-        A job queue claim is completed even if the request is cancelled, so that `_withdraw` finds it.
+        The claim of a job queue or barrier is completed even if the request is cancelled, so that `_withdraw` finds it.
         """
         if not request.session:
             raise BadRequest("a claim without session", hint="open one with fdn.session.open, and renew it")
         fields = _fields(request, ClaimSpec._fields) | {"value": bytes_of(request.value)}
         operation = AddClaim(**fields, asked_ms=wall_ms(), session=request.session)
-        if request.kind is not ClaimKind.QUEUE:
+        if request.kind not in (ClaimKind.QUEUE, ClaimKind.BARRIER):
             return _claim_map(await self._execute(operation, request))
         # The client confirms its item later. Until then, the value `UNSEEN` keeps the delivery from counting as a try.
-        if request.party == CONFIRMS_ITEMS:
+        if request.kind is ClaimKind.QUEUE and request.party == CONFIRMS_ITEMS:
             value = UNSEEN if self._is_confirmed() and not operation.value else operation.value
             operation = msgspec.structs.replace(operation, party="", value=value)
         if len(self._newest_claims) >= _NEWEST_CLAIMS_MAX:
@@ -201,18 +200,21 @@ class ClaimRequests:
         return _claim_map(await asyncio.shield(taking))
 
     async def _take(self, operation: AddClaim, request: _AddClaimPayload) -> Any:
-        # A claim that does not wait first gives a due retry up to a quarter of its time, so that it finds the returned
-        # items.
-        await self._retries.check(request.name, 0.0 if request.waits else bounded(request.timeout_s) / 4)
+        limit_s = bounded(request.timeout_s) / 4
+        if request.kind is ClaimKind.BARRIER:
+            await self._waiters.check_now(limit_s)
+        else:  # a claim that does not wait first awaits a due retry, so that it finds the returned items
+            await self._retries.check(request.name, 0.0 if request.waits else limit_s)
         return await self._execute(operation, request)
 
-    async def _withdraw(self, request: _RemoveClaimPayload) -> None:
-        """End a claim whose item no worker has seen. A client that has stopped waiting may not know its number."""
+    async def _withdraw(self, request: _RemoveClaimPayload) -> int | None:
+        """End a claim that its client has never held, and whose number it may not know. Return a barrier's number."""
         newest = self._newest_claims.pop(request.session, None)
         # Without a number in the request, wait for that of the session's newest claim. 0 means that no claim was made.
         if number := request.claim or (newest is not None and await asyncio.shield(newest)):
             # The last two fields are `done` and `unseen`: the item returns to its queue, and if possible loses no try.
             await self._execute(RemoveClaim(request.kind, request.name, number, False, self._is_confirmed()), request)
+        return int(number) if request.kind is ClaimKind.BARRIER else None
 
     async def _wait(self, request: _WaitClaimPayload) -> dict[str, Any] | None:
         until = _UNTIL.get(request.until)

@@ -72,9 +72,10 @@ class ClaimTicket(abc.ABC):
         is_unseen: Whether the owner must confirm its item. Until then, the owner's death costs the item no try.
         is_over: Whether the claim is lost, withdrawn or released, even if its lease lasts.
         is_released: Whether the holder has begun the release.
+        thread: The id of the thread that has last got the hold from a blocking API variant, or 0.
     """
 
-    number = token = attempt = 0
+    number = token = attempt = thread = 0
     value: Any = None
     is_unseen = is_over = is_released = False
 
@@ -106,6 +107,10 @@ class ClaimTicket(abc.ABC):
     @abc.abstractmethod
     async def withdraw(self) -> None:
         """End a claim that its caller has never held. After a failure, the removal continues in the background."""
+
+    @abc.abstractmethod
+    async def wait_withdrawn(self, ends_at: float) -> object:
+        """Wait until the owner's leftovers in this wait queue have ended. Raise a timeout error at `ends_at`."""
 
     @abc.abstractmethod
     async def release(self, done: bool) -> bool:

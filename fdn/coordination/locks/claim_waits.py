@@ -2,9 +2,13 @@
 
 A *claim* is a place in the wait queue of a lock, semaphore, election, barrier or job queue. Its token is 0 while it
 waits, positive while it holds, and negative during a lock delay. A reply calls the snapshots of wait queues `lines`.
+
+A barrier's participant must learn of its round even after its claim has ended, because the others have passed. So each
+member remembers the latest admissions to barriers, beside the replicated state.
 """
 
 import asyncio
+import collections
 from collections.abc import Collection, Iterable
 from typing import Final
 
@@ -19,6 +23,7 @@ from fdn.scopes.background import done_within
 __all__ = ("ClaimWaits",)
 
 _SHOWN_MAX: Final = 100  # the most holders, and the most waiters, in a reply
+_ROUNDS_MAX: Final = 16_384  # the remembered admissions to barriers
 
 
 class ClaimWaits:
@@ -33,12 +38,17 @@ class ClaimWaits:
         self._table = machine.wait_queues
         self._loop = loop
         self._waiting: dict[tuple[ClaimKind, str], dict[asyncio.Future[None], WaitQueueRequest]] = {}
+        self._rounds = collections.OrderedDict[tuple[str, int], int]()  # tokens, by barrier name and claim number
 
     def __len__(self) -> int:
         return sum(map(len, self._waiting.values()))
 
     def on_queue_changed(self, queue: ClaimQueue, settled: Collection[int]) -> None:
         """Wake the polls whose condition a change has met. `settled` lists the admitted and the removed claims."""
+        if queue.kind is ClaimKind.BARRIER:
+            self._rounds.update({(queue.name, claim.number): claim.token for claim in queue.holders})
+            while len(self._rounds) > _ROUNDS_MAX:
+                self._rounds.popitem(last=False)
         for future, request in self._waiting.get((queue.kind, queue.name), {}).items():
             if request.until in (WaitCondition.HELD, WaitCondition.GONE) and request.number not in settled:
                 continue
@@ -69,7 +79,8 @@ class ClaimWaits:
         met = _is_met(queue, request)
         match request.until:
             case WaitCondition.HELD | WaitCondition.GONE:
-                return WaitQueueReply(met, None if queue is None else queue.find(request.number))
+                claim = None if queue is None else queue.find(request.number)
+                return WaitQueueReply(met, claim or self._ended_participant(request))
             case WaitCondition.LEFT:
                 return WaitQueueReply(met)
             case _ if request.name:
@@ -78,6 +89,13 @@ class ClaimWaits:
                 return WaitQueueReply(
                     met, lines=tuple(self._snapshot(queue) for queue in self._table if queue.kind is request.kind)
                 )
+
+    def _ended_participant(self, request: WaitQueueRequest) -> Claim | None:
+        """Return a barrier's claim that was admitted and has ended, for a poll that awaits its admission."""
+        if request.kind is not ClaimKind.BARRIER or request.until is not WaitCondition.HELD:
+            return None
+        token = self._rounds.get((request.name, request.number))
+        return None if token is None else Claim(request.number, session=0, token=token)
 
     def _snapshot(self, queue: ClaimQueue) -> LineShown:
         holders = tuple(map(_without_item, queue.holders[:_SHOWN_MAX]))

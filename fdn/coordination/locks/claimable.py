@@ -79,11 +79,15 @@ class Claimable(Handle):
         found = await self._claim_service.inspect(self._spec.kind, self._spec.name)
         return found[0] if found else None
 
+    def _holds_max(self) -> float:
+        """Return the number of holds that one task can have without waiting for itself."""
+        return 1
+
     async def __aenter__(self) -> Hold:
         task = asyncio.current_task()
-        if self._blocks.has_user(task):
+        if self._blocks.count(task) >= self._holds_max():
             await asyncio.sleep(_CLOSING_S)
-        if self._blocks.has_user(task):
+        if self._blocks.count(task) >= self._holds_max():
             raise BadRequest(
                 f"this task has {self._spec} already, and would wait for itself",
                 hint="release it first; a shared hold cannot be upgraded to an exclusive one",

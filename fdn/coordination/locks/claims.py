@@ -8,6 +8,7 @@ coroutines without an event loop, so they await only the subclass, the ticket an
 """
 
 import abc
+import contextlib
 import contextvars
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -22,6 +23,7 @@ from fdn.values.raw_values import bytes_of
 if TYPE_CHECKING:
     from fdn.consensus.claims import PushItem, ResizeSemaphore
     from fdn.consensus.machine import Guard
+    from fdn.coordination.job_queue.loop_item import LoopItem
     from fdn.coordination.requests.messages import LineShown, WaitQueueReply
     from fdn.system_requests.typed import Port
 
@@ -47,6 +49,7 @@ class Hold(Handle):
     """
 
     _on_exit: "Callable[[Hold, BaseException | None], Awaitable[None]]"  # set by the `Claimable` that acquired it
+    _loop_item: "LoopItem | None" = None  # set by the loop over a queue that has yielded it
 
     def __init__(self, ticket: ClaimTicket) -> None:
         self.name: str = ticket.spec.name
@@ -56,13 +59,20 @@ class Hold(Handle):
         self._ticket = ticket
 
     async def __aenter__(self) -> Self:
-        if self._ticket.is_released:
+        is_finished_by_loop = self._loop_item is not None and self._loop_item.enter()
+        if self._ticket.is_released and not is_finished_by_loop:
             raise BadRequest(f"{self._ticket.spec} was released already", hint="acquire it again")
         self._ticket.note_worker()
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         await self._on_exit(self, error)
+
+    def _note_thread(self, thread: int) -> None:
+        self._ticket.thread = thread
+
+    async def _abandon(self) -> None:
+        self._ticket.release_in_background()
 
     def __repr__(self) -> str:
         return f"<{self._ticket.spec} token={self.token} {self.state}>"
@@ -114,13 +124,16 @@ class Hold(Handle):
             done: Pass False to return an item to its queue.
 
         Returns:
-            False if the hold was already lost, so that another holder may have acted.
+            False if the hold was already lost, or a loop that has ended has returned the item. Another holder may
+            have acted.
 
         Raises:
             NoQuorum: No majority of the voters is reachable.
             DeadlineExceeded: No answer came in time.
             Conflict: The session expired, so the outcome is unknown.
         """
+        if self._loop_item is not None:
+            return await self._loop_item.release(done)
         return await self._ticket.release(done)
 
     async def proclaim(self, value: bytes | str) -> None:
@@ -136,7 +149,11 @@ class Hold(Handle):
 
     async def aclose(self) -> None:
         """Release the hold. An unreleased item returns to its queue."""
-        await self.release(done=False)
+        if not self._is_finished_by_loop():
+            await self.release(done=False)
+
+    def _is_finished_by_loop(self) -> bool:
+        return self._loop_item is not None and self._loop_item.is_finished
 
 
 class ClaimService(abc.ABC):
@@ -148,7 +165,12 @@ class ClaimService(abc.ABC):
         self.port = port
 
     async def acquire_claim(
-        self, spec: ClaimSpec, ttl: float | None, delay: float, timeout: float | None
+        self,
+        spec: ClaimSpec,
+        ttl: float | None,
+        delay: float,
+        timeout: float | None,
+        before_entry: Callable[[ClaimTicket, float], Awaitable[None]] | None = None,
     ) -> Hold | None:
         """Wait until the claim is admitted. Return None if it must not wait, or if a draining node takes no item.
 
@@ -156,7 +178,8 @@ class ClaimService(abc.ABC):
             spec: The parameters of the claim.
             ttl: The seconds of the lease; None uses the default.
             delay: The lock delay: seconds for which the lock stays unavailable after the lease expires.
-            timeout: The seconds to wait; None uses the default.
+            timeout: The seconds to wait; None uses the default. With 0, the claim must be admitted on entry.
+            before_entry: Awaited with each new ticket and the deadline of its entry. Its exception ends the wait.
 
         Raises:
             DeadlineExceeded: The wait timed out. The error names the holders.
@@ -164,10 +187,15 @@ class ClaimService(abc.ABC):
             Conflict: Other users give this name different parameters, or the waiting claim was revoked.
         """
         ends_at = self.ends_at(timeout)
-        while (ticket := await self._new_ticket(spec, ttl, delay, ends_at)) is not None:
+        enters_by = self.ends_at(None) if timeout == 0 else ends_at
+        while (ticket := await self._new_ticket(spec, ttl, delay, enters_by)) is not None:
             try:
+                if before_entry is not None:
+                    await before_entry(ticket, enters_by)
                 # `enqueue` returns whether the claim exists. Its token is 0 while it waits.
-                if await ticket.enqueue(ends_at) and not ticket.token:
+                if await ticket.enqueue(enters_by) and not ticket.token:
+                    if timeout == 0:
+                        raise await self._timeout_error(spec)
                     await self._wait_for_admission(ticket, ends_at)
                 # Confirm the queue item, so that its delivery counts as a try.
                 if ticket.is_unseen and ticket.state is not LeaseState.EXPIRED:
@@ -179,8 +207,12 @@ class ClaimService(abc.ABC):
                     if (on_hold := on_hold_var.get()) is not None:
                         on_hold(ticket)
                     return hold
-            except BaseException:
+            except Error:
                 await ticket.withdraw()
+                raise
+            except BaseException:  # a client's `close` must not replace a cancellation or an interrupt
+                with contextlib.suppress(Error):
+                    await ticket.withdraw()
                 raise
             await ticket.withdraw()
             # A claim that must not wait gives up here. After an expired lease, the loop tries again with a new ticket.
@@ -275,6 +307,10 @@ class ClaimService(abc.ABC):
     @abc.abstractmethod
     def is_ending(self) -> bool:
         """Return whether a queue's worker must stop, because its node drains or its client is closed."""
+
+    def closes(self) -> int:
+        """Return how often the client was closed. A closed client reopens at its next request, unlike a node."""
+        return 0
 
     @abc.abstractmethod
     async def execute(self, operation: "PushItem | ResizeSemaphore", timeout: float | None = None) -> Any:

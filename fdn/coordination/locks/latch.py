@@ -10,10 +10,15 @@ it.
 - The latch is open, and this is a retry: the receipt may have been deleted at zero, so nothing is subtracted.
 - The latch is open, and this is a new countdown: it subtracts without a receipt.
 - The latch's key is missing: the first countdown creates it. A countdown that loses this race starts again.
+
+The first countdown also stores its caller's count. A caller with a higher count adds the difference to the latch's
+value, so the latch never opens for a caller before that caller's count is reached.
 """
 
 import contextlib
-from typing import Final
+import logging
+from collections.abc import Sequence
+from typing import Any, Final
 
 from fdn.consensus.machine import ABSENT, Add, Compare, Delete, Get, Operator, Property, Put
 from fdn.coordination.key_value.kv import Kv
@@ -24,6 +29,7 @@ from fdn.values.entropy import random_bytes
 
 __all__ = ("Gate", "Latch")
 
+_log = logging.getLogger("fdn.coordination.latch")
 _FAILED_MAX: Final = 4096  # the failed countdowns that one node or client remembers for their retry
 
 
@@ -39,6 +45,7 @@ class Latch(Handle):
         self._key = f"fdn.latch/{name}"
         # A receipt is a key that deduplicates one countdown. Receipts exist only while the latch is closed.
         self._receipts = f"{self._key}/fdn.counted/"
+        self._count_key = f"{self._key}/fdn.count"
         self._count = count
         # the latch's key, by the receipt of a failed countdown
         self._failed: dict[str, str] = kv._port.cached_handle(Latch, lambda _: {})
@@ -54,38 +61,47 @@ class Latch(Handle):
         failed = self._take_failed()
         receipt = failed or self._receipts + random_bytes(8).hex()
         try:
-            left = await self._count_once(receipt, is_retry=bool(failed), timeout=timeout)
+            left, surplus = await self._count_once(receipt, is_retry=bool(failed), timeout=timeout)
             if left == 0:
                 with contextlib.suppress(Error):  # `reset` deletes what is left
                     await self._kv.delete(self._receipts, prefix=True, timeout=timeout)
         except BaseException:
             self._note_failed(receipt)
             raise
-        return left
+        return left + surplus
 
-    async def _count_once(self, receipt: str, *, is_retry: bool, timeout: Duration | None) -> int:
-        """Count down unless the receipt exists. An open latch keeps no receipts, so a retry leaves it as it is."""
+    async def _count_once(self, receipt: str, *, is_retry: bool, timeout: Duration | None) -> tuple[int, int]:
+        """Count down unless the receipt exists. Return the latch's value, and this caller's `_surplus`.
+
+        An open latch keeps no receipts, so a retry leaves it as it is.
+        """
         is_uncounted = Compare(receipt, Property.VERSION, Operator.EQUAL, ABSENT)
         when = [is_uncounted, Compare(self._key, Property.VALUE, Operator.GREATER, value=b"0")]
-        then: list[Put | Add | Get] = [Put(receipt, b""), Add(self._key, -1)]
+        then: list[Put | Add | Get] = [Put(receipt, b""), Add(self._key, -1), Get(self._count_key)]
+        otherwise = [Get(receipt), Get(self._key), Get(self._count_key)]
         try:
-            result = await self._kv.txn(when, then, [Get(receipt), Get(self._key)], timeout=timeout)
+            result = await self._kv.txn(when, then, otherwise, timeout=timeout)
         except (Denied, BadRequest):  # a rule may allow only the latch's own key, and a key's length is limited
-            return await self._count_without_receipt(timeout)
-        receipts, entries = result.rows
+            return await self._count_without_receipt(timeout), 0
+        receipts, entries, counts = result.rows
         if result.succeeded or (entries and (receipts or is_retry)):
-            return int(entries[0].value)
+            return int(entries[0].value), self._surplus(entries[0], counts)
         if entries:
-            return await self._count_without_receipt(timeout)
-        then = [Put(receipt, b""), self._first_countdown()]
+            return await self._count_without_receipt(timeout), self._surplus(entries[0], counts)
+        then = [Put(receipt, b""), self._first_countdown(), Put(self._count_key, b"%d" % self._count)]
         if (await self._kv.txn([self._is_new()], then, timeout=timeout)).succeeded:
-            return self._count - 1
+            return self._count - 1, 0
         return await self._count_once(receipt, is_retry=is_retry, timeout=timeout)
 
     async def _count_without_receipt(self, timeout: Duration | None) -> int:
         then: list[Put | Get] = [self._first_countdown(), Get(self._key)]
         result = await self._kv.txn([self._is_new()], then, [Add(self._key, -1)], timeout=timeout)
         return int(result.rows[-1][0].value)
+
+    def _surplus(self, entry: Any, counts: Sequence[Any]) -> int:
+        """Return by how much this caller's count exceeds that of the first countdown, or 0 if that is unknown."""
+        # A reset by an earlier release leaves the stored count behind, so it counts only if it is as old as the latch.
+        return next((max(0, self._count - int(it.value)) for it in counts if it.modified == entry.created), 0)
 
     def _is_new(self) -> Compare:
         return Compare(self._key, Property.VERSION, Operator.EQUAL, ABSENT)
@@ -105,14 +121,27 @@ class Latch(Handle):
 
     async def wait(self, *, timeout: Duration | None = None) -> None:
         """Wait until the latch is open, or raise `DeadlineExceeded` after `timeout`."""
-        await self._kv.wait(
-            self._key, lambda entry: (self._count if entry is None else int(entry.value)) <= 0, timeout=timeout
-        )
+        limit_s = self._kv._timeout(timeout)
+        ends_at = self._kv._port.steady() + limit_s
+        surplus = 0
+
+        def is_open(entry: Any) -> bool:
+            return (self._count if entry is None else int(entry.value) + surplus) <= 0
+
+        if (entry := await self._kv.wait(self._key, is_open, timeout=limit_s)) is None:
+            return
+        with contextlib.suppress(Denied, BadRequest):  # such a latch has no stored count
+            stored = await self._kv.get(self._count_key)
+            surplus = self._surplus(entry, [] if stored is None else [stored])
+        if surplus:
+            text = "%r began with the count %d; pass one count everywhere, and reset the latch before its next use"
+            _log.warning(text, self, self._count - surplus)
+            await self._kv.wait(self._key, is_open, timeout=max(0.0, ends_at - self._kv._port.steady()))
 
     async def reset(self) -> None:
         """Restore the initial count."""
         try:
-            await self._kv.txn(then=[Delete(self._key), Delete(self._receipts, prefix=True)])
+            await self._kv.txn(then=[Delete(self._key), Delete(self._count_key), Delete(self._receipts, prefix=True)])
         except (Denied, BadRequest):  # such a latch has no receipts
             await self._kv.delete(self._key)
 

@@ -163,11 +163,14 @@ class _NodeTicket(ClaimTicket):
         self._queue_key = (_KINDS[spec.kind], spec.name)
         lease.users += 1
 
-    async def enqueue(self, ends_at: float) -> bool:
+    async def wait_withdrawn(self, ends_at: float) -> None:
         if leftovers := self._service.leftovers.get(self._queue_key):
             _, pending = await asyncio.wait(leftovers, timeout=max(0.0, ends_at - self._service.port.steady()))
             if pending:
                 raise await self._service.bridge.timeout_error(maybe_applied=False)
+
+    async def enqueue(self, ends_at: float) -> bool:
+        await self.wait_withdrawn(ends_at)
         # A retry (`AddClaim.again`) recognises its claim by this time, so each claim needs a different one.
         self._service.requested_ms = max(self._service.requested_ms + 1, wall_ms())
         fields = self.spec._asdict() | {"kind": self._queue_key[0]}

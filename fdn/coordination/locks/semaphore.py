@@ -21,6 +21,9 @@ class Semaphore(Claimable):
 
     _KIND = "semaphore"
 
+    def _holds_max(self) -> float:
+        return max(1, self._spec.size // max(1, self._spec.permits))
+
     async def resize(self, permits: int) -> None:
         """Set the number of permits, overriding every user's `permits`. Pass 0 to remove the override.
 

@@ -28,19 +28,23 @@ class OpenBlocks(Generic[_T]):
     def __init__(self) -> None:
         self._open: dict[object, tuple[object, object, _T]] = {}
 
-    def has_user(self, user: object) -> bool:
-        """Return whether a task has begun one of the blocks."""
-        return any(block[1] == user for block in self._open.values())
+    def count(self, user: object) -> int:
+        """Return the number of the blocks that a task has begun."""
+        return sum(block[1] == user for block in self._open.values())
 
     def add(self, place: BlockPlace, hold: _T) -> None:
         """Record the beginning of a block."""
         self._open[object()] = (*place, hold)
 
     def pop(self, place: BlockPlace) -> _T | None:
-        """Return the hold of the block that ends, or None if no block is open."""
+        """Return the hold of the block that ends, or None if no block is open. An interrupted call removes none."""
         while blocks := self._open.copy():
             keys = [key for key, block in blocks.items() if block[0] is place[0]]
             keys = keys or [key for key, block in blocks.items() if block[1] == place[1]]
-            if block := self._open.pop(keys[-1] if keys else next(iter(blocks)), None):
-                return block[2]
+            key = keys[-1] if keys else next(iter(blocks))
+            try:
+                del self._open[key]  # a signal handler can run after a call such as `pop`, but not after `del`
+            except KeyError:
+                continue
+            return blocks[key][2]
         return None

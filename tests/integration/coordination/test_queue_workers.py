@@ -61,3 +61,19 @@ def test_queue_run_follows_the_queue_and_finishes_its_item_after_sigterm(node):
         assert run.wait(30) == 0
     item = node.queue("shell").try_acquire()
     assert (item.value, item.attempt, item.release()) == (b"c", 1, True)
+
+
+def test_a_node_that_a_signal_handler_closes_finishes_its_item(node):
+    queue = node.queue("signalled")
+    for value in "ab":
+        queue.put(value)
+    with fdn.sync.Node(bind="127.0.0.1:0", join=[node.endpoint], stateless=True) as worker:
+        previous = signal.signal(signal.SIGUSR1, lambda *_: worker.close())
+        try:
+            for item in worker.queue("signalled"):
+                with item:
+                    signal.raise_signal(signal.SIGUSR1)
+        finally:
+            signal.signal(signal.SIGUSR1, previous)
+    with queue as item:
+        assert (item.value, item.attempt) == (b"b", 1)

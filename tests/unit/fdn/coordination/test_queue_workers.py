@@ -179,3 +179,79 @@ async def test_a_clients_claim_gets_a_postponed_item_without_waiting():
         claim = client.claim("queue", "jobs", waits=False)
         assert await claim.acquire()
         await claim.release()
+
+
+async def fail(item, *, delay_s=0.0, has_block=True):
+    if delay_s:
+        await asyncio.sleep(delay_s)
+    if not has_block:
+        assert [await item.release(done=False) for _ in range(2)] == [True, True]
+        return
+    with contextlib.suppress(OSError):
+        async with item:
+            await asyncio.sleep(1)
+            raise OSError
+
+
+@pytest.mark.parametrize(("delay_s", "has_block"), [(0, True), (1, True), (1, False)])
+@faces
+@virtual
+async def test_an_item_that_fails_in_another_task_is_not_lost(is_client, delay_s, has_block, caplog):
+    async with Cluster(1) as cluster:
+        queue = face(cluster, is_client).queue("jobs", tries=1)
+        for value in "abc":
+            await queue.put(value)
+
+        async def work():
+            async with asyncio.TaskGroup() as jobs:
+                async for item in queue:
+                    jobs.create_task(fail(item, delay_s=delay_s, has_block=has_block))
+
+        worker = asyncio.create_task(work())
+        await cluster.advance(4)
+        worker.cancel()
+        assert await sizes(queue) == (0, 3)
+        assert ("item_finished_early" in caplog.text) == bool(delay_s)
+
+
+@pytest.mark.parametrize("collects", [False, True])
+@faces
+@virtual
+async def test_a_loop_warns_if_the_program_collects_finished_items(is_client, collects, caplog):
+    async with Cluster(1) as cluster:
+        queue, batch = face(cluster, is_client).queue("jobs"), []
+        for value in "abcd":
+            await queue.put(value)
+        async for item in queue:
+            batch.append(item if collects else item.value)
+            if len(batch) == 4:
+                break
+        await cluster.advance(1)
+        assert ("item_finished_early" in caplog.text) == collects
+        assert (await item.release(), await sizes(queue)) == (False, (1, 0)), "the loop has returned its last item"
+
+
+@virtual
+async def test_closing_a_client_ends_its_busy_loop():
+    async with Cluster(1) as cluster:
+        client = cluster.client()
+        for value in "ab":
+            await client.queue("jobs").put(value)
+        async with asyncio.timeout(30):
+            async for item in client.queue("jobs"):
+                async with item:
+                    await client.close()
+        assert await sizes(cluster[0].queue("jobs")) == (1, 0)
+
+
+@virtual
+async def test_closing_a_client_does_not_swallow_a_cancellation():
+    async with Cluster(1) as cluster:
+        client = cluster.client()
+        workers = [asyncio.ensure_future(anext(aiter(client.queue("jobs")), None)) for _ in range(3)]
+        await cluster.advance(3)
+        for worker in workers:
+            worker.cancel()
+        await client.close()
+        await asyncio.wait(workers)
+        assert [worker.cancelled() for worker in workers] == [True] * 3

@@ -1,9 +1,10 @@
 import asyncio
+import random
 
 import pytest
 
 from fdn.coordination.locks.claims import Hold
-from fdn.errors import DeadlineExceeded, NoQuorum
+from fdn.errors import Conflict, DeadlineExceeded, NoQuorum
 from fdn.testing import Cluster, until, virtual
 from tests.unit.fdn.coordination.voters import three_voters
 
@@ -89,3 +90,53 @@ async def test_a_meeting_took_place_whether_or_not_that_is_heard_of(monkeypatch:
     async with Cluster(1) as cluster:
         meetings = await asyncio.gather(*(cluster[0].barrier("x", 2).wait() for _ in range(2)))
         assert meetings[0] == meetings[1]
+
+
+@pytest.mark.parametrize("ending", ["timeout", "cancellation"])
+@pytest.mark.parametrize("face", ["node", "client"])
+@virtual
+async def test_participants_that_repeat_failed_waits_pass_the_same_rounds(face, ending) -> None:
+    cluster = Cluster(1)
+    cluster.use_latencies()
+    async with cluster:
+        api = await cluster.start("worker", stateless=True) if face == "node" else cluster.client()
+        await api.barrier("warm-up", 1).wait(timeout=60)
+        barrier, chance = api.barrier("phase", 2), random.Random(1)
+        began = asyncio.get_running_loop().time()
+        await api.barrier("warm-up", 1).wait()
+        span_s = asyncio.get_running_loop().time() - began
+
+        async def repeat() -> int:
+            limit_s = span_s * 2 * chance.random()
+            try:
+                if ending == "timeout":
+                    return await barrier.wait(timeout=limit_s)
+                return await asyncio.wait_for(barrier.wait(), limit_s)
+            except TimeoutError:
+                return await barrier.wait()
+
+        for _ in range(20):
+            repeating = asyncio.create_task(repeat())
+            await asyncio.sleep(span_s * 2 * chance.random())
+            assert await cluster[0].barrier("phase", 2).wait() == await repeating
+
+
+@pytest.mark.parametrize("verb", ["wait", "acquire"])
+@pytest.mark.parametrize("face", ["node", "client"])
+@virtual
+async def test_a_participant_whose_lease_has_ended_learns_of_the_round_that_counted_it(face, verb) -> None:
+    async with Cluster(1) as cluster:
+        api = await cluster.start("worker", stateless=True) if face == "node" else cluster.client(0)
+        waiting = asyncio.create_task(getattr(api.barrier("phase", 2, ttl=2, timeout=60), verb)())
+        other = cluster[0].barrier("phase", 2)
+        while not await other.look():  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+        cluster.cut(cluster[0], api)
+        passed = await other.wait()
+        await cluster.advance(20)
+        cluster.heal()
+        if verb == "wait":
+            assert await waiting == passed
+        else:
+            with pytest.raises(Conflict, match=f"round {passed}"):
+                await waiting

@@ -72,3 +72,38 @@ def test_a_block_that_ends_on_another_thread_releases_its_own_hold(agreeing, is_
         assert [it.state for it in holds] == ["expired", "safe"]
         pool.submit(next, second, None).result(30)
         assert not getattr(thing.look(), "held", 0)
+
+
+@faces
+@virtual
+async def test_one_task_takes_all_permits_and_several_items(is_client):
+    async with Cluster(1) as cluster:
+        face = cluster.client() if is_client else cluster[0]
+        queue, semaphore = face.queue("blocks"), face.semaphore("blocks", 2)
+        for item in "ab":
+            await queue.put(item)
+        async with queue as first, queue as second, semaphore, semaphore:
+            with pytest.raises(fdn.BadRequest, match="would wait for itself"):
+                await semaphore.__aenter__()
+        assert (first.value, second.value, await queue.look(), await semaphore.look()) == (b"a", b"b", None, None)
+
+
+@pytest.mark.parametrize("moment", ["after the grant", "before the release"])
+def test_an_interrupted_blocking_caller_keeps_no_permit(agreeing, moment):
+    semaphore = agreeing.semaphore("interrupted", 1)
+    run, calls = semaphore._run, []
+
+    def interrupted(make):
+        calls.append(make)
+        if moment == "before the release" and len(calls) == 2:
+            raise KeyboardInterrupt
+        result = run(make)
+        if moment == "after the grant" and len(calls) == 1:
+            raise KeyboardInterrupt
+        return result
+
+    semaphore._run = interrupted
+    with pytest.raises(KeyboardInterrupt), semaphore:
+        pass
+    with semaphore.try_acquire():
+        pass

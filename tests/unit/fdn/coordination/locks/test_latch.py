@@ -42,7 +42,7 @@ async def test_a_repeated_countdown_counts_once(face) -> None:
                 await cluster.advance(2)
                 assert await caller.latch("ready", 3).count_down() == 2 - earlier
                 assert await caller.latch("ready", 3).count_down() == 1 - earlier
-        assert [it.key for it in await server.kv.list("fdn.latch/")] == ["fdn.latch/ready"]
+        assert [it.key for it in await server.kv.list("fdn.latch/")] == ["fdn.latch/ready", "fdn.latch/ready/fdn.count"]
 
 
 @virtual
@@ -67,3 +67,42 @@ async def test_a_gate_is_open_until_somebody_closes_it() -> None:
         await asyncio.sleep(0.1)
         await gate.open()
         await waits
+
+
+@virtual
+async def test_a_latch_opens_for_no_caller_before_that_callers_count(caplog) -> None:
+    async with Cluster(1) as cluster:
+        low, high = cluster[0].latch("ready", 2), cluster.client().latch("ready", 4)
+        assert [await it.count_down() for it in (low, high, high)] == [1, 2, 1]
+        await low.wait()
+        with pytest.raises(DeadlineExceeded):
+            await high.wait(timeout=1)
+        assert "began with the count 2" in caplog.text
+        assert await asyncio.gather(high.wait(), high.count_down()) == [None, 0]
+        await high.reset()  # the next use may have any count
+        assert [await low.count_down(), await low.count_down(), await low.wait()] == [1, 0, None]
+
+
+@virtual
+async def test_a_latch_of_an_earlier_release_ignores_a_stored_count() -> None:
+    async with Cluster(1) as cluster:
+        await cluster[0].latch("ready", 2).count_down()
+        await cluster[0].kv.delete("fdn.latch/ready")
+        await cluster[0].kv.put("fdn.latch/ready", "1")
+        latch = cluster[0].latch("ready", 5)
+        assert [await latch.count_down(), await latch.wait()] == [0, None]
+
+
+@pytest.mark.parametrize("face", ["node", "client"])
+@virtual
+async def test_a_timeout_of_zero_checks_once(face) -> None:
+    async with Cluster(1) as cluster:
+        api = cluster[0] if face == "node" else cluster.client()
+        gate, latch, semaphore = api.gate("it"), api.latch("it", 1), api.semaphore("it", 1)
+        await gate.close()
+        async with await semaphore.acquire(timeout=0):
+            for wait in (gate.wait, latch.wait, semaphore.acquire):
+                with pytest.raises(DeadlineExceeded, match=r"wanted state|has it, 0 others"):
+                    await wait(timeout=0)
+        await asyncio.gather(gate.open(), latch.count_down())
+        await asyncio.gather(gate.wait(timeout=0), latch.wait(timeout=0))
