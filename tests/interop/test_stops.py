@@ -9,6 +9,7 @@ import contextlib
 import functools
 import itertools
 import re
+import signal
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
@@ -289,6 +290,22 @@ def test_receivers_miss_nothing_when_the_nodes_restart_in_turn(run, cluster):
             numbers = sent()
     have_handled(receivers, numbers)
     assert [receiver.errors for receiver in receivers] == [""] * len(receivers)
+
+
+@pytest.mark.parametrize("program", ["c"], indirect=True)
+@pytest.mark.parametrize("role", ["serve", "subscribe"])
+def test_a_receiver_with_a_backlog_moves_before_it_has_handled_it(run, cluster, role):
+    backlog = 200  # fewer than the frames of one turn of the C library
+    first, second = cluster.start(2)
+    receiver = run(role, first, pause_ms=500)
+    with second.client(PATIENCE_S) as script:
+        for number in range(backlog):
+            (script.cast if role == "serve" else script.publish)(role, [number, b""])
+        eventually("the handler runs", lambda: receiver.numbers, PATIENCE_S)
+        first.send_signal(signal.SIGTERM)
+        eventually("the receiver moves", receiver.has_moved, 4 * PATIENCE_S)
+    assert len(receiver.numbers) < backlog / 2
+    first.kill()  # its stop would wait for the backlog
 
 
 def test_receivers_finish_their_backlogs_and_go_on_when_the_only_node_restarts(run, cluster):

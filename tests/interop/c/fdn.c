@@ -263,6 +263,8 @@ static long until_next(fdn *client, long timeout_ms)
         if (!call->over)
             next = earlier(next, call->deadline_at);
     EACH_CONNECTION (each, client) {
+        if (client->has_due_kept || (each->unread.first && !client->deaf[each->channel]))
+            return 0;
         if (each->state == GREETING)
             next = earlier(next, each->greeting_until);
         if (each->held.first && each->allowance_count > 0)
@@ -348,7 +350,7 @@ static bool poll_once(fdn *client, int fd, long timeout_ms)
         void *socket = items[1 + 2 * i].socket;
         /* First what it said, then that it is gone: the last words count. A handler may have closed it by now. */
         if (polled[i]->state != CLOSED && polled[i]->socket == socket)
-            has_unread |= receive(polled[i], RECEIVE_TURN);
+            has_unread |= receive(polled[i], RECEIVE_TURN, now_ms() + TURN_MS);
         if (polled[i]->state != CLOSED && polled[i]->socket == socket && items[2 + 2 * i].revents)
             watch(polled[i]);
         /* After the reading, because WELCOME may have waited for a program that was busy. */

@@ -401,6 +401,7 @@ void shut(connection *gone)
 {
     while (gone->exempt.first)
         forget(shift(&gone->exempt));
+    discard(gone->client, &gone->unread, "their connection has ended");
     lift_limits(gone);
     mp_free(&gone->blocked);
     mp_free(&gone->held_receivers);
@@ -496,17 +497,32 @@ static void on_end_of(connection *ended, const char *why)
     uint64_t epoch = ended->epoch;
     for (int i = DATA; i <= EVENTS; i++)
         if (i != ended->channel && ended->epoch == epoch)
-            receive(&ended->session->connections[i], LAST_FRAMES_MAX);
+            receive(&ended->session->connections[i], LAST_FRAMES_MAX, NEVER);
     if (ended->epoch == epoch)
         lose(ended, why);
 }
 
-/* The first frame is the batch, the others what came beside it. */
-static void on_frames(connection *from, const mp_span *frames, uint32_t count)
+static void dispatch(connection *from, const envelope *heard)
+{
+    uint64_t epoch[2], totals[2];
+    if (from->state == GREETING)
+        on_greeting(from, heard);
+    else if (heard->kind == BYE)
+        on_end_of(from, "it said goodbye");
+    else if (heard->kind == CREDIT && heard->to.size == 0) {
+        if (read_pair(heard->body, 0, epoch) && epoch[0] == from->epoch && read_pair(heard->body, 1, totals))
+            raise_totals(from->granted, totals);
+    } else if (heard->kind == CORE && equals(heard->to, text_span("fdn.moved")))
+        on_former_named(from, heard->body);
+    else if (!on_ping_answer(from, heard))
+        on_envelope(from, heard);
+}
+
+/* The first frame is the batch, the others what came beside it. The envelopes after `until` wait for the next turn. */
+static void on_frames(connection *from, const mp_span *frames, uint32_t count, int64_t until)
 {
     batch batch;
     envelope heard;
-    uint64_t totals[2];
     if (batch_open(&batch, frames[0]) != BATCH_GOOD)
         return; /* section 8: dropped, and nothing is answered */
     while (from->state != CLOSED && batch_next(&batch, &heard)) {
@@ -515,24 +531,24 @@ static void on_frames(connection *from, const mp_span *frames, uint32_t count)
             mp_free(&body);
             continue;
         }
-        if (from->state == GREETING)
-            on_greeting(from, &heard);
-        else if (heard.kind == BYE)
-            on_end_of(from, "it said goodbye");
-        else if (heard.kind == CREDIT && heard.to.size == 0) {
-            uint64_t epoch[2];
-            if (read_pair(heard.body, 0, epoch) && epoch[0] == from->epoch && read_pair(heard.body, 1, totals))
-                raise_totals(from->granted, totals);
-        } else if (heard.kind == CORE && equals(heard.to, text_span("fdn.moved")))
-            on_former_named(from, heard.body);
-        else if (!on_ping_answer(from, &heard))
-            on_envelope(from, &heard);
+        if (from->unread.first || (from->state == OPEN && now_ms() >= until))
+            push(&from->unread, copy_of(heard));
+        else
+            dispatch(from, &heard);
         mp_free(&body);
     }
 }
 
-bool receive(connection *from, int frames_max)
+/* A backlog of slow handlers must not hide a notice on another connection, such as that of a drain. */
+bool receive(connection *from, int frames_max, int64_t until)
 {
+    while (from->unread.first && !from->client->deaf[from->channel]) {
+        outgoing *entry = shift(&from->unread);
+        dispatch(from, &entry->envelope);
+        forget(entry);
+        if (now_ms() >= until)
+            return from->state != CLOSED;
+    }
     for (int i = 0; i < frames_max && from->state != CLOSED && !from->client->deaf[from->channel]; i++) {
         zmq_msg_t parts[1 + ATTACHMENTS_MAX];
         mp_span frames[1 + ATTACHMENTS_MAX];
@@ -554,9 +570,11 @@ bool receive(connection *from, int frames_max)
         }
         if (from->state == GREETING)
             from->descriptor = zmq_msg_get(&parts[0], ZMQ_SRCFD);
-        on_frames(from, frames, count);
+        on_frames(from, frames, count, until);
         while (count > 0)
             zmq_msg_close(&parts[--count]);
+        if (now_ms() >= until)
+            break;
     }
     return from->state != CLOSED && !from->client->deaf[from->channel];
 }
@@ -572,7 +590,7 @@ void watch(connection *watched)
         if (event == ZMQ_EVENT_HANDSHAKE_FAILED_AUTH)
             note_refusal(watched->client, "denied", text_span("the node does not admit our key"), false);
         uint64_t epoch = watched->epoch;
-        receive(watched, LAST_FRAMES_MAX);
+        receive(watched, LAST_FRAMES_MAX, NEVER);
         if (watched->epoch == epoch)
             on_end_of(watched, "the connection was closed");
     }

@@ -9,6 +9,7 @@
 #define STALL_MS 30000 /* the longest wait for a node that makes no progress */
 #define PING "fdn.node.ping"
 #define SLICE_MS 100 /* of a wait whose condition may come true just before the poll blocks */
+#define TURN_MS 20 /* for which handlers run before the other connections are read */
 #define QUEUE_MAX 64 /* items waiting for the connection's credit, until `fdn_item` says no */
 #define REDIAL_MS_MIN 50
 #define KEY_SIZE 32
@@ -62,6 +63,7 @@ typedef struct {
     bool takes_attachments, has_flows, has_handover, has_subscription_end;
     uint64_t posted_before;                 /* `transmitted` when the previous session ended */
     enum { NAMED, UNNAMED, NAMING } naming; /* of the client's lost connection on this channel */
+    queue unread;          /* the rest of a batch whose turn has ended */
     queue exempt, waiting; /* what does not need credit goes ahead */
     uint64_t posted, transmitted, settled; /* totals of casts and events, over all nodes: see posts.c */
     queue held;                            /* for an allowance: see flows.c */
@@ -187,6 +189,7 @@ struct fdn {
     int poll_depth;  /* above 0 inside a handler */
     bool has_losses; /* of casts or events, since the last `fdn_flush` */
     bool has_kept;   /* whether a leg may have kept messages */
+    bool has_due_kept; /* whether their turn has ended before they were delivered */
     bool is_draining, is_closing;
     char last_report[512];
     drop drops[DROP_TARGETS_MAX + 2]; /* with the further targets of casts, and of events */
@@ -229,7 +232,7 @@ bool transmit(connection *to, const outgoing *entry); /* false when ZeroMQ does 
 bool may_send_waiting(const connection *to);
 void pump(connection *to);
 void limit_unread(connection *of);
-bool receive(connection *from, int frames_max); /* returns whether further frames may wait */
+bool receive(connection *from, int frames_max, int64_t until); /* returns whether further envelopes may wait */
 void discard_unsent(connection *lost);
 void watch(connection *watched);
 

@@ -287,7 +287,11 @@ static bool deliver_next(fdn *client)
 
 void deliver_kept(fdn *client)
 {
-    while (client->has_kept && deliver_next(client))
+    int64_t until = now_ms() + TURN_MS;
+    client->has_due_kept = false;
+    while (!client->has_due_kept && client->has_kept && deliver_next(client)) {
         EACH_CONNECTION (each, client)
             pump(each);
+        client->has_due_kept = now_ms() >= until;
+    }
 }

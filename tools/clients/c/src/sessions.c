@@ -326,6 +326,8 @@ void see_to_former_sessions(fdn *client)
         }
     }
     deliver_kept(client);
+    if (client->has_due_kept) /* some may be of a session that has ended */
+        return;
     while (client->poll_depth == 1 && client->oldest < client->newest && !session_at(client, client->oldest)->up)
         client->oldest++;
 }
