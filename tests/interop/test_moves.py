@@ -13,11 +13,13 @@ import pytest
 import fdn.sync
 from fdn.testing import ProcessCluster, eventually
 from tests.interop.conformance import APP, connect
+from tests.interop.listener import Listener
 from tests.interop.peers import LANGUAGES, PATIENCE_S, PATIENT, Peer, why_not
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 BURST = 5  # events in each direction, in each round
+BYE, CALL, REPLY, CORE = 4, 5, 6, 18
 
 
 @dataclasses.dataclass
@@ -72,6 +74,7 @@ Outcomes = dict[str, concurrent.futures.Future[None]]
 def outcomes(prepared: Callable[[str], Sequence[str | Path]], request: pytest.FixtureRequest) -> Outcomes:
     """The outcome of each selected language."""
     tests: list[Any] = [item for item in request.session.items if item.path == request.path]
+    tests = [test for test in tests if "outcomes" in test.fixturenames]
     names = [name for test in tests if not why_not(name := test.callspec.params["name"])]
     is_over = threading.Event()
     with ProcessCluster(environment=PATIENT) as cluster, contextlib.ExitStack() as stack:
@@ -99,3 +102,22 @@ def test_a_client_loses_nothing_when_its_node_stops(name: str, outcomes: Outcome
     if why_not(name):
         pytest.skip(why_not(name))
     outcomes[name].result()
+
+
+@pytest.mark.parametrize("language", ["java", "perl", "ruby", "php", "erlang", "lua"])
+def test_a_backlog_neither_hides_a_drain_nor_ends_with_the_bye(start: Callable[[], Peer]) -> None:
+    peer = start()
+    with Listener("draining", ("handover",)) as draining, Listener("next", ("handover",)) as following:
+        connected = peer.tell("connect", endpoints=[draining.endpoint, following.endpoint], cluster="bytes")
+        draining.read()
+        peer.result(connected)
+        peer.tell("serve", to="slow", **{"as": "slow"})
+        draining.send("data", [REPLY, "", draining.read()[2], 0, None, None])
+        draining.send("data", *([CALL, "slow", number, 0, None, None] for number in range(1, 2000)))
+        assert draining.read()[2] == 1
+        draining.send("coordination", [CORE, "fdn.draining"])
+        following.read()  # the HELLO comes long before the backlog of 100 s ends
+        assert following.read()[1] == "slow"
+        draining.send("coordination", [BYE, "", 0, 0, None, {"reason": "it stops"}])
+        handled = [draining.read()[2] for _ in range(20)]
+        assert handled == [*range(2, 22)]

@@ -246,22 +246,30 @@ on({offer_again, Id, Epoch}, #{links := #{coordination := #{epoch := Epoch}}, of
 on({offer, Tag, Channel, To, Body, Handler}, #{last_id := Last} = State) ->
     offer(Last + 1, {Tag, Channel, To, Body, Handler}, Tag, State);
 on({tcp, Socket, Data}, #{links := Links} = State) ->
-    case [Channel || {Channel, #{zmtp := #{socket := Held}}} <- maps:to_list(Links), Held =:= Socket] of
+    case channel_of(Socket, State) of
         [Channel] ->
-            #{Channel := #{zmtp := Connection} = Link} = Links,
+            #{Channel := #{zmtp := Connection, unread := Unread} = Link} = Links,
             {Messages, Fed} = zmtp:feed(Connection, Data),
-            inet:setopts(Socket, [{active, once}]),
             Pings = case Channel of coordination -> 0; _ -> maps:get(pings, State) end,
-            Read = State#{links := Links#{Channel := Link#{zmtp := Fed}}, pings := Pings},
-            lists:foldl(fun(Each, Now) -> on_envelope(Channel, Each, Now) end, Read, lists:flatmap(fun envelopes/1, Messages));
+            Filled = Link#{zmtp := Fed, unread := Unread ++ lists:flatmap(fun envelopes/1, Messages)},
+            is_former(Channel) andalso inet:setopts(Socket, [{active, once}]),  % the node stops before a backlog ends
+            Read = State#{links := Links#{Channel := Filled}, pings := Pings},
+            case Unread of [] -> on({read, Socket}, Read); _ -> Read end;
         [] ->
             State  % of an earlier life
     end;
-on({tcp_closed, Socket}, #{links := Links} = State) ->
-    case [Channel || {Channel, #{zmtp := #{socket := Held}}} <- maps:to_list(Links), Held =:= Socket] of
-        [Channel] -> lost(Channel, <<"the connection was closed">>, State);
-        [] -> State
+%% One envelope at a time, so that a backlog does not hide the notice of a drain.
+on({read, Socket}, #{links := Links} = State) ->
+    case [{Channel, maps:get(Channel, Links)} || Channel <- channel_of(Socket, State)] of
+        [{Channel, #{unread := [Envelope | Rest]} = Link}] ->
+            case Rest of [] -> inet:setopts(Socket, [{active, once}]); _ -> self() ! {read, Socket} end,
+            on_envelope(Channel, Envelope, State#{links := Links#{Channel := Link#{unread := Rest}}});
+        _ ->
+            inet:setopts(Socket, [{active, once}]),
+            State
     end;
+on({tcp_closed, Socket}, State) ->
+    lists:foldl(fun(Channel, Now) -> on_end(Channel, <<"the connection was closed">>, Now) end, State, channel_of(Socket, State));
 on(redial, State) ->
     case dial_any(State) of
         {ok, Connected} ->
@@ -271,6 +279,17 @@ on(redial, State) ->
             State
     end;
 on(_, State) ->
+    State.
+
+channel_of(Socket, #{links := Links}) -> [Channel || {Channel, #{zmtp := #{socket := Held}}} <- maps:to_list(Links), Held =:= Socket].
+
+%% Handles what the node has sent on its connections, and then leaves it.
+on_end(Channel, Reason, #{links := Links} = State) when is_map_key(Channel, Links) ->
+    case [Socket || {Other, #{zmtp := #{socket := Socket}, unread := [_ | _]}} <- maps:to_list(Links), is_former(Other) =:= is_former(Channel)] of
+        [Socket | _] -> on_end(Channel, Reason, on({read, Socket}, State));
+        [] -> lost(Channel, Reason, State)
+    end;
+on_end(_, _, State) ->
     State.
 
 tell(#{owner := Owner}, Tag, What, Body) -> Owner ! {fdn, Tag, What, Body}.
@@ -354,6 +373,7 @@ move(Notice, #{links := Links, calls := Calls, endpoints := Endpoints} = State) 
         links := maps:from_list([{{former, Channel}, Link} || {Channel, Link} <- maps:to_list(Links)]),
         calls := maps:map(fun(_, {Tag, Channel, Timer}) -> {Tag, {former, Channel}, Timer} end, Calls)
     },
+    [inet:setopts(Socket, [{active, once}]) || #{zmtp := #{socket := Socket}} <- maps:values(Links)],
     Await = fun(Next) -> lists:foldl(fun await_forwarding/2, Next, [{former, Each} || Each <- [data, events], is_map_key(Each, Links)]) end,
     case {dial_any(lists:droplast(Endpoints), Leaving, none), Notice} of
         {{ok, Connected}, _} ->
@@ -485,7 +505,7 @@ dial(Channel, Endpoint, #{epoch := Last, links := Links} = State) ->
     %% Credit bounds the socket's queue. At a low watermark, a silent node would suspend this process.
     case zmtp:connect(Endpoint, [{high_watermark, 1 bsl 30}]) of
         {ok, Connection} ->
-            Link = #{zmtp => Connection, epoch => Epoch, sent => [0, 0], granted => [0, 0], waiting => [],
+            Link = #{zmtp => Connection, epoch => Epoch, sent => [0, 0], granted => [0, 0], waiting => [], unread => [],
                      is_paused => Channel =/= coordination andalso is_forwarding(State),
                      offered => []},  % the SUBSCRIBEs that the node has accepted, and has not ended
             transmit(Link, ?HELLO, <<>>, 0, 0, Hello),
@@ -615,8 +635,6 @@ on_error(Id, #{<<"message">> := Message}, #{offers := Offers} = State) when is_m
 on_error(_, _, State) ->
     State.
 
-on_envelope(Channel, _, #{links := Links} = State) when not is_map_key(Channel, Links) ->
-    State;  % an earlier envelope has ended the connection
 on_envelope(_, [?ITEM, _, Id, _, _, Body], #{calls := Calls} = State) when is_map_key(Id, Calls) ->
     tell(State, element(1, maps:get(Id, Calls)), item, Body),
     State;
@@ -651,7 +669,7 @@ on_envelope(coordination, [?CORE, <<"fdn.draining">>, _, _, _, Body], #{links :=
         false -> State
     end;
 on_envelope(Channel, [?BYE | _], State) ->
-    lost(Channel, <<"the node said goodbye">>, State);
+    on_end(Channel, <<"the node said goodbye">>, State);
 on_envelope(_, _, State) ->
     State.  % of a later version
 

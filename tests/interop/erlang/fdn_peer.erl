@@ -36,6 +36,8 @@ say(Output, Line) ->
 handler(<<"sample">>) ->
     Samples = #{<<"fraction">> => 0.75, <<"huge">> => 1 bsl 64, <<"negative">> => -(1 bsl 63) - 1, <<"object">> => self()},
     fun(Name) -> maps:get(Name, Samples) end;
+handler(<<"slow">>) ->
+    fun(_) -> timer:sleep(50) end;
 handler(_) ->
     fun(Request) -> Request end.
 

@@ -45,7 +45,7 @@ final class Client implements AutoCloseable {
     private static final int SILENCE_MS = 5000;
     private static final int STALL_MS = 30_000; // the longest wait for credit, or for a confirmation
     private static final int QUEUE_MAX = 65_536; // messages that wait for credit
-    private static final int READ_MAX = 256; // messages of one connection in one turn
+    private static final int TURN_MS = 20; // of one connection, so that a backlog does not hide the notice of a drain
     private static final int STAMPS_MAX = 65_536;
     private static final long NEVER = Long.MAX_VALUE;
     private static final Set<Client> OPEN = ConcurrentHashMap.newKeySet();
@@ -180,6 +180,7 @@ final class Client implements AutoCloseable {
         var sockets = new ArrayList<ZMQ.Socket>();
         if (other != null) sockets.add(other);
         for (var link : openLinks()) sockets.addAll(List.of(link.socket, link.watch));
+        if (openLinks().stream().anyMatch(link -> !link.unread.isEmpty())) next = 0;
         await(sockets, Math.max(0, Math.min(REDIAL_MS, next)));
         readAll();
     }
@@ -341,28 +342,40 @@ final class Client implements AutoCloseable {
         user = Thread.currentThread();
         depth++;
         try {
-            openLinks().forEach(this::read);
+            openLinks().forEach(link -> read(link, now() + TURN_MS));
             if (depth == 1) handOver();
             while (held.size() > (formerSends() ? QUEUE_MAX : 0)) deliver(held.peek().link, held.remove().envelope);
             for (var id : List.copyOf(calls.keySet())) {
-                if (calls.containsKey(id) && calls.get(id).deadline <= startedAt) cancel(id, "deadline_exceeded");
+                var call = calls.get(id);
+                if (call != null && call.deadline <= startedAt && call.link.unread.isEmpty()) cancel(id, "deadline_exceeded");
             }
         } finally {
             depth--;
         }
     }
 
-    private void read(Link link) {
-        for (int count = 0; count < READ_MAX && !link.isClosed; count++) {
+    private void read(Link link, long endsAt) {
+        while (!link.isClosed && (link.unread.isEmpty() || now() < endsAt)) {
+            if (!link.unread.isEmpty()) {
+                onEnvelope(link, link.unread.remove());
+                continue;
+            }
             var envelopes = link.receive();
             if (envelopes == null) {
-                if (link.isOver()) lost("the connection was closed", link);
+                if (link.isOver()) onEnd(link, "the connection was closed");
                 return;
             }
-            for (var envelope : envelopes) {
-                if (!link.isClosed) onEnvelope(link, envelope);
-            }
+            link.unread.addAll(envelopes);
         }
+    }
+
+    /** Reads what the node has sent on its other connections, and then leaves it. */
+    private void onEnd(Link link, String reason) {
+        link.isEnding = true;
+        for (var other : openLinks()) {
+            if (!other.isEnding && former.containsValue(other) == former.containsValue(link)) read(other, NEVER);
+        }
+        if (!link.isClosed) lost(reason, link);
     }
 
     private Link dial(String channel, String endpoint) throws Failure {
@@ -523,7 +536,7 @@ final class Client implements AutoCloseable {
             case Link.CREDIT -> {
                 if (envelope.to().isEmpty()) link.grant((List<?>) body);
             }
-            case Link.BYE -> lost("the node said goodbye", link);
+            case Link.BYE -> onEnd(link, "the node said goodbye");
             default -> {} // of a later version
         }
     }

@@ -29,6 +29,8 @@ final class Link {
     final ZMQ.Socket watch;
     final Map<?, ?> welcome;
     final Set<Long> offered = new HashSet<>(); // the SUBSCRIBEs that the node has accepted, and has not ended
+    final ArrayDeque<Envelope> unread = new ArrayDeque<>(); // the rest of the last batch
+    boolean isEnding;
     boolean isClosed;
     long posted; // the total of casts and events
     long confirmed; // the part of that total that is confirmed, or reported as lost

@@ -59,6 +59,13 @@ final class Peer {
             kind == Link.END ? "end" : body);
     }
 
+    private static Client.Handler handler(Object as) {
+        return request -> {
+            if (as.equals("slow")) Thread.sleep(50);
+            return as.equals("sample") ? sample(request) : request;
+        };
+    }
+
     private static Object sample(Object name) {
         var cycle = new ArrayList<Object>();
         cycle.add(cycle);
@@ -103,8 +110,7 @@ final class Peer {
             case "subscribe" -> client.subscribe(
                 to, told(told, "queue", ""), (subject, event) -> say("re", id, "event", event, "to", subject), answer(id));
             case "serve" -> client.serve(
-                to, "sample".equals(told.get("as")) ? Peer::sample : request -> request, answer(id),
-                told.containsKey("pattern") ? Map.of("pattern", told.get("pattern")) : null);
+                to, handler(told.get("as")), answer(id), told.containsKey("pattern") ? Map.of("pattern", told.get("pattern")) : null);
             case "cancel" -> {
                 client.cancel(CALLS.get(told.get("of")), "cancelled");
                 say("re", id, "ok", null);

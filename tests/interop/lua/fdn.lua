@@ -5,7 +5,8 @@ local Link = require("link")
 local mp = require("msgpack")
 local zmq = require("zmq")
 
-local CALL_TIMEOUT_MS, PAUSE_MIN_MS, PAUSE_MAX_MS, LINGER_MS, MESSAGES_PER_POLL = 30000, 50, 2000, 1000, 256
+local CALL_TIMEOUT_MS, PAUSE_MIN_MS, PAUSE_MAX_MS, LINGER_MS = 30000, 50, 2000, 1000
+local TURN_MS = 20 -- of one connection, so that a backlog does not hide the notice of a drain
 local META_ORIGIN, META_MISSED, META_STAMP = 7, 17, 31
 local STAMPS_MAX = 65536
 local RESUBSCRIBE_MS = 1000
@@ -255,8 +256,6 @@ function on.REFUSED(self, envelope, link)
   lose(self, link, failure(envelope.body.code, envelope.body.reason), envelope.body.retry ~= true)
 end
 
-function on.BYE(self, _, link) lose(self, link, failure("unreachable", "the node said BYE")) end
-
 function on.CORE(self, envelope, link)
   if envelope.to ~= "fdn.draining" or not link.handover then return end
   if not is_former(self, link) then self.notice = envelope.body elseif self.way_back and envelope.body.stopping then begin_leaving(self) end
@@ -343,18 +342,33 @@ local function release_held(self)
   end
 end
 
-local function read(self, link)
-  local ended = link.dealer:ended() -- Check first, so that the last messages of an ended connection are read.
-  for _ = 1, MESSAGES_PER_POLL do
-    local envelopes = link:receive()
-    if not envelopes then
-      if ended == "denied" then return lose(self, link, failure(ended, "the client's key is not authorised"), true) end
-      if not ended and zmq.now_ms() < link.welcome_by then return end
-      return lose(self, link, failure("unreachable", "no connection to " .. self.targets[self.target].endpoint))
-    end
-    for _, envelope in ipairs(envelopes) do
+local read
+
+-- Read what the node has sent on its other connections, and then leave it.
+local function on_end(self, link, problem)
+  link.ending = true
+  for _, other in ipairs(links_in(is_former(self, link) and self.former or self.links)) do
+    if not other.ending then read(self, other, math.huge) end
+  end
+  if not link.closed then lose(self, link, problem) end
+end
+
+function on.BYE(self, _, link) on_end(self, link, failure("unreachable", "the node said BYE")) end
+
+function read(self, link, ends_at)
+  local ended = not link.closed and link.dealer:ended() -- Check first, so that the last messages are read.
+  while not link.closed and (not link.unread[1] or zmq.now_ms() < ends_at) do
+    if link.unread[1] then
+      local envelope = table.remove(link.unread, 1)
       notify(on[envelope.kind], self, envelope, link)
-      if link.closed then return end
+    else
+      local envelopes = link:receive()
+      if not envelopes then
+        if ended == "denied" then return lose(self, link, failure(ended, "the client's key is not authorised"), true) end
+        if not ended and zmq.now_ms() < link.welcome_by then return end
+        return on_end(self, link, failure("unreachable", "no connection to " .. self.targets[self.target].endpoint))
+      end
+      link.unread = envelopes
     end
   end
 end
@@ -362,17 +376,15 @@ end
 local function poll_once(self, timeout_ms, fd)
   local dealers, wake_at = {}, math.min(self.dial_at, zmq.now_ms() + (timeout_ms or 1000))
   for _, link in ipairs(links_in(self.former, self.links)) do
-    dealers[#dealers + 1], wake_at = link.dealer, math.min(wake_at, link.dealer.failure and 0 or link.welcome_by)
+    dealers[#dealers + 1], wake_at = link.dealer, math.min(wake_at, (link.dealer.failure or link.unread[1]) and 0 or link.welcome_by)
   end
   for _, call in pairs(self.calls) do wake_at = math.min(wake_at, call.deadline) end
   for _, each in pairs(self.node and self.subscriptions or {}) do wake_at = math.min(wake_at, each.due_at or wake_at) end
   local readable = zmq.wait(dealers, wake_at - zmq.now_ms(), fd)
-  for _, link in ipairs(links_in(self.former, self.links)) do
-    if not link.closed then read(self, link) end
-  end
+  for _, link in ipairs(links_in(self.former, self.links)) do read(self, link, zmq.now_ms() + TURN_MS) end
   local now, expired = zmq.now_ms(), {}
   for _, call in pairs(self.calls) do
-    if call.deadline <= now then expired[#expired + 1] = call end
+    if call.deadline <= now and not call.link.unread[1] then expired[#expired + 1] = call end
   end
   for _, call in ipairs(expired) do self:cancel(call, failure("deadline_exceeded", call.to .. " did not answer in time")) end
   if self.depth == 1 then hand_over(self) end

@@ -46,6 +46,7 @@ function Link.open(dealer, hello)
     dealer = dealer, channel = hello.channel, epoch = hello.epoch, welcome_by = zmq.now_ms() + WELCOME_TIMEOUT_MS,
     waiting = {}, messages_sent = 0, bytes_sent = 0, dropped = 0,
     posted = 0, confirmed = 0, -- totals of casts and events
+    unread = {}, -- the rest of the last batch
     offered = {}, -- by id: the SUBSCRIBEs that the node has accepted, and has not ended
   }, Link)
   self:write({ kind = "HELLO", encoded = mp.encode(hello) })

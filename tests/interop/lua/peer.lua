@@ -4,7 +4,7 @@ local ffi = require("ffi")
 local fdn = require("fdn")
 local mp = require("msgpack")
 
-ffi.cdef("long read(int, void *, size_t);")
+ffi.cdef("long read(int, void *, size_t); int usleep(unsigned);")
 
 local STDIN, CHUNK_BYTES = 0, 65536
 local commands, calls, client = {}, {}, nil
@@ -54,7 +54,10 @@ local samples = { fraction = 0.75, object = { 1, name = "mixed" }, cycle = {} }
 samples.cycle.next = samples.cycle
 
 function commands.serve(command, done)
-  local function handler(body) return command.as == "sample" and assert(samples[body]) or body end
+  local function handler(body)
+    if command.as == "slow" then ffi.C.usleep(50000) end
+    return command.as == "sample" and assert(samples[body]) or body
+  end
   client:serve(command.to, handler, done, command.pattern and { pattern = command.pattern })
 end
 

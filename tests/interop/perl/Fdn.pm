@@ -29,7 +29,7 @@ use constant {
     RESUBSCRIBE_S => 1,
     STALL_S       => 30,             # the longest wait for credit, or for a confirmation
     QUEUE_MAX     => 65536,          # messages that wait for credit
-    READ_MAX      => 256,            # messages of one connection in one turn
+    TURN_S        => 0.02,           # of one connection, so that a backlog does not hide the notice of a drain
     STAMPS_MAX    => 65536,
 };
 
@@ -138,6 +138,7 @@ sub dial ( $self, $channel, $endpoint ) {
     my $link = { socket => $socket, watch => $watch, epoch => ++$self->{epoch}, sent => [ 0, 0 ], waiting => [] };
     $link->{posted} = $link->{confirmed} = 0;    # totals of casts and events
     $link->{offered} = {};                       # by id: the SUBSCRIBEs that the node has accepted, and has not ended
+    $link->{unread}  = [];                       # the rest of the last batch
     $link->{is_paused} = $self->{forwarding} && $channel ne 'coordination';
     zmq_connect( $socket, $endpoint );
     send_now( $link, HELLO, '', 0, {
@@ -470,21 +471,26 @@ sub poll ( $self, $fd = undef ) {
     $self->restore;
     my $next  = List::Util::min( map { $_->{deadline} } values %{ $self->{calls} } ) // 'inf';
     my $wait  = List::Util::max( 0, List::Util::min( REDIAL_S, $next - Time::HiRes::time() ) );
+    $wait = 0 if grep { @{ $_->{unread} } } $self->links;
     my $ready = wait_for( [ map { @$_{qw(socket watch)} } $self->links ], $wait, $fd );
     $self->read_all;
     return $ready;
 }
 
-sub read_link ( $self, $link ) {
-    for my $count ( 1 .. READ_MAX ) {
-        return if $link->{is_closed};
-        my @frames = receive( $link->{socket} );
-        if ( !@frames ) {
-            $self->lost( 'the connection was closed', $link ) if receive( $link->{watch} );
-            return;
-        }
-        $link->{is_closed} or $self->on_envelope( $link, @$_ ) for envelopes(@frames);
+sub read_link ( $self, $link, $seconds = TURN_S ) {
+    my ( $unread, $ends_at ) = ( $link->{unread}, Time::HiRes::time() + $seconds );
+    while ( !$link->{is_closed} && ( !@$unread || Time::HiRes::time() < $ends_at ) ) {
+        if    (@$unread)                                 { $self->on_envelope( $link, @{ shift @$unread } ) }
+        elsif ( my @frames = receive( $link->{socket} ) ) { push @$unread, envelopes(@frames) }
+        else { return receive( $link->{watch} ) && $self->on_end( $link, 'the connection was closed' ) }
     }
+}
+
+# Reads what the node has sent on its other connections, and then leaves it.
+sub on_end ( $self, $link, $reason ) {
+    $link->{is_ending} = 1;
+    $_->{is_ending} or $self->read_link( $_, 'inf' ) for $self->links( $self->is_former($link) ? 'former' : 'links' );
+    $self->lost( $reason, $link ) unless $link->{is_closed};
 }
 
 sub read_all ($self) {
@@ -494,7 +500,8 @@ sub read_all ($self) {
     $self->hand_over unless $is_nested;
     $self->deliver( @{ shift @{ $self->{held} } } ) while @{ $self->{held} } > ( $self->former_sends ? QUEUE_MAX : 0 );
     my $now = Time::HiRes::time();
-    $self->cancel( $_, 'deadline_exceeded' ) for grep { $self->{calls}{$_}{deadline} <= $now } keys %{ $self->{calls} };
+    my $calls = $self->{calls};
+    $self->cancel( $_, 'deadline_exceeded' ) for grep { $calls->{$_}{deadline} <= $now && !@{ $calls->{$_}{link}{unread} } } keys %$calls;
 }
 
 sub wait_for ( $sockets, $seconds, $fd = undef ) {
@@ -577,7 +584,7 @@ sub on_envelope ( $self, $link, $kind, $to = '', $id = 0, $deadline = 0, $meta =
         $link->{granted}[$_] = List::Util::max( $link->{granted}[$_], $body->[ $_ + 1 ] ) for 0, 1;
         pump($link);
     }
-    elsif ( $kind == BYE ) { $self->lost( "the node said goodbye: $body->{reason}", $link ) }
+    elsif ( $kind == BYE ) { $self->on_end( $link, "the node said goodbye: $body->{reason}" ) }
 }
 
 1;

@@ -53,7 +53,10 @@ my %commands = (
         $client->subscribe( $told->{to}, $told->{queue}, $heard, answer($id) );
     },
     serve => sub ( $id, $told ) {
-        my $handler = sub ($body) { $told->{as} eq 'sample' ? $samples{$body} // die "no such sample\n" : $body };
+        my $handler = sub ($body) {
+            Time::HiRes::sleep(0.05) if $told->{as} eq 'slow';
+            return $told->{as} eq 'sample' ? $samples{$body} // die "no such sample\n" : $body;
+        };
         $client->serve( $told->{to}, $handler, answer($id), $told->{pattern} && { pattern => $told->{pattern} } );
     },
     nothing => sub ( $id, $told ) { say_that( re => $id, ok => undef ) },

@@ -30,7 +30,7 @@ final class Client
     private const RESUBSCRIBE_S = 1;
     private const STALL_S = 30; // the longest wait for credit, or for a confirmation
     private const QUEUE_MAX = 65536; // messages that wait for credit
-    private const READ_MAX = 256; // messages of one connection in one turn
+    private const TURN_S = 0.02; // of one connection, so that a backlog does not hide the notice of a drain
     private const STAMPS_MAX = 65536;
     private const META_ORIGIN = 7, META_STAMP = 31;
 
@@ -152,6 +152,7 @@ final class Client
     {
         $this->restore();
         $next = min([INF, ...array_column($this->calls, 1)]) - microtime(true);
+        $next = array_filter(array_column($this->allLinks(), 'unread')) ? 0 : $next;
         $sockets = array_merge(...array_map(fn($link) => [$link->socket, $link->watch], $this->allLinks()));
         $ready = Zmq::wait($sockets, max(0, min(self::REDIAL_S, $next)), $fd);
         $this->readAll();
@@ -286,8 +287,8 @@ final class Client
             while (count($this->held) > ($this->formerSends() ? self::QUEUE_MAX : 0)) {
                 $this->deliver(...$this->held->dequeue());
             }
-            foreach ($this->calls as $id => [, $deadline]) {
-                if ($deadline <= microtime(true)) {
+            foreach ($this->calls as $id => [$link, $deadline]) {
+                if ($deadline <= microtime(true) && !$link->unread) {
                     $this->cancel($id, 'deadline_exceeded');
                 }
             }
@@ -296,17 +297,29 @@ final class Client
         }
     }
 
-    private function read(Link $link): void
+    private function read(Link $link, float $seconds = self::TURN_S): void
     {
-        for ($count = 0; $count < self::READ_MAX && !$link->isClosed; $count++) {
-            if (($envelopes = $link->receive()) === null) {
-                Zmq::receive($link->watch) !== null && $this->lost('the connection was closed', $link);
+        $endsAt = microtime(true) + $seconds;
+        while (!$link->isClosed && (!$link->unread || microtime(true) < $endsAt)) {
+            if ($link->unread) {
+                $this->onEnvelope($link, ...array_pop($link->unread));
+            } elseif (($envelopes = $link->receive()) !== null) {
+                $link->unread = array_reverse($envelopes);
+            } else {
+                Zmq::receive($link->watch) !== null && $this->onEnd($link, 'the connection was closed');
                 return;
             }
-            foreach ($envelopes as $envelope) {
-                $link->isClosed || $this->onEnvelope($link, ...$envelope);
-            }
         }
+    }
+
+    /** Reads what the node has sent on its other connections, and then leaves it. */
+    private function onEnd(Link $link, string $reason): void
+    {
+        $link->isEnding = true;
+        foreach (array_reverse($this->isFormer($link) ? $this->former : $this->links) as $other) {
+            $other->isEnding || $this->read($other, INF);
+        }
+        $link->isClosed || $this->lost($reason, $link);
     }
 
     /** Which node listens at an address is not known beforehand, so neither is its key. */
@@ -547,7 +560,7 @@ final class Client
                 $to === '' && $link->grant(...$body);
                 break;
             case Kind::BYE:
-                $this->lost('the node said goodbye', $link);
+                $this->onEnd($link, 'the node said goodbye');
         }
     }
 

@@ -103,6 +103,8 @@ final class Link
     public int $posted = 0; // the total of casts and events
     public int $confirmed = 0; // the part of that total that is confirmed, or reported as lost
     public array $offered = []; // by id: the SUBSCRIBEs that the node has accepted, and has not ended
+    public array $unread = []; // the rest of the last batch, from its end
+    public bool $isEnding = false;
     private bool $isPaused = false;
     private readonly int $epoch;
     private array $granted = [0, 0];

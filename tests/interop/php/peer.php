@@ -72,7 +72,11 @@ function obey(?Client &$client, int $id, array $told): void
             $client->subscribe($told['to'], $heard, $told['queue'] ?? '', answer($id));
             return;
         case 'serve':
-            $handler = $told['as'] === 'sample' ? sample(...) : fn($body) => $body;
+            $handler = match ($told['as']) {
+                'sample' => sample(...),
+                'slow' => fn() => usleep(50_000),
+                default => fn($body) => $body,
+            };
             $client->serve($told['to'], $handler, answer($id), array_intersect_key($told, ['pattern' => true]));
             return;
         case 'cancel':

@@ -101,6 +101,8 @@ module Fdn
 
     attr_reader :socket, :watch, :epoch, :welcome, :waiting
     attr_reader :offered # the ids of the SUBSCRIBEs that the node has accepted, and has not ended
+    attr_reader :unread # the rest of the last batch
+    attr_accessor :ending
     attr_accessor :posted, :confirmed # totals of casts and events
 
     # `curve` holds three keys of 32 octets, or is empty.
@@ -111,6 +113,7 @@ module Fdn
       @granted = [0, 0]
       @waiting = []
       @offered = []
+      @unread = []
       @posted = @confirmed = 0
       # Without a limit, sending fails for one reason only: the connection is gone.
       options = { sndhwm: 0, linger: 0, reconnect_ivl: 2**31 - 1, **curve }
@@ -241,7 +244,7 @@ module Fdn
     STALL_S = 30 # the longest wait for credit, or for a confirmation
     QUEUE_MAX = 65_536 # messages that wait for credit
     STAMPS_MAX = 65_536
-    READ_MAX = 256 # messages of one connection in one turn
+    TURN_S = 0.02 # of one connection, so that a backlog does not hide the notice of a drain
     Call = Struct.new(:link, :deadline, :heard)
     Offer = Struct.new(:channel, :to, :body, :handler, :due_at)
 
@@ -319,6 +322,7 @@ module Fdn
     def poll(fd = nil)
       restore
       wait = [REDIAL_S, *@calls.each_value.map { |call| call.deadline - Fdn.now }].min.clamp(0, REDIAL_S)
+      wait = 0 if all_links.any? { |link| link.unread.any? }
       readable = Zmq.wait(all_links.flat_map { |link| [link.socket, link.watch] }, wait, fd)
       read_all
       readable
@@ -407,17 +411,27 @@ module Fdn
       all_links.each { |link| read(link) }
       hand_over if @depth == 1
       deliver(*@held.shift) until @held.empty? || (former_sends? && @held.size < QUEUE_MAX)
-      @calls.select { |_, call| call.deadline <= Fdn.now }.each_key { |id| cancel(id, "deadline_exceeded") }
+      @calls.select { |_, call| call.deadline <= Fdn.now && call.link.unread.empty? }.each_key { |id| cancel(id, "deadline_exceeded") }
     ensure
       @depth -= 1
     end
 
-    def read(link)
-      READ_MAX.times do
-        envelopes = link.receive
-        return link.over? && lost("the connection was closed", link) unless envelopes
-        envelopes.each { |envelope| on_envelope(link, *envelope) unless link.closed? }
+    def read(link, ends_at = Fdn.now + TURN_S)
+      until link.closed?
+        if link.unread.empty?
+          link.unread.concat(link.receive || (return link.over? && on_end(link, "the connection was closed")))
+        else
+          return if Fdn.now >= ends_at
+          on_envelope(link, *link.unread.shift)
+        end
       end
+    end
+
+    # Reads what the node has sent on its other connections, and then leaves it.
+    def on_end(link, reason)
+      link.ending = true
+      (@former.value?(link) ? @former : @links).values.reverse_each { |other| read(other, Float::INFINITY) unless other.ending }
+      lost(reason, link) unless link.closed?
     end
 
     # Which node listens at an address is not known beforehand, so neither is its key.
@@ -559,7 +573,7 @@ module Fdn
       when CORE
         has_handover = link.welcome["features"]&.include?("handover")
         @notice = body || {} if to == "fdn.draining" && has_handover && @links.value?(link)
-      when BYE then lost("the node said goodbye: #{body['reason']}", link)
+      when BYE then on_end(link, "the node said goodbye: #{body['reason']}")
       end
     end
 

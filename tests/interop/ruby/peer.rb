@@ -39,7 +39,10 @@ obey = lambda do |id, told|
   when "subscribe"
     client.subscribe(told["to"], queue: told["queue"] || "", known: answer(id)) { |event| say(re: id, event: event[:body], to: event[:to]) }
   when "serve"
-    client.serve(told["to"], known: answer(id), options: told.slice("pattern")) { |body| told["as"] == "sample" ? SAMPLES.fetch(body) : body }
+    client.serve(told["to"], known: answer(id), options: told.slice("pattern")) do |body|
+      sleep 0.05 if told["as"] == "slow"
+      told["as"] == "sample" ? SAMPLES.fetch(body) : body
+    end
   else
     case told["do"]
     when "cancel" then client.cancel(calls[told["of"]])
