@@ -260,6 +260,8 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
     async def flush(self, timeout: Duration | None = None) -> None:
         """Wait until the node has received every event that this client has published.
 
+        It also waits for the earlier casts, but raises no error for a late or lost cast.
+
         Raises:
             Unreachable: The connection was lost since the last flush, so events may be missing.
             Denied: The node has refused an event or cast since the last flush.

@@ -15,6 +15,7 @@ An *allowance* is the number of further messages that the node accepts for a ful
 or cast.
 """
 
+import contextlib
 import functools
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
@@ -387,12 +388,22 @@ class ClientOperations:
         pings = [
             self.core.confirm(it) for it in links if it is links[-1] or it.send_queue.unconfirmed or len(it.send_queue)
         ]
+        data = self._connection.links["data"]
+        has_casts = data.send_queue.unconfirmed or data.send_queue.has_queued_one_way
+        # Without flows, one full service would hold the ping up.
+        cast_pings = (
+            [self.core.confirm(data)] if channel != "data" and has_casts and data.ready and data.has_flows else []
+        )
         try:
             for ping in pings:
                 ping.deadline_at = deadline_at
                 yield from self.wait_for_reply(ping)
+            for ping in cast_pings:
+                ping.deadline_at = deadline_at
+                with contextlib.suppress(Error):  # released programs expect errors only for events
+                    yield from self.wait_for_reply(ping)
         finally:
-            for ping in pings:
+            for ping in (*pings, *cast_pings):
                 self.core.forget(ping)
         if self.core.overtaken:
             self.core.notices.warn(self.core.overtaken)

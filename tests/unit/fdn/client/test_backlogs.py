@@ -132,3 +132,13 @@ async def test_events_for_a_group_that_has_just_lost_its_last_member_are_logged(
     assert [it for it in caplog.messages if "dropped" in it] == [
         "dropped 1 event(s) for 'orders.new': the consumer group workers has no member any more"
     ]
+
+
+@virtual
+async def test_a_flush_waits_until_the_node_has_the_casts():
+    async with Cluster(1) as cluster:
+        sender = cluster.client()
+        await cluster.client().serve("index", recorder([]))
+        await sender.cast("index", 1)
+        await sender.flush()
+        assert not sender._core.connection.links["data"].send_queue.unconfirmed
