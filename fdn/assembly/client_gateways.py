@@ -20,6 +20,7 @@ from fdn.events.gateway import EventGateway
 from fdn.handlers.holdup_watch import HoldupWatch
 from fdn.handlers.stream_flow_control import StreamSender
 from fdn.messages.holdups import HOLDUP, MARK
+from fdn.registry.variant_scores import VariantScores
 from fdn.runtime.links.sessions import Session
 from fdn.transports.wire.envelope import Envelope
 
@@ -89,7 +90,8 @@ class ClientGateways:
             announce,
             arrivals.of_service,
             kernel.data.give_up,
-            kernel.directory.index,
+            self._is_offered_elsewhere,
+            VariantScores(kernel.directory.index, node, kernel.identity.name).score,
             kernel.data.flows.is_backlogged,
             self._make_workers,
         )
@@ -158,6 +160,9 @@ class ClientGateways:
             before, progress = sent.get(session, 0), window.progress
             sent[session] = None if before is None or progress is None else before + progress
         return sent
+
+    def _is_offered_elsewhere(self, name: str) -> bool:
+        return any(it.node != self._kernel.identity.node for it in self._kernel.directory.index.serving(name))
 
     def _make_workers(self) -> "ClientWorkers":
         from fdn.calls.client_workers import ClientWorkers

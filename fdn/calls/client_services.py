@@ -33,7 +33,6 @@ from fdn.messages.holdups import Holdup
 from fdn.messages.offers import Offer, Variant
 from fdn.messages.payloads import encode
 from fdn.parts import DURABLE_PREFIX, TASK_PREFIX
-from fdn.registry.index import InstanceIndex
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import TaskSet, cancel, cancel_all, start_task
@@ -74,7 +73,8 @@ class ClientServices:
         announce: Announces this node's services to the cluster, and returns within the given timeout.
         arrived: Returns when the calls and casts that were routed to a name on this node have arrived.
         end_session: Ends a client's session, with a reason.
-        index: The instances of all members.
+        is_offered_elsewhere: Returns whether another member offers a name.
+        score: Tests a match against a variant of a name; see `ServingClients`.
         is_backlogged: Returns whether the backlog of a name makes a sender wait.
         make_workers: Called for the first client that runs tasks or handles durable events.
     """
@@ -90,11 +90,13 @@ class ClientServices:
         announce: Callable[[float], Awaitable[object]],
         arrived: Callable[[str], Awaitable[None]],
         end_session: Callable[[Session, str], None],
-        index: InstanceIndex,
+        is_offered_elsewhere: Callable[[str], bool],
+        score: Callable[[str, str, Variant], int | None],
         is_backlogged: Callable[[str], bool],
         make_workers: "Callable[[], ClientWorkers]",
     ) -> None:
-        self._index = index
+        self._is_offered_elsewhere = is_offered_elsewhere
+        self._score = score
         self._serials = itertools.count()
         self._is_backlogged = is_backlogged
         self._liveness: dict[Session, ClientLiveness] = {}
@@ -134,7 +136,7 @@ class ClientServices:
         if (served := self._served.get(name)) is None:
             return []
         clients = (*served.providers, *served.finishing)
-        return sorted({it.session.peer for it in clients if not match or served.score(it, match) >= 0})
+        return sorted({it.session.peer for it in clients if not match or served.score(match, it.variant) is not None})
 
     def moving_names(self) -> set[str]:
         """Return the names of the clients that can move to another node without a failed call."""
@@ -264,7 +266,7 @@ class ClientServices:
         for name, served in self._served.items():
             is_blocked = bool(served.providers) and all(it.is_blocked for it in served.providers)
             is_any_blocked |= is_blocked
-            is_avoided = is_blocked and any(it.node != self._node for it in self._index.serving(name))
+            is_avoided = is_blocked and self._is_offered_elsewhere(name)
             reason = "the event loop or the handler of its client is blocked" if is_avoided else ""
             before = served.service.offer
             served.service.unhealthy_reason = reason
@@ -326,8 +328,8 @@ class ClientServices:
 
     def _offer(self, name: str) -> ServingClients:
         """Add a relayed service to the dispatcher, for the first provider of a name."""
-        instance = functools.partial(self._index.get, self._node, name)
-        served = ServingClients(self._streams, self._node, self._dispatcher.recorder.drops, self._end_session, instance)
+        score = functools.partial(self._score, name)
+        served = ServingClients(self._streams, self._node, self._dispatcher.recorder.drops, self._end_session, score)
         service = served.service = Service(
             name,
             _placeholder_handler,

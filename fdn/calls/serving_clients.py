@@ -26,7 +26,7 @@ from fdn.calls.client_liveness import ClientLiveness
 from fdn.calls.client_window import ClientWindow
 from fdn.calls.reply_relay import relay
 from fdn.calls.stream_calls import OpenCall, StreamCaller
-from fdn.errors import BadRequest, Unreachable, to_wire
+from fdn.errors import Unreachable, to_wire
 from fdn.handlers.dispatch import no_longer_served
 from fdn.handlers.jobs import CallJob, Job
 from fdn.handlers.request_stream import RequestItems
@@ -35,7 +35,6 @@ from fdn.messages.drop_log import DropLog
 from fdn.messages.offers import Variant
 from fdn.messages.payloads import encode
 from fdn.messages.preferred_client import NAMED_CLIENT, PREFERRED_CLIENT
-from fdn.registry.instance import Instance, with_variant
 from fdn.runtime.data.send_options import key_of, rank_by
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import start_task
@@ -49,8 +48,6 @@ _YEAR_S: Final = 86_400.0 * 365
 _QUIET_S: Final = 0.1  # after this silence, a client must reply to a ping before it gets a call that another could take
 _PING_TIMEOUT_S: Final = 0.25  # for that ping
 _PING_GRACE_S: Final = 0.05  # the wait for further replies after the first one, so that the clients share a burst
-_SCORES_MAX: Final = 1024  # cached results of matches
-_NO_MATCH: Final = -1  # the score of a client that does not match
 _KEY: Final = int(MetaKey.PARTITION_KEY)
 _MATCH: Final = int(MetaKey.MATCH)
 _REFILL_CALLS_MIN: Final = 32  # a smaller batch costs both processes more than its head start gains
@@ -117,7 +114,7 @@ class ServingClients:
 
     Args:
         end_session: Ends a client's session, with a reason.
-        instance: Returns this node's instance of the name, as callers see it.
+        score: Returns the number of a match's preferences that a variant fulfils, or None if it does not match.
 
     Attributes:
         providers: The clients that get jobs.
@@ -136,7 +133,7 @@ class ServingClients:
         node: str,
         drops: DropLog,
         end_session: Callable[[Session, str], None],
-        instance: Callable[[], Instance | None],
+        score: Callable[[str, Variant], int | None],
     ) -> None:
         self.providers: list[ServingClient] = []
         self.finishing: list[ServingClient] = []
@@ -151,9 +148,7 @@ class ServingClients:
         self._pings: dict[ServingClient, asyncio.Task[None]] = {}
         self._casts_awaiting_ping = 0
         self._first_queued: dict[ServingClient, asyncio.Future[None]] = {}  # wakes each client's oldest queued job
-        self._instance = instance
-        self._scored_instance: Instance | None = None
-        self._scores: dict[tuple[str, Variant], int] = {}
+        self.score = score
 
     @property
     def waiting(self) -> int:
@@ -174,16 +169,6 @@ class ServingClients:
         """Return whether all clients with this client's variant drain."""
         return all(it.is_draining for it in self.providers if it.variant == provider.variant)
 
-    def score(self, provider: ServingClient, match: str) -> int:
-        """Return the number of a match's preferences that a client fulfils. It is negative if the client fails."""
-        if (instance := self._instance()) is not self._scored_instance or len(self._scores) >= _SCORES_MAX:
-            self._scored_instance = instance
-            self._scores.clear()
-        if (score := self._scores.get((match, provider.variant))) is None:
-            instance = instance or Instance(self.service.name, self._node, self._node.rpartition("-")[0])
-            score = self._scores[match, provider.variant] = _score(with_variant(instance, provider.variant), match)
-        return score
-
     def select(self, meta: Mapping[int, Any] | None, named: str = "") -> list[ServingClient] | None:
         """Return the clients that a job selects, which may be none. Return None if any client may take the job."""
         if named:
@@ -192,8 +177,8 @@ class ServingClients:
             return None
         clients, scores = self.providers, {}
         if isinstance(match := meta.get(_MATCH), str):
-            scores = {it: self.score(it, match) for it in clients}
-            clients = [it for it in clients if scores[it] != _NO_MATCH]
+            scores = {it: score for it in clients if (score := self.score(match, it.variant)) is not None}
+            clients = list(scores)
         key = key_of(meta) if len(clients) > 1 else None
         if key is None and len(clients) == len(self.providers) and len(set(scores.values())) <= 1:
             return None
@@ -544,16 +529,6 @@ def _staying(clients: list[ServingClient]) -> list[ServingClient]:
 
 def _or_all(selected: list[ServingClient] | None, clients: list[ServingClient]) -> list[ServingClient]:
     return clients if selected is None else selected
-
-
-def _score(instance: Instance, match: str) -> int:
-    from fdn.registry.match_expressions import parse_match  # imported late, because few programs need it
-
-    try:
-        wanted = parse_match(match, is_routed=True)
-    except BadRequest:
-        return _NO_MATCH
-    return wanted.score(instance) if wanted.test(instance) else _NO_MATCH
 
 
 def _meta_of(job: Job) -> dict[int, Any]:
