@@ -30,16 +30,15 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from fdn.errors import DeadlineExceeded, Error, Unreachable, to_wire
-from fdn.events.queue import Gap
-from fdn.events.subscriptions import Event, Subscription, meta_to_forward
 from fdn.handlers.jobs import STREAMED, CallJob
 from fdn.handlers.request_stream import RequestItems
 from fdn.messages.offers import Offer
 from fdn.messages.payloads import PLAIN, decode, encode
 from fdn.runtime.data.send_options import clusters_of
 from fdn.runtime.diagnostics.facts import ClusterLinkDown, ClusterLinkUp, Fact
-from fdn.scopes.background import TaskSet, cancel, cancel_all, start_task
+from fdn.scopes.background import TaskSet, cancel_all, start_task
 from fdn.scopes.context import current_meta
+from fdn.services.federation.event_forwarder import EventForwarder, EventHost
 from fdn.services.federation.export_summary import EXPORTS, ExportedService, ExportSummary, check_hop, imported
 from fdn.services.federation.gateway_client import FederationClient
 from fdn.services.federation.reverse_tunnel import ReverseGateway, ReverseTunnel, TunnelHost, gate_of
@@ -82,7 +81,7 @@ class FederationLinkState(msgspec.Struct, frozen=True):
     rtt_s: float = 0.0
 
 
-class FederationLinkHost(TunnelHost, Protocol):
+class FederationLinkHost(EventHost, TunnelHost, Protocol):
     """The node's services that a link uses, in addition to those of the reverse tunnel.
 
     Attributes:
@@ -98,9 +97,6 @@ class FederationLinkHost(TunnelHost, Protocol):
     def offers_changed(self, link: "FederationLink") -> None:
         """Update the node's offers after `link.offers` has changed."""
 
-    async def subscribe(self, pattern: str, queue: str) -> Subscription[Any]:
-        """Subscribe to this cluster's events in a queue group, so that only one gateway forwards each event."""
-
 
 class FederationLink:
     """One gateway's link to another cluster: it polls the remote services, and forwards calls and events.
@@ -112,8 +108,7 @@ class FederationLink:
         offers: The offer and the remote name of each imported service, by local name.
         refused: The number of imported services that this node could not offer at its last attempt.
         calls: The number of forwarded calls and casts, including failed ones.
-        events: The number of forwarded events.
-        events_lost: The number of events that could not be forwarded, or came too fast.
+        events: Forwards this cluster's events.
     """
 
     def __init__(self, name: str, settings: FederationSettings, host: FederationLinkHost) -> None:
@@ -121,7 +116,8 @@ class FederationLink:
         self.settings = settings
         self.cluster = settings.cluster or name
         self.offers: dict[str, tuple[Offer, str]] = {}
-        self.refused = self.calls = self.events = self.events_lost = 0
+        self.refused = self.calls = 0
+        self.events = EventForwarder(name, settings, host, self._event_connection)
         self.state = FederationLinkState(
             name, self.cluster, "new" if settings.gateways else "passive", host.loop.time()
         )
@@ -137,8 +133,6 @@ class FederationLink:
         # the digest and the services of the last remote summary
         self._digest = ""
         self._services: Sequence[ExportedService] = ()
-        # one task for each pattern of events that is forwarded
-        self._listeners: list[asyncio.Task[None]] = []
         # the background work of `_spawn`
         self._closing = TaskSet()
         self._poll_task: asyncio.Task[None] | None = None
@@ -150,7 +144,8 @@ class FederationLink:
 
     async def close(self) -> None:
         """Close the link. Calls in flight fail."""
-        await cancel_all(self._poll_task, *self._listeners)
+        await self.events.close()
+        await cancel_all(self._poll_task)
         self._abandon_connection(Unreachable(f"the link {self.name} to cluster {self.cluster!r} was ended"))
         if self._closing:
             await asyncio.wait(self._closing, timeout=_CLOSE_S)
@@ -233,7 +228,7 @@ class FederationLink:
         if not was_up:
             _log.info("link %s to cluster %s is up, by way of %s", self.name, self.cluster, gateway)
             self._host.publish(ClusterLinkUp(since_s, self.name, self.cluster, gateway))
-            self._listen()
+            self.events.on_link_up()
 
     def _on_failure(self, error: Error, failures: int) -> None:
         """Abandon the connection after a failed poll.
@@ -257,7 +252,7 @@ class FederationLink:
             return
         _log.warning("link %s to cluster %s is cut: %s", self.name, self.cluster, reason)
         self._host.publish(ClusterLinkDown(since_s, self.name, self.cluster, reason))
-        self._stop_listening()
+        self.events.on_link_cut()
         if self.offers:
             self.offers = {name: (_cut_off(offer), remote_name) for name, (offer, remote_name) in self.offers.items()}
             self._host.offers_changed(self)
@@ -392,57 +387,12 @@ class FederationLink:
             not_begun=True,
         )
 
-    # -- events
-
-    def _listen(self) -> None:
-        """Subscribe to the events to forward.
-
-        The link subscribes only while it is up, so the queue group otherwise gives the events to the other gateways.
-        """
-        self._stop_listening()
-        if not self._gateways:
-            return  # events travel only in the dialling direction
-        self._listeners = [
-            start_task(self._forward_events(pattern), self._loop, name=f"fdn-federation-{self.name}-{pattern}")
-            for pattern in self.settings.events
-        ]
-
-    def _stop_listening(self) -> None:
-        cancel(*self._listeners)
-
-    async def _forward_events(self, pattern: str) -> None:
-        try:
-            subscription = await self._host.subscribe(pattern, f"fdn.federation.{self.name}")
-        except Error as error:
-            _log.error("events of %s do not go over link %s: %s", pattern, self.name, error)
-            return
-        async with subscription as events:
-            async for event in events:
-                if isinstance(event, Gap):
-                    self._report_lost(pattern, "the events come too fast", event.count)
-                    continue
-                events._warn_of_receipt(f"cluster {self.cluster}")
-                try:
-                    await self._forward_event(event)
-                except Error as error:
-                    self._report_lost(pattern, error, 1)
-
-    def _report_lost(self, pattern: str, reason: object, count: int) -> None:
-        self.events_lost += count
-        self._host.caller.recorder.drops.report("event", pattern, f"link {self.name}: {reason}", count)
-
-    async def _forward_event(self, event: Event[Any]) -> None:
-        try:
-            check_hop(event.clusters, self.settings, self.name, event.subject)
-        except Error:
-            return  # not a loss: the event is not meant to cross this link
+    def _event_connection(self, subject: str) -> FederationClient:
+        """Return the connection on which to forward an event, or raise `Unreachable`."""
         connection = self._current_connection()
         if not isinstance(connection, FederationClient):
-            raise self._cut_error(event.subject)
-        meta: dict[int, Any] = {int(MetaKey.CLUSTERS): [*event.clusters, self._host.cluster]}
-        meta |= meta_to_forward(event)
-        await connection.forward_event(event.subject, event.payload, meta)
-        self.events += 1
+            raise self._cut_error(subject)
+        return connection
 
 
 def _cut_off(offer: Offer) -> Offer:

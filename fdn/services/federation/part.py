@@ -195,8 +195,8 @@ class Federation(Part):
                 **msgspec.to_builtins(link.state),
                 "for_s": round(now - link.state.since_s, 3),
                 "calls": link.calls,
-                "events": link.events,
-                "events_lost": link.events_lost,
+                "events": link.events.forwarded,
+                "events_lost": link.events.lost,
                 "settings": dataclasses.asdict(link.settings),
                 "exported": [
                     each.name for each in exported(_offers(self.kernel.control.view()), link.settings, link.cluster)
