@@ -177,6 +177,7 @@ begin_client(#{name := Name} = Options) ->
     end.
 
 loop(State) ->
+    Timeout = case may_release(State) of true -> 0; false -> infinity end,
     receive
         {request, _, stop} ->
             {Result, Flushed} = on_request(flush, State#{loss := none}),  % an earlier loss is reported already
@@ -189,6 +190,8 @@ loop(State) ->
             loop(hand_over(Next));
         Message ->
             loop(hand_over(on(Message, State)))
+    after Timeout ->
+        loop(hand_over(State))
     end.
 
 on_request({credit, _, _}, #{links := Links} = State) when not ?IS_CONNECTED(Links) ->
@@ -269,7 +272,9 @@ on({read, Socket}, #{links := Links} = State) ->
             State
     end;
 on({tcp_closed, Socket}, State) ->
-    lists:foldl(fun(Channel, Now) -> on_end(Channel, <<"the connection was closed">>, Now) end, State, channel_of(Socket, State));
+    on({ended, Socket, <<"the connection was closed">>}, State);
+on({ended, Socket, Reason}, State) ->
+    lists:foldl(fun(Channel, Now) -> on_end(Channel, Reason, Now) end, State, channel_of(Socket, State));
 on(redial, State) ->
     case dial_any(State) of
         {ok, Connected} ->
@@ -283,14 +288,16 @@ on(_, State) ->
 
 channel_of(Socket, #{links := Links}) -> [Channel || {Channel, #{zmtp := #{socket := Held}}} <- maps:to_list(Links), Held =:= Socket].
 
-%% Handles what the node has sent on its connections, and then leaves it.
-on_end(Channel, Reason, #{links := Links} = State) when is_map_key(Channel, Links) ->
-    case [Socket || {Other, #{zmtp := #{socket := Socket}, unread := [_ | _]}} <- maps:to_list(Links), is_former(Other) =:= is_former(Channel)] of
-        [Socket | _] -> on_end(Channel, Reason, on({read, Socket}, State));
-        [] -> lost(Channel, Reason, State)
-    end;
-on_end(_, _, State) ->
-    State.
+%% Leaves a node once its unread envelopes are handled.
+on_end(Channel, Reason, #{links := Links} = State) ->
+    #{Channel := #{zmtp := #{socket := Socket}}} = Links,
+    case [Other || {Other, #{unread := [_ | _]}} <- maps:to_list(Links), is_former(Other) =:= is_former(Channel)] of
+        [] ->
+            lost(Channel, Reason, State);
+        _ ->
+            self() ! {ended, Socket, Reason},
+            State
+    end.
 
 tell(#{owner := Owner}, Tag, What, Body) -> Owner ! {fdn, Tag, What, Body}.
 
@@ -412,11 +419,15 @@ on_offer(Channel, Kind, Id, #{links := Links} = State) ->
         ?ERROR -> Noted
     end.
 
+may_release(#{held := Held} = State) ->
+    not queue:is_empty(Held) andalso (not former_sends(State) orelse queue:len(Held) > ?QUEUE_MAX).
+
+%% One message at a time, because this process also answers the node's heartbeats.
 release(#{held := Held} = State) ->
-    case not queue:is_empty(Held) andalso (not former_sends(State) orelse queue:len(Held) > ?QUEUE_MAX) of
+    case may_release(State) of
         true ->
             {Channel, Envelope} = queue:get(Held),
-            release(deliver(Channel, Envelope, State#{held := queue:drop(Held)}));
+            deliver(Channel, Envelope, State#{held := queue:drop(Held)});
         false ->
             State
     end.
