@@ -26,10 +26,12 @@ class SeedAddresses:
 
     Attributes:
         avoided_tag: The client remembers no member with this tag.
+        seeds_only: Whether the client remembers no member at all.
     """
 
     def __init__(self, seeds: Sequence[str], rand: Callable[[], float]) -> None:
         self.avoided_tag = ""
+        self.seeds_only = False
         self._seeds = tuple(dict.fromkeys(seeds))
         self._rand = rand
         self._remembered: tuple[str, ...] = ()
@@ -67,7 +69,7 @@ class SeedAddresses:
         """Remember a random sample of the usable members in a reply to `fdn.node.members`."""
         found = (
             [usable_endpoint(member) for member in members if not self._avoids(member)]
-            if isinstance(members, list)
+            if isinstance(members, list) and not self.seeds_only
             else []
         )
         usable = sorted((endpoint for endpoint in found if endpoint), key=lambda _: self._rand())

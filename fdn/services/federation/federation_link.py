@@ -5,7 +5,7 @@ connection, which fails everything in flight. It then dials the next remote gate
 jitter.
 
 A link without configured gateways is *passive*: it uses the reverse tunnel that the remote side opens. The dialling
-side opens that tunnel by serving a *gate* on its connection, when the remote summary has `takes` set.
+side opens that tunnel by serving a *gate* in the remote cluster, when the remote summary has `takes` set.
 
 Only the outcome of a poll changes the state. A failed call does not:
 
@@ -41,7 +41,7 @@ from fdn.scopes.context import current_meta
 from fdn.services.federation.event_forwarder import EventForwarder, EventHost
 from fdn.services.federation.export_summary import EXPORTS, ExportedService, ExportSummary, check_hop, imported
 from fdn.services.federation.gateway_client import FederationClient
-from fdn.services.federation.reverse_tunnel import ReverseGateway, ReverseTunnel, TunnelHost, gate_of
+from fdn.services.federation.reverse_tunnel import ReverseGateway, ReverseTunnel, TunnelHost
 from fdn.settings.federation import FederationSettings
 from fdn.transports.wire.envelope import MetaKey
 from fdn.values.backoff import Backoff
@@ -52,7 +52,7 @@ _log = logging.getLogger("fdn.services.federation.link")
 _POLL_TIMEOUT_S_MIN: Final = 1.0  # the shortest timeout for a poll
 _BACKOFF: Final = Backoff(0.1, 5.0, jitter=1.0)
 _CLOSE_S: Final = 2.0
-_GATE_CONCURRENCY: Final = 1024  # concurrent calls from the remote side through the reverse tunnel
+_REDIAL_TIMEOUT_S_MIN: Final = 5.0  # for the handshakes of a cut link, because a proxy hides the round trip
 _DRAIN_S: Final = 30.0  # the grace period for calls in flight at a remote gateway that drains
 _FORWARDED_META: Final = (MetaKey.PARTITION_KEY, MetaKey.PRIORITY)  # forwarded in addition to trace and headers
 
@@ -85,12 +85,10 @@ class FederationLinkHost(EventHost, TunnelHost, Protocol):
     """The node's services that a link uses, in addition to those of the reverse tunnel.
 
     Attributes:
-        cluster: The name of this cluster.
         rng: The source of jitter.
         publish: Publishes a fact.
     """
 
-    cluster: str
     rng: random.Random
     publish: Callable[[Fact], object]
 
@@ -127,9 +125,7 @@ class FederationLink:
         self._gateways = list(settings.gateways)
         host.rng.shuffle(self._gateways)  # spreads the local gateways over the remote ones
         self._connection: FederationClient | ReverseTunnel | None = None
-        self._gate = ReverseGateway(settings, self.cluster, host)
-        # the connection on which the gate is served
-        self._gate_connection: FederationClient | ReverseTunnel | None = None
+        self._gate: ReverseGateway | None = None
         # the digest and the services of the last remote summary
         self._digest = ""
         self._services: Sequence[ExportedService] = ()
@@ -146,7 +142,9 @@ class FederationLink:
         """Close the link. Calls in flight fail."""
         await self.events.close()
         await cancel_all(self._poll_task)
-        self._abandon_connection(Unreachable(f"the link {self.name} to cluster {self.cluster!r} was ended"))
+        ended = Unreachable(f"the link {self.name} to cluster {self.cluster!r} was ended")
+        self._abandon_connection(ended)
+        self._abandon_gate(ended)
         if self._closing:
             await asyncio.wait(self._closing, timeout=_CLOSE_S)
 
@@ -172,9 +170,10 @@ class FederationLink:
         """Fetch the remote exports, after dialling if needed. Serve the gate if the remote side asks for it."""
         connection = self._current_connection() or self._dial()
         self._connection = connection
-        started = self._loop.time()
         request = {"cluster": self._host.cluster, "digest": self._digest}
         try:
+            await connection.wait_connected()
+            started = self._loop.time()
             reply = await connection.call(EXPORTS, request, channel="coordination", timeout=self._timeout_s)
         except Error as error:
             if self._connection is not connection:
@@ -189,30 +188,17 @@ class FederationLink:
         if summary.services is not None:
             self._digest, self._services = summary.digest, summary.services
         self._on_poll_reply(connection.endpoint, self._loop.time() - started, is_new=summary.services is not None)
-        if (
-            summary.takes
-            and self.settings.exports
-            and isinstance(connection, FederationClient)
-            and self._gate_connection is not connection
-        ):
-            self._gate_connection = connection
-            self._spawn(self._serve_gate(connection))
-
-    async def _serve_gate(self, connection: FederationClient) -> None:
-        """Open the reverse tunnel, so that the remote side, which cannot dial this one, can use the connection."""
-        name = gate_of(self._host.cluster)
-        try:
-            await connection.serve(f"{name}.ask", self._gate.handle_call, concurrency=_GATE_CONCURRENCY)
-            await connection.serve(f"{name}.converse", self._gate.handle_stream, concurrency=_GATE_CONCURRENCY)
-        except Error as error:
-            if self._gate_connection is connection:
-                self._gate_connection = None  # the next poll tries again
-                _log.warning("cluster %s cannot use link %s: %s", self.cluster, self.name, error)
+        if summary.takes and self.settings.exports and self._gateways:
+            if self._gate is None:
+                answering_first = sorted(self._gateways, key=lambda it: it != connection.endpoint)
+                self._gate = ReverseGateway(self.name, self.settings, tuple(answering_first), self._host)
+            self._gate.open()
 
     def _dial(self) -> FederationClient | ReverseTunnel:
         if not self._gateways:
             return ReverseTunnel(self.cluster, self._host)
-        return FederationClient(tuple(self._gateways), self.cluster, self._timeout_s, self.settings.key_file)
+        timeout_s = max(self._timeout_s, _REDIAL_TIMEOUT_S_MIN) if self.state.state == "cut" else self._timeout_s
+        return FederationClient(tuple(self._gateways), self.cluster, timeout_s, self.settings.key_file)
 
     def _on_poll_reply(self, gateway: str, rtt_s: float, is_new: bool) -> None:
         """Mark the link as up after a successful poll, and update its offers. `is_new` means changed exports."""
@@ -237,6 +223,8 @@ class FederationLink:
         """
         if self._connection is not None:
             self._put_last(self._connection.endpoint)
+            if self._gate is not None and self._gate.uses(self._connection.endpoint):
+                self._abandon_gate(error)  # its own heartbeats would notice a silence later
         self._abandon_connection(error)
         if self.state.state == "up" and failures < 2 and len(self._gateways) > 1:
             self._connection = self._dial()  # only that gateway may have failed, so send calls to the next one
@@ -252,6 +240,7 @@ class FederationLink:
             return
         _log.warning("link %s to cluster %s is cut: %s", self.name, self.cluster, reason)
         self._host.publish(ClusterLinkDown(since_s, self.name, self.cluster, reason))
+        self._abandon_gate(error)
         self.events.on_link_cut()
         if self.offers:
             self.offers = {name: (_cut_off(offer), remote_name) for name, (offer, remote_name) in self.offers.items()}
@@ -276,6 +265,11 @@ class FederationLink:
         connection, self._connection = self._connection, None
         if connection is not None:
             self._spawn(connection.abandon(why))
+
+    def _abandon_gate(self, why: Error) -> None:
+        gate, self._gate = self._gate, None
+        if gate is not None:
+            self._spawn(gate.abandon(why))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background. `close` waits for it briefly."""

@@ -1,11 +1,10 @@
 """A gateway's client of the remote cluster, through which it forwards this cluster's calls and events.
 
-It uses only the configured remote gateways, because other remote nodes may be unreachable from here. It never
-reconnects: when its connection is lost, everything in flight fails at once, and the `FederationLink` makes a new
-client.
+It uses only the configured remote gateways, because other remote nodes may be unreachable from here. When its
+connection is lost, everything in flight fails at once, and the next message dials again. Only the clients of a reverse
+tunnel reconnect by themselves, and keep their services.
 """
 
-import time
 from collections.abc import AsyncIterable, Mapping
 from typing import Any, Final, TypeVar
 
@@ -18,14 +17,26 @@ __all__ = ("FederationClient",)
 
 T = TypeVar("T")
 _POLL_S: Final = 0.05
+_CONNECT_S_MAX: Final = 60.0
 
 
 class FederationClient(Client):
     """One connection to a remote gateway. Each `meta` argument holds the metadata of the forwarded message."""
 
-    def __init__(self, gateways: tuple[str, ...], cluster: str, timeout_s: float, key_file: str) -> None:
-        super().__init__(*gateways, cluster=cluster, timeout=timeout_s, reconnect=False, key_file=key_file)
+    def __init__(
+        self, gateways: tuple[str, ...], cluster: str, timeout_s: float, key_file: str, *, reconnect: bool = False
+    ) -> None:
+        super().__init__(*gateways, cluster=cluster, timeout=timeout_s, reconnect=reconnect, key_file=key_file)
+        self._core.connection.addresses.seeds_only = True
         self._abandon_error: Error | None = None
+
+    async def wait_connected(self) -> None:
+        """Wait for one round of dials. A far gateway's handshake may exceed the timeout, by its round trips."""
+        await self._run_steps(self._operations.wait_sendable("coordination", self._clock() + _CONNECT_S_MAX))
+
+    def is_serving(self, name: str) -> bool:
+        """Return whether this client serves a name."""
+        return name in self._core.receivers.services
 
     async def ask(self, target: str, payload: Any, left_s: float, meta: Mapping[int, Any]) -> Any:
         """Forward a call with one reply. `left_s` is the time until its deadline."""
@@ -66,15 +77,15 @@ class FederationClient(Client):
 
     async def close_when_idle(self, timeout_s: float) -> None:
         """Close once nothing is in flight, or after `timeout_s` at the latest."""
-        ends_at = time.monotonic() + timeout_s
-        while self._core.awaits_replies() and time.monotonic() < ends_at:
+        ends_at = self._clock() + timeout_s
+        while self._core.awaits_replies() and self._clock() < ends_at:
             await self._run_steps(self._operations.sleep(_POLL_S))
         await self.close()
 
     async def abandon(self, why: Error) -> None:
         """Fail everything in flight, and close. The remote node may be silent, so nothing is waited for."""
         self._abandon_error = Unreachable(why.message, hint=why.hint)
-        self._core.on_lost(why, time.monotonic())
+        self._core.on_lost(why, self._clock())
         self._core.connection.changed.fire()  # wakes the operations that still wait for a connection
         await self.close()
 

@@ -4,6 +4,9 @@ The dialling side is a client of the other cluster, and serves a *gate* there, a
 services, "federation.CLUSTER.ask" and "federation.CLUSTER.converse", which `ReverseGateway` implements. They take a
 call for any target, and make it in the dialling cluster.
 
+The gate has a reconnecting client of its own, so it moves from a draining or dead gateway as any served name does. A
+second client serves the passive side's polls as "federation.CLUSTER.poll", so that no large message delays them.
+
 The passive side calls the gate through `ReverseTunnel`. That class has the methods of a `FederationClient`, so a link
 treats both alike.
 
@@ -13,7 +16,8 @@ section 4.20.
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterable, AsyncIterator, Mapping, Sequence
+import logging
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Final, Protocol
 
@@ -23,13 +27,19 @@ from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.errors import Denied, Error, NotFound, Unreachable, may_have_run
 from fdn.messages.payloads import PLAIN, decode
 from fdn.runtime.data.send_options import SendOptions, clusters_of
+from fdn.scopes.background import cancel_all, start_task
 from fdn.scopes.context import forwarded_scope, scope_var
 from fdn.services.federation.export_summary import EXPORTS, GATE_PREFIX, ExportSummary, ServiceFilter
+from fdn.services.federation.gateway_client import FederationClient
 from fdn.settings.federation import FederationSettings
 
-__all__ = ("ReverseGateway", "ReverseTunnel", "TunnelHost", "gate_of")
+__all__ = ("ReverseGateway", "ReverseTunnel", "TunnelHost")
 
+_log = logging.getLogger("fdn.services.federation.link")
 _NO_RETRY: Final = Retry(0)
+_POLL_RETRY: Final = Retry(2)  # the gate of another dialling gateway may answer
+_GATE_TIMEOUT_S: Final = 5.0  # for the gate's handshakes and registrations
+_GATE_CONCURRENCY: Final = 1024  # concurrent calls from the remote side
 _CAST_S: Final = 30.0  # the timeout for sending a cast on from the gate
 _IS_CAST: Final = "cast"  # a key in a request's meta; a gate before 0.4.0 ignores it, and makes a call
 
@@ -39,12 +49,14 @@ class TunnelHost(Protocol):
 
     Attributes:
         node: The node's id.
+        cluster: The name of this cluster.
         loop: The event loop of the data plane.
         caller: Makes calls.
         streams: Makes streaming calls.
     """
 
     node: str
+    cluster: str
     loop: asyncio.AbstractEventLoop
     caller: Caller
     streams: StreamCaller
@@ -62,18 +74,56 @@ def gate_of(cluster: str) -> str:
 
 
 class ReverseGateway:
-    """The dialling side of the tunnel. Its methods are the handlers that its client serves in the remote cluster.
+    """The dialling side of the tunnel: the clients that serve the gate in the remote cluster, and their handlers.
 
     Args:
+        name: The link's name.
         link: The link's settings, whose `exports` list the targets that may be called.
-        cluster: The name of the remote cluster.
+        gateways: The remote gateways, in the order of the first dial.
         host: This node.
     """
 
-    def __init__(self, link: FederationSettings, cluster: str, host: TunnelHost) -> None:
-        self._cluster = cluster
+    def __init__(self, name: str, link: FederationSettings, gateways: tuple[str, ...], host: TunnelHost) -> None:
+        self._name = name
+        self._cluster = link.cluster or name
         self._exports = ServiceFilter(link.exports)
         self._host = host
+        self._calls = FederationClient(gateways, self._cluster, _GATE_TIMEOUT_S, link.key_file, reconnect=True)
+        self._polls = FederationClient(gateways, self._cluster, _GATE_TIMEOUT_S, link.key_file, reconnect=True)
+        self._may_serve_polls = True
+        self._opening: asyncio.Task[None] | None = None
+
+    def open(self) -> None:
+        """Begin to serve each name of the gate that is not served."""
+        if self._opening is None or self._opening.done():
+            self._opening = start_task(self._serve(), self._host.loop, name=f"fdn-federation-{self._name}-gate")
+
+    def uses(self, gateway: str) -> bool:
+        """Return whether a client of the gate is connected to this remote gateway, or dials it."""
+        return gateway in (self._calls.endpoint, self._polls.endpoint)
+
+    async def abandon(self, why: Error) -> None:
+        """Cancel the running calls, and close the clients."""
+        await cancel_all(self._opening)
+        await asyncio.gather(self._calls.abandon(why), self._polls.abandon(why))
+
+    async def _serve(self) -> None:
+        try:
+            await self._offer(self._calls, "converse", self.handle_stream)
+            await self._offer(self._calls, "ask", self.handle_call)
+            if self._may_serve_polls:
+                try:
+                    await self._offer(self._polls, "poll", self.handle_call)
+                except Denied:  # the key may serve only the other two names, so the polls go to "ask"
+                    self._may_serve_polls = False
+                    await self._polls.close()
+        except Error as error:
+            _log.warning("cluster %s cannot use link %s: %s", self._cluster, self._name, error)
+
+    async def _offer(self, client: FederationClient, method: str, handler: Callable[..., Any]) -> None:
+        name = f"{gate_of(self._host.cluster)}.{method}"
+        if not client.is_serving(name):
+            await client.serve(name, handler, concurrency=_GATE_CONCURRENCY)
 
     async def handle_call(self, target: str, payload: object, meta: object, left_s: float) -> object:
         """Serve a tunnelled call with one reply, a cast, or a request for the exports."""
@@ -143,9 +193,24 @@ class ReverseTunnel:
         # one timeout without a deadline for each call; `abandon` ends a call by making its timeout expire
         self._in_flight: set[asyncio.Timeout] = set()
 
+    async def wait_connected(self) -> None:
+        """Raise `Unreachable` if no gate is offered. A call would count as a call of a missing service."""
+        if not self._is_offered("ask"):
+            raise self._no_tunnel_error(maybe_carried_out=False)
+
     async def call(self, target: str, payload: Any, *, channel: str, timeout: float) -> Any:
         """Send a request that the remote gateway serves itself, such as `EXPORTS`."""
-        return await self.ask(target, payload, timeout, {})
+        method = "poll" if self._is_offered("poll") else "ask"  # a gate before 0.6.0 has only "ask"
+        async with self._detecting_loss():
+            request = [target, payload, {}, timeout]
+            return await self._host.caller.call(f"{self._gate}.{method}", request, timeout, PLAIN, _POLL_RETRY)
+
+    def _is_offered(self, method: str) -> bool:
+        try:
+            self._host.caller.route(f"{self._gate}.{method}", None)
+        except (NotFound, Unreachable):
+            return False
+        return True
 
     async def ask(self, target: str, payload: Any, left_s: float, meta: Mapping[int, Any]) -> Any:
         """Forward a call with one reply."""

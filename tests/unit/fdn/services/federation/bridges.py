@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any
 
 import pytest
@@ -20,13 +20,13 @@ __all__ = ("Bridge", "World")
 
 
 class World:
-    """Clusters by name; each node's name is its own in all of them.
+    """Clusters by name; each node's name is its own in all of them. Without `monkeypatch`, the links use real clients.
 
     Attributes:
         cut: Endpoints of gateways that answer nobody in other clusters.
     """
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, monkeypatch: pytest.MonkeyPatch | None = None) -> None:
         self.nodes: dict[str, fdn.Node] = {}
         self.cut: set[str] = set()
         self._clusters: dict[str, Cluster] = {}
@@ -37,7 +37,8 @@ class World:
             def __init__(self, gateways: Sequence[str], cluster: str, patience_s: float, key_file: str) -> None:
                 super().__init__(world, gateways[0], patience_s)
 
-        monkeypatch.setattr("fdn.services.federation.federation_link.FederationClient", Joined)
+        if monkeypatch is not None:
+            monkeypatch.setattr("fdn.services.federation.federation_link.FederationClient", Joined)
 
     async def __aenter__(self) -> "World":
         return self
@@ -51,13 +52,16 @@ class World:
             self._clusters[cluster] = await self._stack.enter_async_context(Cluster(cluster=cluster))
         federation = {
             link: FederationSettings(
-                **{**given, "gateways": tuple(f"memory://{gateway}" for gateway in given.get("gateways", ()))}
+                **{**given, "gateways": tuple(f"memory://{it}.coordination" for it in given.get("gateways", ()))}
             )
             for link, given in links.items()
         }
         node = await self._clusters[cluster].start(name, *apps, federation=federation)
         self.nodes[node.endpoint] = node
         return node
+
+    def __getitem__(self, cluster: str) -> Cluster:
+        return self._clusters[cluster]
 
     def kill(self, cluster: str, name: str) -> None:
         """As SIGKILL does."""
@@ -75,6 +79,9 @@ class Bridge:
         self._patience_s = patience_s
         self._lost: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
+    async def wait_connected(self) -> None:
+        pass
+
     async def call(self, target: str, payload: Any, *, channel: str, timeout: float) -> Any:
         assert channel == "coordination"
         if self._there in self._world.cut:
@@ -89,9 +96,6 @@ class Bridge:
 
     async def forward_event(self, subject: str, payload: Any, meta: Mapping[int, Any]) -> None:
         await self._node._events.publisher.publish_with(subject, payload, _options(meta))
-
-    async def serve(self, name: str, handler: Callable[..., Any], *, concurrency: int) -> None:
-        self._node.serve(name, handler, concurrency=concurrency)
 
     @property
     def is_draining(self) -> bool:
