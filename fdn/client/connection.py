@@ -506,8 +506,9 @@ class ClientConnection:
     def _dial(self, link: ClientLink, endpoint: str, now: float, seconds: float) -> None:
         self._epoch += 1
         # Another node with `handover` learns the name only before a newer message, so that the older ones survive.
+        # It answers that notice only for a client with `handover`, which a client without reconnection lacks.
         link.is_former_named = link.former is not None and (
-            link.former[0] == self.node.get("node") or not self.links["coordination"].has_handover
+            link.former[0] == self.node.get("node") or not (self._reconnect and self.links["coordination"].has_handover)
         )
         frame = hello_frame(
             cluster=self._cluster,

@@ -75,8 +75,12 @@ class PublishOperations:
         payload: Any,
         headers: Mapping[str, str] | None,
         send_options: Mapping[int, Any] | None = None,
+        retry_id: str = "",
     ) -> Steps[None]:
-        """Publish an event at most once. If a durable stream stores the subject, wait until the event is stored."""
+        """Publish an event at most once. If a durable stream stores the subject, wait until the event is stored.
+
+        A caller that may repeat the event passes `retry_id`, by which that stream deduplicates it.
+        """
         valid_subject(subject)
         body, headers = encode(payload), headers_of(headers)
         if not self._operations.can_send_now("events", subject):
@@ -84,7 +88,7 @@ class PublishOperations:
         if (
             not self._core.stream_changes
             # No id and no redelivery. None means that no stream stores the subject.
-            or (yield from self._store(subject, body, headers, send_options, None, False)) is None
+            or (yield from self._store(subject, body, headers, send_options, None, False, retry_id)) is None
         ):
             if self._connection.links["events"].fences:  # the client has moved while it asked for the streams
                 yield from self._operations.wait_sendable_one_way("events", subject)
@@ -102,18 +106,23 @@ class PublishOperations:
                 PUBLISHED_WHILE_CUT_OFF, f"publish through {self._connection.endpoint}", detail
             )
 
-    def begin_storing(self, subject: str, payload: Any, send_options: Mapping[int, Any]) -> Pending | None:
+    def begin_storing(
+        self, subject: str, payload: Any, send_options: Mapping[int, Any], retry_id: str = "", timeout_s: float = 0.0
+    ) -> Pending | None:
         """Queue an event of a known durable stream, if that needs no wait. Otherwise return None.
 
         This fast path avoids the generators of `publish`. After None, use `publish`. If the result fails, go on with
-        `finish_storing`.
+        `finish_storing`. `publish` describes `retry_id`. A `timeout_s` of 0 is the client's timeout.
         """
         if not self._is_stored(subject) or self._stored_as_of != self._core.stream_changes:
             return None
         if not self._operations.can_send_now("events", subject) or not self._connection.links["events"].has_streams:
             return None
         pending = self._new_event(subject)
-        self._send_event(pending, encode(payload), None, {**send_options, Meta.DEDUP_ID: self._id_of(pending)}, False)
+        if timeout_s:
+            pending.deadline_at = self._clock() + timeout_s
+        meta = {**send_options, Meta.DEDUP_ID: retry_id or self._id_of(pending)}
+        self._send_event(pending, encode(payload), None, meta, False)
         return pending
 
     def finish_storing(self, pending: Pending, send_options: Mapping[int, Any]) -> Steps[None]:
@@ -183,6 +192,7 @@ class PublishOperations:
         send_options: Mapping[int, Any] | None,
         id: str | None,
         redelivers: bool,
+        retry_id: str = "",
     ) -> Steps[Sequence[Any] | None]:
         """Publish an event if a durable stream stores its subject, and wait until it is stored.
 
@@ -207,7 +217,7 @@ class PublishOperations:
             demand = "id=" if id else "durable=True"
             raise NotFound(f"no stream stores {subject!r}, and {demand} needs one", hint="run `fdn stream create`")
         pending = self._new_event(subject)
-        send_options = {**(send_options or {}), Meta.DEDUP_ID: id or self._id_of(pending)}
+        send_options = {**(send_options or {}), Meta.DEDUP_ID: id or retry_id or self._id_of(pending)}
         return (yield from self._send_to_stream(pending, body, headers, send_options, redelivers, id is not None))
 
     def _new_event(self, subject: str) -> Pending:

@@ -16,11 +16,13 @@ from fdn.events.silent_members import Silence
 from fdn.messages.offers import Interest, decode_interests, sections
 from fdn.messages.route_directory import BalancingPolicy
 from fdn.messages.subject_matching import PatternTrie, is_pattern
+from fdn.runtime.data.send_options import rank_by
 from fdn.runtime.membership.view import EMPTY_VIEW, Member, NodeState, View
 
-__all__ = ("MISSED_EVENTS", "Interests", "QueueGroup", "SubjectRoute", "VacantGroups")
+__all__ = ("LINK_GROUP_PREFIX", "MISSED_EVENTS", "Interests", "QueueGroup", "SubjectRoute", "VacantGroups")
 
 MISSED_EVENTS: Final = "fdn.missed"  # the core protocol that tells a member how many events each interest has lost
+LINK_GROUP_PREFIX: Final = "fdn.federation."  # of the queue group of the gateways that link to another cluster
 _ROUTES_MAX: Final = 4096
 _VACANCIES_MAX: Final = 1024
 
@@ -39,13 +41,15 @@ class QueueGroup:
         name: The name of the group.
         nodes: The ids of the group's healthy nodes, or of all its nodes if none is healthy. Never empty.
         next: Returns the next node, by round robin or by the given `BalancingPolicy`.
+        standby: Further nodes, which only `next_but` returns.
     """
 
-    __slots__ = ("_balance", "name", "next", "nodes")
+    __slots__ = ("_balance", "name", "next", "nodes", "standby")
 
     def __init__(self, name: str, nodes: tuple[str, ...], first: int, balance: BalancingPolicy | None = None) -> None:
         self.name = name
         self.nodes = nodes
+        self.standby: Sequence[str] = ()
         first %= len(nodes)
         rotation = itertools.cycle((*nodes[first:], *nodes[:first]))
         self.next: Callable[[], str] = rotation.__next__ if balance is None else balance.next
@@ -59,7 +63,7 @@ class QueueGroup:
             node = self.next()
             if node not in avoid:
                 return node
-        return None
+        return next((node for node in self.standby if node not in avoid), None)
 
 
 class SubjectRoute:
@@ -277,6 +281,12 @@ class Interests:
         staying = [node for node in nodes if not self._drains(node)] or list(nodes)
         staying = [node for node in staying if not nodes[node]] or staying
         healthy = tuple(sorted(filter(self._is_node_healthy, staying))) or tuple(sorted(staying))
+        if name.startswith(LINK_GROUP_PREFIX):
+            # Two gateways would reorder this node's events, so it uses one of them.
+            first, *standby = sorted(healthy, key=rank_by(self._me))
+            gateways = QueueGroup(name, (first,), 0)
+            gateways.standby = standby
+            return gateways
         # All subjects share one rotation. Otherwise the first node would get the first event of every subject.
         group = self._groups.get((name, healthy))
         if group is None:

@@ -135,7 +135,7 @@ class Events:
         self._node_name = node_name
         self._loop = loop
         self._announce = announce
-        self._settings = settings.events
+        self.settings = settings.events
         self._drain_timeout_s = settings.drain_timeout_s
         self.intercept = compose_dispatch(interceptors, _invoke) if interceptors else None
         self._local = LocalSubscriptions()
@@ -204,8 +204,8 @@ class Events:
             "queue": queue,
             "policy": policy_of(policy),
             "latest": latest,
-            "events_max": self._settings.queue_max if queue_max is None else queue_max,
-            "bytes_max": self._settings.queue_bytes_max,
+            "events_max": self.settings.queue_max if queue_max is None else queue_max,
+            "bytes_max": self.settings.queue_bytes_max,
             "loop": self._loop,
             "recorder": self.recorder,
             "observer": self.observer,
@@ -234,7 +234,7 @@ class Events:
 
     def check_may_subscribe(self, pattern: str, count: int) -> None:
         """Raise `Overloaded` or `Denied` unless this node may add a subscription to the `count` that it has."""
-        if count >= self._settings.subscriptions_max:
+        if count >= self.settings.subscriptions_max:
             raise Overloaded(f"this node has {count} subscriptions (events.subscriptions_max)", hint=_TOO_MANY)
         if self.check_permission is not None and (denied := self.check_permission(self._node, "subscribe", pattern)):
             raise denied
@@ -493,7 +493,7 @@ class Events:
             self._interests.own_changed()
             await self._announced(None)
         if not self._closed:
-            timeout_s = self._drain_timeout_s if subscription._has_long_drain else self._settings.subscribe_timeout_s
+            timeout_s = self._drain_timeout_s if subscription._has_long_drain else self.settings.subscribe_timeout_s
             await self.flush_members(subscription.pattern, self._within_deadline(timeout_s))
 
     def _targets_of_groups(self, local: SubjectSubscriptions, meta: dict[int, Any]) -> list[Subscription[Any]]:
@@ -511,7 +511,7 @@ class Events:
     async def _announced(self, timeout_s: float | None) -> tuple[str, ...]:
         """Announce the interests, and return the names of the members that have not confirmed in time."""
         if timeout_s is None:
-            timeout_s = self._settings.subscribe_timeout_s
+            timeout_s = self.settings.subscribe_timeout_s
         # Shielded, because several callers may share the announcement.
         return await asyncio.shield(self._schedule_announcement(self._within_deadline(timeout_s)))
 

@@ -256,7 +256,7 @@ class Service:
         self.is_tunable = is_tunable and not threads
         self.retries = valid_retries(retries, target)
         self.version = version
-        self.clients_make_progress: Callable[[], bool] | None = None  # None unless clients serve the name
+        self.clients_make_progress: Callable[[], bool] | None = None  # None unless the service is relayed
         self.is_draining = False  # whether callers must choose other instances, while this one finishes its backlog
         self.unhealthy_reason = ""  # if not empty, the reason why callers should prefer another instance
         self.capabilities = tuple(sorted(capabilities))

@@ -74,6 +74,7 @@ class MetaKey(enum.IntEnum):
     EXPIRES_MS = 29
     LATEST = 30
     STAMP = 31
+    SERVED = 32
 
 
 class Envelope(msgspec.Struct, array_like=True, gc=False):

@@ -1,6 +1,6 @@
 """The send options of one message: partition key, priority, conflation name, and whether to wait at a full queue.
 
-They travel as meta fields 2, 3, 23, 24, 28 and 30 of the wire format. A message without options bypasses this module.
+They travel as meta fields 2, 3, 23, 24, 28, 30 and 32. A message without options bypasses this module.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -47,12 +47,13 @@ class SendOptions:
         refuse: Raise `Overloaded` instead of waiting for a full queue.
         match: The expression that selects instances. It travels on, because the node selects among its clients.
         clusters: The names of the clusters that the message passed through, in order.
+        served: The names of the clusters that get the event over other links.
         reply_ms: The deadline of a stream call if its handler returns a single reply; 0 for none.
         lends: Whether the sender lends its buffers until `flush`.
         is_counted: Whether this node's metrics count the call.
     """
 
-    __slots__ = ("clusters", "key", "latest", "lends", "match", "priority", "refuse", "reply_ms")
+    __slots__ = ("clusters", "key", "latest", "lends", "match", "priority", "refuse", "reply_ms", "served")
     id: str | None = None  # see `with_id`
     is_counted = True
 
@@ -85,6 +86,7 @@ class SendOptions:
         self.refuse = refuse
         self.match = match
         self.clusters = clusters
+        self.served: tuple[str, ...] = ()
         self.reply_ms = reply_ms
         self.lends = lends
 
@@ -93,6 +95,7 @@ class SendOptions:
         # The empty string is `match`. `reply_ms` and `lends` are not carried over.
         options = _OptionsWithId(self.key, self.priority, self.latest, self.refuse, "", self.clusters)
         options.id = id
+        options.served = self.served
         return options
 
     def without_match(self) -> "SendOptions":
@@ -117,6 +120,8 @@ class SendOptions:
             meta[int(MetaKey.PRIORITY)] = self.priority
         if self.clusters:
             meta[int(MetaKey.CLUSTERS)] = self.clusters
+            if self.served:
+                meta[int(MetaKey.SERVED)] = self.served
         if self.reply_ms:
             meta[int(MetaKey.REPLY_MS)] = self.reply_ms
         if self.match:
@@ -152,7 +157,7 @@ def options_from_wire(meta: dict[int, Any] | None) -> SendOptions | None:
     if not meta or _FORWARDED.isdisjoint(meta):
         return None
     try:
-        return SendOptions(
+        options = SendOptions(
             meta.get(MetaKey.PARTITION_KEY),
             meta.get(MetaKey.PRIORITY, 0),
             latest=meta.get(MetaKey.LATEST, ""),
@@ -162,6 +167,9 @@ def options_from_wire(meta: dict[int, Any] | None) -> SendOptions | None:
         )
     except BadRequest:
         return None
+    if options.clusters:
+        options.served = clusters_of(meta, MetaKey.SERVED)
+    return options
 
 
 def key_of(meta: Mapping[int, Any] | None) -> Key | None:
@@ -176,9 +184,9 @@ def reply_ms_of(meta: Mapping[int, Any] | None) -> int:
     return value if type(value) is int and value > 0 else 0
 
 
-def clusters_of(meta: Mapping[int, Any] | None) -> tuple[str, ...]:
-    """Return the names of the clusters that a message has passed through; empty if it began in this cluster."""
-    names = None if meta is None else meta.get(MetaKey.CLUSTERS)
+def clusters_of(meta: Mapping[int, Any] | None, field: MetaKey = MetaKey.CLUSTERS) -> tuple[str, ...]:
+    """Return the names of clusters in a meta field: by default, those that the message has passed through."""
+    names = None if meta is None else meta.get(field)
     if not isinstance(names, list | tuple):
         return ()
     return tuple(name for name in names[:_CLUSTERS_MAX] if isinstance(name, str))

@@ -10,7 +10,7 @@ side opens that tunnel by serving a *gate* in the remote cluster, when the remot
 Only the outcome of a poll changes the state. A failed call does not:
 
 - `new` or `passive` is the first state. A failed poll turns `new` into `cut`, but leaves `passive` as it is.
-- `up` follows every successful poll. Only in this state does the link forward calls and subscribe to events.
+- `up` follows every successful poll. Only in this state does the link forward calls and events.
 - `cut` follows a failed poll. With several remote gateways, a link that is up tries the next one first, and is cut only
   by a second consecutive failure.
 
@@ -135,6 +135,7 @@ class FederationLink:
 
     def start(self) -> None:
         """Start polling, unless the link is passive and imports nothing."""
+        self.events.start()
         if self._gateways or self.settings.imports:
             self._poll_task = start_task(self._poll_loop(), self._loop, name=f"fdn-federation-{self.name}")
 

@@ -5,19 +5,23 @@ connection is lost, everything in flight fails at once, and the next message dia
 tunnel reconnect by themselves, and keep their services.
 """
 
-from collections.abc import AsyncIterable, Mapping
+from collections.abc import AsyncIterable, Awaitable, Callable, Mapping
 from typing import Any, Final, TypeVar
 
 from fdn.client.client import Client
 from fdn.client.client_operations import Steps
+from fdn.client.pending import Pending
+from fdn.client.signals import Wait
 from fdn.client.streams import ClientStream
-from fdn.errors import Error, Unreachable
+from fdn.errors import DeadlineExceeded, Error, Unreachable
+from fdn.scopes.context import DEADLINE_S_MAX
 
 __all__ = ("FederationClient",)
 
 T = TypeVar("T")
 _POLL_S: Final = 0.05
 _CONNECT_S_MAX: Final = 60.0
+_STORE_TIMEOUT_S: Final = 30.0  # for a remote stream, including the wait behind earlier events
 
 
 class FederationClient(Client):
@@ -29,6 +33,7 @@ class FederationClient(Client):
         super().__init__(*gateways, cluster=cluster, timeout=timeout_s, reconnect=reconnect, key_file=key_file)
         self._core.connection.addresses.seeds_only = True
         self._abandon_error: Error | None = None
+        self._last_stored: Pending | None = None  # the newest event for a remote stream
 
     async def wait_connected(self) -> None:
         """Wait for one round of dials. A far gateway's handshake may exceed the timeout, by its round trips."""
@@ -66,9 +71,42 @@ class FederationClient(Client):
         """Forward a cast."""
         await self._run_steps(self._operations.cast(target, payload, None, meta))
 
-    async def forward_event(self, subject: str, payload: Any, meta: Mapping[int, Any]) -> None:
-        """Forward an event."""
-        await self._run_steps(self._publishing.publish(subject, payload, None, meta))
+    async def forward_event(
+        self, subject: str, payload: Any, meta: Mapping[int, Any], id: str = ""
+    ) -> Callable[[], Awaitable[None]] | None:
+        """Forward an event. If a remote stream stores it, that stream ignores a second event with this `id`.
+
+        Returns:
+            A function that waits until the stream has stored the event, or None if no such wait is open.
+        """
+        pending = self._publishing.begin_storing(subject, payload, meta, id, _STORE_TIMEOUT_S)
+        if pending is None:
+            await self._run_steps(self._publish_behind_stored(subject, payload, meta, id))
+            return None
+        self._last_stored = pending
+        self._pump_soon()
+        return lambda: self._run_steps(self._publishing.finish_storing(pending, meta))
+
+    def _publish_behind_stored(self, subject: str, payload: Any, meta: Mapping[int, Any], id: str) -> Steps[None]:
+        """Publish an event when the earlier ones are stored, because it would otherwise overtake them."""
+        until = self._operations.deadline_at(None)
+        while self._last_stored is not None and not self._last_stored.over:
+            if self._clock() >= until:
+                raise DeadlineExceeded(f"{self.endpoint} has not stored the earlier events")
+            yield Wait(self._last_stored.signal, until)
+        yield from self._publishing.publish(subject, payload, None, meta, id)
+
+    async def confirm_events(self) -> None:
+        """Wait until the remote gateway has read the forwarded events. Raise `Unreachable` if their connection ends."""
+        link = self._core.connection.links["events"]
+        if not link.ready:
+            raise Unreachable(f"the connection to {self.endpoint} was lost")
+        ping = self._core.confirm(link)
+        ping.deadline_at = self._clock() + DEADLINE_S_MAX
+        try:
+            await self._run_steps(self._operations.wait_for_reply(ping))
+        finally:
+            self._core.forget(ping)
 
     @property
     def is_draining(self) -> bool:
@@ -78,7 +116,8 @@ class FederationClient(Client):
     async def close_when_idle(self, timeout_s: float) -> None:
         """Close once nothing is in flight, or after `timeout_s` at the latest."""
         ends_at = self._clock() + timeout_s
-        while self._core.awaits_replies() and self._clock() < ends_at:
+        events = self._core.connection.links["events"].send_queue
+        while (self._core.open_calls() or events.unconfirmed or len(events)) and self._clock() < ends_at:
             await self._run_steps(self._operations.sleep(_POLL_S))
         await self.close()
 

@@ -13,9 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from fdn.errors import BadRequest, ConfigError, Denied, Error, NotFound
-from fdn.events.subscriptions import Subscription
 from fdn.messages.offers import Offer, decode_offers
-from fdn.messages.payloads import PLAIN
 from fdn.parts import PartOf
 from fdn.runtime.loops.loop_call import run_on
 from fdn.runtime.membership.view import NodeState, View
@@ -35,12 +33,14 @@ from fdn.settings.federation import FederationSettings
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
+    from fdn.services.federation.event_forwarder import EventForwarder
     from fdn.services.federation.federation_link import FederationLink
 
 __all__ = ("Federation",)
 
 _log = logging.getLogger("fdn.services.federation.service")
 _CHANGE_TIMEOUT_S: Final = 5.0  # the wait for the user's loop to change a link
+_EVENT_ID_BITS: Final = 96
 _FIELDS: Final = frozenset(field.name for field in dataclasses.fields(FederationSettings))
 
 
@@ -57,6 +57,7 @@ class Federation(Part):
         self.publish = kernel.publish_fact
         self.caller = kernel.caller
         self.streams = kernel.streams
+        self.events = kernel.events
         self._dispatcher = kernel.dispatcher
         self._links: Mapping[str, FederationLink] = {}
         # the link that provides each imported service, by local name
@@ -141,13 +142,13 @@ class Federation(Part):
         """Return whether a node belongs to this cluster."""
         return node in self.kernel.view().members
 
-    async def subscribe(self, pattern: str, queue: str) -> Subscription[Any]:
-        """Subscribe to this cluster's events in a queue group, so that only one gateway forwards each event."""
-        subscription = self.kernel.events.add(
-            pattern, None, queue=queue, policy="drop_oldest", queue_max=None, concurrency=1, decoder=PLAIN
-        )
-        await self.kernel.events.announced(subscription, None)
-        return subscription
+    def forwarders(self) -> "list[EventForwarder]":
+        """Return the event forwarders of all links."""
+        return [link.events for link in self._links.values()]
+
+    def new_event_id(self) -> str:
+        """Return an id by which a remote stream recognises a repeated event."""
+        return f"{self.node}/{self.rng.getrandbits(_EVENT_ID_BITS):x}"
 
     def _withdraw(self, name: str) -> None:
         del self._offered[name]
@@ -197,6 +198,7 @@ class Federation(Part):
                 "calls": link.calls,
                 "events": link.events.forwarded,
                 "events_lost": link.events.lost,
+                "events_waiting": link.events.waiting,
                 "settings": dataclasses.asdict(link.settings),
                 "exported": [
                     each.name for each in exported(_offers(self.kernel.control.view()), link.settings, link.cluster)

@@ -94,8 +94,11 @@ class Bridge:
             await self._lost
         return await self._node._caller.call(target, payload, left_s, PLAIN, Retry(0), _options(meta))
 
-    async def forward_event(self, subject: str, payload: Any, meta: Mapping[int, Any]) -> None:
+    async def forward_event(self, subject: str, payload: Any, meta: Mapping[int, Any], id: str) -> None:
         await self._node._events.publisher.publish_with(subject, payload, _options(meta))
+
+    async def confirm_events(self) -> None:
+        pass
 
     @property
     def is_draining(self) -> bool:

@@ -1,0 +1,220 @@
+"""Events and casts across a link, with real clients on a virtual clock."""
+
+import asyncio
+import collections
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+
+import fdn
+from fdn.client.memory_socket import MemoryClientSocket
+from fdn.services.federation.event_forwarder import EventForwarder
+from fdn.testing import until, virtual
+from tests.unit.fdn.services.federation.bridges import World
+
+ORDERS = {"events": ["orders.>"]}
+pytestmark = pytest.mark.filterwarnings("ignore:.*delivery_ends_early")
+
+
+class Wire:
+    """The connections of all clients. While `is_cut`, they lose every frame, or with `is_one_way` only the replies."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.is_cut = self.is_one_way = False
+        send, on_frame = MemoryClientSocket.send, MemoryClientSocket.on_frame
+
+        def send_unless_cut(socket: MemoryClientSocket, *frame: Any) -> object:
+            return (self.is_cut and not self.is_one_way) or send(socket, *frame)
+
+        def deliver_unless_cut(socket: MemoryClientSocket, *frame: Any) -> None:
+            if not self.is_cut:
+                on_frame(socket, *frame)
+
+        monkeypatch.setattr(MemoryClientSocket, "send", send_unless_cut)
+        monkeypatch.setattr(MemoryClientSocket, "on_frame", deliver_unless_cut)
+
+
+def forwarder(gateway: fdn.Node, link: str = "west") -> EventForwarder:
+    return gateway._parts.get("federation")._links[link].events
+
+
+async def listen(node: fdn.Node, pattern: str = ">", **options: Any) -> list[Any]:
+    """Return a list to which the payload of each event is appended."""
+    heard: list[Any] = []
+
+    def hear(payload: Any) -> None:
+        heard.append(payload)
+
+    await node.subscribe(pattern, hear, **options)
+    await asyncio.sleep(1)  # the links come up
+    return heard
+
+
+async def publish_slowly(node: fdn.Node, numbers: Sequence[int], **options: Any) -> None:
+    for number in numbers:
+        await node.publish("orders.new", number, **options)
+        await asyncio.sleep(0.1)
+
+
+async def publish_through_a_cut(node: fdn.Node, wire: Wire, **options: Any) -> None:
+    """Publish the numbers below 100. The link is cut for 8 s of that time."""
+    await publish_slowly(node, range(10), **options)
+    wire.is_cut = True
+    await publish_slowly(node, range(10, 90), **options)
+    wire.is_cut = False
+    await publish_slowly(node, range(90, 100), **options)
+    await asyncio.sleep(15)
+
+
+def with_stream() -> fdn.App:
+    app = fdn.App()
+    app.stream("orders", ["orders.>"], keep="1d")
+    return app
+
+
+@pytest.mark.parametrize("how", ["kill", "stop"])
+@virtual
+async def test_events_go_on_through_the_other_remote_gateway(how: str):
+    async with World() as world:
+        subscriber = await world.start("west", "w3")
+        for name in ("w1", "w2"):
+            await world.start("west", name, east={})
+        east = await world.start("east", "e1", west={"gateways": ["w1", "w2"], **ORDERS})
+        heard = await listen(subscriber)
+        publishing = asyncio.create_task(publish_slowly(east, range(100)))
+        await until(lambda: len(heard) > 10, "events cross")
+        used = "w1" if "w1" in east._parts.get("federation")._links["west"].state.gateway else "w2"
+        if how == "kill":
+            world.kill("west", used)
+        else:
+            await world["west"][used].stop()
+        await publishing
+        assert heard == sorted(set(heard))
+        assert heard[-50:] == list(range(50, 100))
+        assert 100 - len(heard) <= forwarder(east).lost <= (50 if how == "kill" else 0)
+
+
+@pytest.mark.parametrize("options", [{}, {"delivery": "at_least_once"}])
+@virtual
+async def test_two_gateways_keep_the_order_across_patterns_and_keys(options: dict[str, Any]):
+    async with World() as world:
+        west = await world.start("west", "w1", east={})
+        link = {"gateways": ["w1"], "events": ["orders.>", "users.>"]}
+        gateways = [await world.start("east", name, west=link) for name in ("e1", "e2")]
+        publisher = await world.start("east", "e3")
+        heard = await listen(west)
+        for number in range(60):
+            key = str(number) if number > 30 else None
+            await publisher.publish("orders.new" if number % 3 else "users.new", number, key=key, **options)
+        await asyncio.sleep(1)
+        assert heard == list(range(60))
+        used, _ = sorted(gateways, key=lambda it: -forwarder(it).forwarded)
+        assert forwarder(used).forwarded == 60
+        world.kill("east", used.name)
+        await publish_slowly(publisher, range(60, 160), **options)
+        assert heard[-20:] == list(range(140, 160))
+
+
+@virtual
+async def test_each_event_that_a_cut_loses_is_counted(monkeypatch: pytest.MonkeyPatch):
+    wire = Wire(monkeypatch)
+    async with World() as world:
+        west = await world.start("west", "w1", east={})
+        east = await world.start("east", "e1", west={"gateways": ["w1"], **ORDERS})
+        heard = await listen(west)
+        await publish_through_a_cut(await world.start("east", "e2"), wire)
+        assert heard == sorted(set(heard))
+        assert forwarder(east).lost == 100 - len(heard) >= 70
+        assert forwarder(east).forwarded == len(heard)
+
+
+@virtual
+async def test_at_least_once_events_cross_after_a_cut(monkeypatch: pytest.MonkeyPatch):
+    wire = Wire(monkeypatch)
+    async with World() as world:
+        west = await world.start("west", "w1", east={})
+        await world.start("east", "e1", west={"gateways": ["w1"], **ORDERS})
+        heard = await listen(west)
+        await publish_through_a_cut(await world.start("east", "e2"), wire, delivery="at_least_once")
+        assert heard == list(range(100))
+
+
+@pytest.mark.parametrize("is_one_way", [False, True])
+@virtual
+async def test_stored_events_cross_once_after_a_cut(monkeypatch: pytest.MonkeyPatch, is_one_way: bool):
+    wire = Wire(monkeypatch)
+    wire.is_one_way = is_one_way
+    async with World() as world:
+        west = await world.start("west", "w1", with_stream(), east={})
+        east = await world.start("east", "e1", with_stream(), west={"gateways": ["w1"], **ORDERS})
+        heard = await listen(west, "orders.>", durable="billing")
+        await publish_through_a_cut(east, wire)
+        assert heard == list(range(100))
+
+
+@virtual
+async def test_the_backlog_of_a_cut_link_is_bounded(monkeypatch: pytest.MonkeyPatch):
+    wire = Wire(monkeypatch)
+    async with World() as world:
+        west = await world.start("west", "w1", east={})
+        east = await world.start("east", "e1", west={"gateways": ["w1"], **ORDERS})
+        heard = await listen(west)
+        wire.is_cut = True
+        await asyncio.sleep(5)
+        for number in range(40):
+            await east.publish("orders.new", [number, bytes(2**19)], delivery="at_least_once")
+        await asyncio.sleep(1)
+        wire.is_cut = False
+        await asyncio.sleep(15)
+        assert forwarder(east).lost == 9
+        assert [number for number, _ in heard] == list(range(9, 40))
+
+
+@pytest.mark.parametrize("is_mesh", [False, True])
+@virtual
+async def test_an_event_arrives_once_over_a_direct_link_and_a_hub(is_mesh: bool):
+    async with World() as world:
+        hub = {"transit": True, **ORDERS}
+        south = await world.start("south", "s1", east={}, west={"gateways": ["w1"], **hub} if is_mesh else {})
+        west = await world.start("west", "w1", east={}, south={"gateways": ["s1"], **hub})
+        direct = {"gateways": ["s1"], "events": ["orders.new"]}
+        east = await world.start("east", "e1", west={"gateways": ["w1"], **ORDERS}, south=direct)
+        await asyncio.sleep(5)
+        heard = [await listen(south), await listen(west)]
+        await east.publish("orders.new", "both routes")
+        await east.publish("orders.paid", "only the hub")
+        await asyncio.sleep(1)
+        assert [collections.Counter(it) for it in heard] == [{"both routes": 1, "only the hub": 1}] * 2
+
+
+@pytest.mark.parametrize(("kind", "count"), [("cast", 3000), ("publish", 10_000)])
+@virtual
+async def test_a_burst_slows_its_sender(kind: str, count: int):
+    heard, app = [], fdn.App()
+
+    @app.service("orders")
+    @app.subscribe("west.orders")
+    def hear(number: int) -> None:
+        heard.append(number)
+
+    async with World() as world:
+        await world.start("west", "w1", app, east={"exports": ["orders"]})
+        east = await world.start("east", "e1", west={"gateways": ["w1"], "events": ["west.>"]})
+        await until(lambda: east.registry.instances("west.orders"), "the link is up")
+        for number in range(count):
+            await getattr(east, kind)("west.orders", number)
+        await until(lambda: len(heard) == count, "all arrive")
+        assert heard == list(range(count))
+
+
+@virtual
+async def test_a_stuck_remote_subscriber_does_not_stop_the_publishers():
+    async with World() as world:
+        west = await world.start("west", "w1", east={})
+        east = await world.start("east", "e1", west={"gateways": ["w1"], **ORDERS})
+        await west.subscribe("orders.>", queue_max=1)
+        await asyncio.sleep(1)
+        for _ in range(200):
+            await east.publish("orders.new", bytes(2**19))
+        assert forwarder(east).lost
