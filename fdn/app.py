@@ -203,7 +203,7 @@ class App(AppContents, AppDecorators):
         if not isinstance(pattern, str):
             raise missing_name_error("subscribe", "orders.*", pattern)
         valid_pattern(pattern)
-        valid_queue(queue)
+        queue = valid_queue(queue)
         # Called only to raise `ConfigError` for an unknown policy.
         policy_of(policy)
         check_latest(latest, is_durable=bool(durable))

@@ -431,7 +431,7 @@ class ClientOperations:
         """Subscribe, and return the subscription's inbox when the node has confirmed it."""
         timeout = to_seconds("timeout", timeout)
         valid_pattern(pattern)
-        valid_queue(queue)
+        queue = valid_queue(queue)
         deadline_at = self.deadline_at(None) + (_SUBSCRIBE_S if timeout is None else timeout)
         yield from self.wait_sendable("events", deadline_at)
         kind = LatestInbox if latest else Inbox

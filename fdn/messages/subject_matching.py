@@ -69,13 +69,15 @@ def valid_event_id(id: object) -> str:
     return str.__str__(id)
 
 
-def valid_queue(queue: str) -> str:
-    """Return `queue` if it is a valid name of a queue group. An empty name means no group.
+def valid_queue(queue: object) -> str:
+    """Return `queue` if it is a valid name of a queue group. For an empty name or None, return "": no group.
 
     Raises:
         ConfigError: The name is invalid.
     """
-    if queue and not _QUEUE.fullmatch(queue):
+    if not queue:
+        return ""
+    if not isinstance(queue, str) or not _QUEUE.fullmatch(queue):
         raise ConfigError(f"queue={queue!r}", hint="use 1 to 100 of A-Z a-z 0-9 . _ -")
     return queue
 

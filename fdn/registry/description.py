@@ -47,6 +47,9 @@ class ServiceDescription:
             raise self._error(f"weight={self.weight!r}", f"expected 1 to {_WEIGHT_MAX}")
         if self.endpoint and not _is_endpoint(self.endpoint):
             raise self._error(f"endpoint={self.endpoint!r}", "expected HOST:PORT, such as 10.0.0.5:8080")
+        # No member could decode True or None.
+        object.__setattr__(self, "weight", int(self.weight))
+        object.__setattr__(self, "endpoint", self.endpoint or "")
 
     def _error(self, what: str, expected: str) -> ConfigError:
         return ConfigError(f"service {self.service!r}: {what}", hint=expected)

@@ -38,8 +38,9 @@ class Policy:
     # instance is 25% above its share. All respect weights.
     balance: str = one_of(*BALANCES)
 
-    # A locality tag, such as "zone". Calls prefer nodes that share this node's value of the tag. Other instances get
-    # calls only while no preferred instance is healthy. Empty treats all instances alike.
+    # A locality tag, such as "zone". Calls prefer nodes that share this node's value of the tag. "zone=eu" names the
+    # value instead. Other instances get calls only while no preferred instance is healthy. Empty treats all instances
+    # alike, and so does a tag without a value that this node lacks.
     prefer: str = ""
 
     # Seconds over which a new instance ramps up from 10% to 100% of its share. Raise it for services that warm up

@@ -83,7 +83,7 @@ class NodeServiceMethods(NodeWorkerPoolMethods, NodeConfigMethods):
             # the service stops at once; the task only waits for its handlers
             self._removals.keep(start_task(self._dispatcher.remove(name), self._loop))
             raise
-        self._compare_version(name, version)
+        self._compare_version(name, str(version or ""))
 
     async def withdraw(self, name: str) -> None:
         """Stop serving `name`, and cancel its running handlers.

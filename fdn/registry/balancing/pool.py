@@ -203,8 +203,8 @@ class InstancePicker:
         self._backends = backends
         self._choose = STRATEGIES[policy.balance]
         self._by_key = policy.balance == "hash"
-        # The name of a tag. Instances that have this node's value of it are preferred.
-        self._prefer = policy.prefer
+        # A tag, and its preferred value. Without one, instances that have this node's value are preferred.
+        self._prefer, _, self._preferred_value = policy.prefer.partition("=")
         self._local_tags = local_tags
         self._clock = clock
         self._rng = rng
@@ -260,7 +260,7 @@ class InstancePicker:
         A filter that would leave no instance is skipped.
         """
         healthy = [backend for backend in self._backends if not backend.ejections] or self._backends
-        value = self._local_tags.get(self._prefer)
+        value = self._preferred_value or self._local_tags.get(self._prefer)
         if value is None:
             return healthy
         return [backend for backend in healthy if backend.tags.get(self._prefer) == value] or healthy

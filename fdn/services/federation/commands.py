@@ -1,6 +1,8 @@
 """`fdn federation`: links to other clusters."""
 
-from collections.abc import Sequence
+import dataclasses
+import json
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 
 import click
@@ -11,6 +13,7 @@ from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
+from fdn.settings.federation import FederationSettings
 
 __all__ = ("command",)
 
@@ -90,10 +93,17 @@ def link(
     """Link a gateway to a remote cluster under the local name NAME. HOST:PORT are the remote gateways.
 
     Create the link in both clusters. Without HOST:PORT, this gateway waits to be dialled.
+    Without options, an existing link gets the new addresses and keeps its other settings. Otherwise it is replaced.
     """
-    changes = {key: value for key, value in given.items() if value}
-    changes |= {"gateways": gateways, "exports": given["exports"]}
-    _change(invocation, node, name, changes)
+    options = {key: value for key, value in given.items() if value}
+    with node_client(invocation, node) as client:
+        former = next((row.get("settings", {}) for row in _rows_of(client, name)), None)
+        if former is not None and gateways and not options:
+            _set(invocation, client, name, {"gateways": gateways}, is_new=False)
+            return
+        _set(invocation, client, name, {"gateways": gateways, "exports": (), **options}, is_new=True)
+    if dropped := _dropped(former or {}, {"gateways", *options}):
+        note(f"the link {name} was replaced, and has lost these settings: {', '.join(dropped)}")
 
 
 @examples("fdn federation export west 'billing.>' stock", "fdn federation export west")
@@ -105,7 +115,7 @@ def link(
 @click.pass_obj
 def export(invocation: Invocation, /, node: str | None, name: str, patterns: Sequence[str]) -> None:
     """Replace the list of services exported to cluster NAME. Omit PATTERN to export none."""
-    _change(invocation, node, name, {"exports": patterns}, must_exist=True)
+    _change(invocation, node, name, {"exports": patterns})
 
 
 @examples("fdn federation import west 'billing.>'", "fdn federation import west '>'")
@@ -117,7 +127,7 @@ def export(invocation: Invocation, /, node: str | None, name: str, patterns: Seq
 @click.pass_obj
 def import_(invocation: Invocation, /, node: str | None, name: str, patterns: Sequence[str]) -> None:
     """Replace the list of services imported from cluster NAME. Use their remote names."""
-    _change(invocation, node, name, {"imports": patterns}, must_exist=True)
+    _change(invocation, node, name, {"imports": patterns})
 
 
 @examples("fdn federation unlink west", "fdn federation unlink west --node gate1")
@@ -133,11 +143,23 @@ def unlink(invocation: Invocation, /, node: str | None, name: str) -> None:
         invocation.emit({"node": client.node["name"], "link": name, "state": "ended"})
 
 
-def _change(
-    invocation: Invocation, node: str | None, name: str, changes: dict[str, Any], must_exist: bool = False
-) -> None:
-    """Create or change a gateway's link, and print its state."""
+def _change(invocation: Invocation, node: str | None, name: str, changes: Mapping[str, Any]) -> None:
+    """Change some settings of an existing link, and print its state."""
     with node_client(invocation, node) as client:
-        send_request(client, "fdn.federation.set", {"name": name, "new": not must_exist, **changes})
-        rows = [row for row in send_request(client, "fdn.federation.ls") if row["link"] == name]
-        invocation.emit([{"node": client.node["name"], **row} for row in rows], *_COLUMNS)
+        _set(invocation, client, name, changes, is_new=False)
+
+
+def _set(invocation: Invocation, client: Any, name: str, settings: Mapping[str, Any], *, is_new: bool) -> None:
+    send_request(client, "fdn.federation.set", {"name": name, "new": is_new, **settings})
+    invocation.emit([{"node": client.node["name"], **row} for row in _rows_of(client, name)], *_COLUMNS)
+
+
+def _rows_of(client: Any, name: str) -> list[dict[str, Any]]:
+    return [row for row in send_request(client, "fdn.federation.ls") if row["link"] == name]
+
+
+def _dropped(former: Mapping[str, Any], replaced: Collection[str]) -> list[str]:
+    """Return the former settings that have returned to their defaults, as lines of a settings file."""
+    defaults = {key: json.dumps(value) for key, value in dataclasses.asdict(FederationSettings()).items()}
+    texts = {key: json.dumps(value) for key, value in former.items() if key not in replaced}
+    return [f"{key} = {text}" for key, text in texts.items() if text != defaults.get(key)]

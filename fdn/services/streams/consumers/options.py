@@ -53,7 +53,11 @@ def durable_options(
     for is_valid, given, hint in (
         (durable, "since= or backoff= without durable=", 'name a durable group, such as durable="billing"'),
         (_is_name(durable), f"durable={durable!r}", "name the group with 1 to 100 of A-Z a-z 0-9 . _ -"),
-        (queue in ("", durable), f"queue={queue!r} with durable=", "omit queue: a durable group shares its events"),
+        (
+            not queue or queue == durable,
+            f"queue={queue!r} with durable=",
+            "omit queue: a durable group shares its events",
+        ),
         (policy == "wait", f"policy={policy!r} with durable=", "omit policy: a durable subscription drops nothing"),
         (type(prefetch_max) is int and prefetch_max > 0, f"queue_max={queue_max!r}", "expected at least 1"),
         (type(concurrency) is int and concurrency > 0, f"concurrency={concurrency!r}", "expected at least 1"),

@@ -115,6 +115,12 @@ def test_near_ones_come_first_while_one_of_them_is_well() -> None:
     assert set(cluster.picked(10)) == {"c"}
 
 
+@pytest.mark.parametrize("home", ["", "eu"])
+def test_a_preferred_value_overrides_that_of_the_caller(home: str) -> None:
+    cluster = Cluster(Policy(prefer="zone=us"), "a/eu", "b/us", "c", home=home)
+    assert set(cluster.picked(9)) == {"b"}
+
+
 def test_without_the_tag_all_are_alike() -> None:
     cluster = Cluster(Policy(prefer="zone"), "a/eu", "b/us", "c")
     assert set(cluster.picked(9)) == {"a", "b", "c"}
