@@ -24,6 +24,7 @@ from fdn.errors import BadRequest
 from fdn.scopes.background import start_task
 from fdn.values.units import format_duration
 from fdn.workers.chunk_scheduler import ChunkScheduler, ItemFailure, registered
+from fdn.workers.snapshots import snapshot
 
 if TYPE_CHECKING:
     from fdn.workers.map_node import MapNode
@@ -112,7 +113,7 @@ class MapRun:
             ends_at = time.monotonic() + _READ_S
             try:
                 for item in self._items:
-                    items.append(item)
+                    items.append(snapshot(item))
                     if len(items) == count or time.monotonic() > ends_at:
                         return items
             except Exception as error:
@@ -190,10 +191,11 @@ class MapRun:
         """Read an asynchronous input, and start each chunk when it is full or `_READ_S` has passed."""
         try:
             async for item in items:
+                taken = snapshot(item)
                 while not (chunk_size := self._next_chunk_size()):
                     self._has_capacity.clear()
                     await self._has_capacity.wait()
-                self._gathered.append(item)
+                self._gathered.append(taken)
                 if len(self._gathered) >= chunk_size:
                     self._start(self._gathered)
                 elif len(self._gathered) == 1:

@@ -20,6 +20,7 @@ from fdn.runner.run_limits import RunLimits
 from fdn.values import annotations
 from fdn.workers.code_digest import CodeDigest, digest_of
 from fdn.workers.pool_limits import PoolLimits
+from fdn.workers.snapshots import snapshot
 
 __all__ = ("ChunkOutcome", "PooledTarget")
 
@@ -34,8 +35,9 @@ ChunkOutcome = tuple[list[Any], dict[int, dict[str, Any]], float]
 class _PoolFunction:
     """The pool's function: it holds a function or an instance, and runs one call or a chunk of calls."""
 
-    def __init__(self, make: Callable[[], Any]) -> None:
+    def __init__(self, make: Callable[[], Any], *, is_in_process: bool) -> None:
         self._make = make
+        self._is_in_process = is_in_process
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
@@ -50,7 +52,9 @@ class _PoolFunction:
         if not is_chunk:
             # the arguments and keywords of the only call
             return function(*calls[0][0], **calls[0][1])
-        return (_run_async_chunk if is_async_handler(function) else _run_chunk)(function, calls)
+        # The next call may refill a result. A worker process sends a chunk's results before it takes another chunk.
+        keep = _identity if self._is_in_process and len(calls) == 1 else snapshot
+        return (_run_async_chunk if is_async_handler(function) else _run_chunk)(function, calls, keep)
 
 
 class PooledTarget:
@@ -93,7 +97,7 @@ class PooledTarget:
         # Worker processes keep the code and the variables of this moment.
         self._copied_code = digest_of(self.functions.get(""), has_variables=True) if limits.processes else None
         # `make` returns the object whose methods run: a new instance of a class, or the target itself
-        self._run = _PoolFunction(make)
+        self._run = _PoolFunction(make, is_in_process=bool(limits.processes))
         self._run_limits = RunLimits(limits.timeout)
         self.pool: FunctionExecutor | None = None
         if limits.size:
@@ -116,7 +120,7 @@ class PooledTarget:
         """Run the calls of a chunk in order. Stop early after `_CHUNK_S_MAX`."""
         if self.pool is None:
             async with asyncio.timeout(self.limits.timeout):
-                return await _run_async_chunk(self.functions[method], calls)
+                return await _run_async_chunk(self.functions[method], calls, snapshot)
         outcome: ChunkOutcome = await self._in_pool(method, calls, is_chunk=True)
         return outcome
 
@@ -163,11 +167,11 @@ def _identity(value: Any) -> Any:
     return value
 
 
-def _run_chunk(function: Callable[..., Any], calls: Sequence[Call]) -> ChunkOutcome:
+def _run_chunk(function: Callable[..., Any], calls: Sequence[Call], keep: Callable[[Any], Any]) -> ChunkOutcome:
     results, errors, began = [], {}, time.perf_counter()
     for index, (arguments, keywords) in enumerate(calls):
         try:
-            results.append(function(*arguments, **keywords))
+            results.append(keep(function(*arguments, **keywords)))
         except Exception as error:
             errors[index] = to_wire(error)
         if time.perf_counter() - began > _CHUNK_S_MAX:
@@ -175,12 +179,14 @@ def _run_chunk(function: Callable[..., Any], calls: Sequence[Call]) -> ChunkOutc
     return results, errors, time.perf_counter() - began
 
 
-async def _run_async_chunk(function: Callable[..., Any], calls: Sequence[Call]) -> ChunkOutcome:
+async def _run_async_chunk(
+    function: Callable[..., Any], calls: Sequence[Call], keep: Callable[[Any], Any]
+) -> ChunkOutcome:
     results, errors, clock = [], {}, asyncio.get_running_loop().time
     began = clock()
     for index, (arguments, keywords) in enumerate(calls):
         try:
-            results.append(await function(*arguments, **keywords))
+            results.append(keep(await function(*arguments, **keywords)))
         except Exception as error:
             errors[index] = to_wire(error)
         if clock() - began > _CHUNK_S_MAX:

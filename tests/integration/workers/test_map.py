@@ -145,6 +145,39 @@ async def test_map_spreads_lazily_in_order_and_repeats_only_a_dead_workers_chunk
         assert [square for square, _ in found] == [number**2 for number in range(400, 600)]
 
 
+@virtual
+async def test_map_takes_items_and_results_as_they_were_when_yielded_or_returned():
+    app, output = fdn.App(), {"values": numpy.zeros(4)}
+
+    @app.service("first", processes=1)
+    def first(batch: dict[str, numpy.ndarray]) -> dict[str, numpy.ndarray]:
+        output["values"][:] = batch["values"][0]
+        return output
+
+    @app.task
+    async def on_loop(batch: dict[str, numpy.ndarray]) -> dict[str, numpy.ndarray]:
+        return first(batch)
+
+    @app.service("plain")
+    async def plain(batch: dict[str, numpy.ndarray]) -> dict[str, numpy.ndarray]:
+        return first(batch)
+
+    def batches(size):
+        batch = {"values": numpy.zeros(size)}
+        for number in range(30):
+            batch["values"][:] = number
+            yield batch
+
+    async def async_batches(size):
+        for batch in batches(size):
+            yield batch
+
+    async with Cluster(1, app=app) as cluster:
+        for function, read, size in itertools.product((first, on_loop, plain), (batches, async_batches), (4, 10_000)):
+            results = [it async for it in cluster.nodes[0].map(function, read(size))]
+            assert [it["values"][0] for it in results] == list(range(30)), (function, read, size)
+
+
 def test_executor_and_joblib_run_registered_functions_anywhere_and_any_function_locally():
     app = fdn.App()
 
