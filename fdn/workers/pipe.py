@@ -42,12 +42,19 @@ class PipeMessage(NamedTuple):
 class _Mapping(mmap.mmap):
     """The mapping of a received file. When nothing refers to it any more, it marks the file as free for its sender."""
 
-    # the pid of the receiver; a forked child must not free the file
-    owner = 0
+    forks = 0  # the number of forks of this process and its ancestors
+    forks_before = -1
 
     def __del__(self) -> None:
-        if self.owner == os.getpid():
+        if self.forks_before == self.forks:  # after a fork, the parent or the child may still read the file
             self[0] = 0
+
+    @classmethod
+    def count_fork(cls) -> None:
+        cls.forks += 1
+
+
+os.register_at_fork(before=_Mapping.count_fork)
 
 
 class _SharedFile(NamedTuple):
@@ -218,7 +225,7 @@ def _read_shared(file: int, sizes: Sequence[int]) -> list[memoryview]:
     """Return the buffers of a shared file: views into its mapping if they are large, and otherwise copies."""
     ranges = list(_buffer_ranges(sizes))
     mapping = _Mapping(file, ranges[-1][1])
-    mapping.owner = os.getpid()
+    mapping.forks_before = mapping.forks
     view = memoryview(mapping)
     if sum(sizes) < _MAPPED_BYTES_MIN or len(_mappings) >= _MAPPINGS_MAX:
         return [memoryview(bytearray(view[start:end])) for start, end in ranges]

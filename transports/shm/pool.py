@@ -232,7 +232,7 @@ class SegmentPool:
             if rename_unused(self._folder, spare):
                 self._kept.append(self._kept.pop(at))
                 return spare
-            if spare.is_lost:
+            if not spare.is_reusable:
                 self._evict(spare)
                 break  # the indexes have shifted, and a new segment serves as well
         return None

@@ -2,15 +2,18 @@
 
 The mapping is a Python buffer. It lives as long as anything in this process refers to it: an array, a slice, or a
 queued message. The last reference ends the mapping and this process's lock, and the last process removes the file. A
-child of `fork` inherits mapping and lock, and neither removes nor reuses anything.
+child of `fork` inherits mapping and lock, and neither removes nor reuses anything. That lock ends when the parent
+releases it. So a fork makes the file of each mapped segment read-only, and no creator refills a read-only file.
 
 Memory is reserved when the segment is created (`posix_fallocate`). So a full /dev/shm fails the creation, and does not
 kill a process that later touches a missing page. For the same reason, a file with holes is not mapped.
 """
 
+import contextlib
 import fcntl
 import mmap
 import os
+import stat
 import weakref
 from collections.abc import Callable
 from typing import Final
@@ -61,6 +64,28 @@ class Segment(mmap.mmap):
     def is_lost(self) -> bool:
         """Whether the file has no name any more, so that no other process can open it."""
         return not os.fstat(self.shared_fd).st_nlink
+
+    @property
+    def is_reusable(self) -> bool:
+        """Whether the creator may ever refill the segment: its file has a name, and no forked child has mapped it."""
+        found = os.fstat(self.shared_fd)
+        return bool(found.st_nlink and found.st_mode & stat.S_IWUSR)
+
+
+# the segments that this process has mapped since its last fork, by descriptor
+_not_inherited: dict[int, weakref.ref[Segment]] = {}
+
+
+def _mark_inherited() -> None:
+    """Before a fork, mark each mapped segment, so that its content stays for the child."""
+    for fd, reference in _not_inherited.copy().items():
+        # `segment` keeps the descriptor open
+        if (segment := reference()) is not None and _not_inherited.pop(fd, None):
+            with contextlib.suppress(OSError):
+                os.fchmod(segment.shared_fd, stat.S_IRUSR)
+
+
+os.register_at_fork(before=_mark_inherited)
 
 
 def make_segment(folder: str, size: int, retire: Retire) -> Segment:
@@ -143,7 +168,8 @@ def rename_unused(folder: str, segment: Segment) -> bool:
         return False  # its last reader removed it between our two locks, so no peer could open it
     segment.names[:] = [name]
     fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    return not segment.is_lost  # a sweep may have removed the file between the two locks
+    # Checked last: a reader may fork until it unlocks, and a sweep may remove the file between the two locks.
+    return segment.is_reusable
 
 
 def release_segment(folder: str, fd: int, name: str) -> None:
@@ -170,6 +196,7 @@ def _mapped(fd: int, name: str, size: int, protection: int, retire: Retire) -> S
     segment.nbytes = size
     segment.shared_fd = fd
     segment.own = bool(protection & mmap.PROT_WRITE)
+    _not_inherited[fd] = weakref.ref(segment)
     weakref.finalize(segment, _ended, os.getpid(), retire, fd, segment.names, size)
     return segment
 
@@ -177,6 +204,7 @@ def _mapped(fd: int, name: str, size: int, protection: int, retire: Retire) -> S
 def _ended(pid: int, retire: Retire, fd: int, names: list[str], size: int) -> None:
     # The finalizer runs before the mapping ends. The mapping's duplicate descriptor is still open, and shares its lock
     # with `fd`.
+    _not_inherited.pop(fd, None)
     if os.getpid() == pid:
         retire(fd, names[-1], size)
     else:

@@ -5,6 +5,7 @@ import contextlib
 import logging
 import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -18,6 +19,7 @@ import pytest
 import fdn
 from fdn.errors import WorkerDied, WorkerTimeout
 from fdn.testing import virtual
+from fdn.workers.pipe import WorkerPipe
 from fdn.workers.pool import Callback, WorkerPool
 from fdn.workers.pool_limits import pool_limits
 
@@ -225,3 +227,20 @@ async def test_a_pool_with_a_range_follows_demand() -> None:
         await asyncio.sleep(150)
         assert len(pool.stats()["pids"]) == 1
         assert pool.stats()["died"] == 0
+
+
+def test_a_large_message_that_a_forked_child_maps_is_not_overwritten():
+    sender, receiver = map(WorkerPipe, socket.socketpair())
+    with contextlib.closing(sender), contextlib.closing(receiver):
+        sender.send([b"\1" * 2**20])
+        [view] = receiver.receive().buffers
+        overwritten, on_overwritten = os.pipe()
+        if not (pid := os.fork()):
+            os.close(on_overwritten)
+            os.read(overwritten, 1)
+            os._exit(view[0])
+        del view
+        sender.send([b"\2" * 2**20])
+        os.close(on_overwritten)
+        os.close(overwritten)
+        assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 1

@@ -184,3 +184,24 @@ def test_files_of_killed_processes_are_swept(one, folder):
     mine = one.allocate(10)
     assert one.sweep() == 1
     assert os.listdir(folder) == [mine.name]
+
+
+@pytest.mark.parametrize("is_received", [False, True])
+def test_a_segment_that_a_forked_child_maps_is_not_refilled(one, two, folder, is_received):
+    view = memoryview(one.allocate(MIB))
+    view[0] = 1
+    if is_received:
+        view = two.receive(view.obj.name, 0, MIB)
+    refilled, on_refilled = os.pipe()
+    if not (pid := os.fork()):
+        os.close(on_refilled)
+        os.read(refilled, 1)
+        os._exit(view[0])
+    del view
+    two.settle()
+    one.allocate(MIB)[0] = 2
+    os.close(on_refilled)
+    os.close(refilled)
+    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 1
+    assert one.allocate(MIB)[0] == 2  # a later segment is reused
+    assert len(os.listdir(folder)) == 1
