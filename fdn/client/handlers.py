@@ -6,7 +6,7 @@ The client imports this module on first use, because `inspect` and `typing` impo
 import collections.abc
 import inspect
 import typing
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from fdn.client.plain_types import checker_for, classes_of, is_plain
@@ -60,7 +60,7 @@ class Handler:
     plain value of the wrong type is reported to `warnings`.
 
     Attributes:
-        function: The user's function.
+        function: The user's function, which takes each parameter by keyword.
         takes_items: Whether the function takes a request stream.
         is_async: Whether the function is an `async def`, with or without `yield`.
         wraps_async: Whether the function is a decorator's wrapper around an `async def`, and so may return a coroutine.
@@ -84,7 +84,7 @@ class Handler:
                 f"handler {name}{annotations.signature(function)} cannot be served",
                 hint="expected named parameters, and one stream at most",
             )
-        self.function = function
+        self.function = _taking_keywords(function, parameters.values())
         self.takes_items = bool(streams)
         called = _annotated(function)
         self.is_generator = inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called)
@@ -193,3 +193,11 @@ def _annotated(function: Callable[..., Any]) -> Callable[..., Any]:
 
 def _is_stream(hint: Any) -> bool:
     return hint in _STREAMS or typing.get_origin(hint) in _STREAMS
+
+
+def _taking_keywords(function: Callable[..., Any], parameters: Iterable[inspect.Parameter]) -> Callable[..., Any]:
+    """Return `function`, wrapped if necessary to take its positional-only parameters by keyword."""
+    positional = [each for each in parameters if each.kind is each.POSITIONAL_ONLY]
+    if not positional:
+        return function
+    return lambda **named: function(*[named.pop(each.name, each.default) for each in positional], **named)

@@ -244,6 +244,7 @@ class Signature:
                 raise TypeError(f"it takes {parameter}; expected named parameters only")
         self._name = name
         self.names = tuple(parameter.name for parameter in taken)
+        self._positional_only = sum(each.kind is each.POSITIONAL_ONLY for each in taken)
         self._by_keyword = _needs_keywords(parameters, injected)
         # Whether the only parameter has a default, which a nil body then selects.
         self._optional = len(taken) == 1 and taken[0].default is not inspect.Parameter.empty
@@ -312,8 +313,11 @@ class Signature:
         """Return `function`, wrapped if necessary to take the arguments by position and the context by keyword."""
         if not self._by_keyword:
             return function
-        names = self.names
-        return lambda *values, **context: function(**dict(zip(names, values, strict=False)), **context)
+        first = self._positional_only
+        names = self.names[first:]
+        return lambda *values, **context: function(
+            *values[:first], **dict(zip(names, values[first:], strict=False)), **context
+        )
 
 
 def signature_of(
