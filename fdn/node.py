@@ -276,6 +276,7 @@ class Node(
         - `clients`: clients move to other members. Requests that this node forwards for them finish.
         - `events`: subscription handlers finish.
         - `deliveries`: receivers acknowledge this node's messages.
+        - `blobs`: running transfers from this node finish. Only a node that holds blobs has this stage.
         - `sends`: the send queues empty, and the members confirm that they have read everything.
 
         Finally, the node hands waiting at-least-once messages to other members. It still handles late messages, such

@@ -164,6 +164,8 @@ class RemainingWork:
             ]
             if stage.name == "calls" and consumers is not None:
                 stages.append(Stage("jobs", consumers.drain, consumers.unfinished))
+            if stage.name == "sends" and self._kernel.blobs.stats().holdings.held:
+                stages.append(Stage("blobs", self._drain_blobs, self._kernel.blobs.transfers))
             stages.append(stage)
         return tuple(stages)
 
@@ -183,6 +185,11 @@ class RemainingWork:
     async def _drain_deliveries(self) -> None:
         if self._acked.built is not None:
             await self._acked.built.drain()
+
+    async def _drain_blobs(self) -> None:
+        while self._kernel.blobs.transfers():
+            await self._kernel.caller.sleep(_FLUSH_POLL_S)
+        await self._dispatcher.drain()  # the reads of the last chunks
 
     async def flush_sends(self) -> None:
         """Wait until the send queues are empty, and the members have confirmed their messages."""

@@ -21,7 +21,7 @@ import blake3
 from fdn._dataclass import dataclass
 from fdn.blobs.disk_threads import BlobThreadPool
 from fdn.blobs.download import BlobFetch, BlobFetcher, FetchStats, SendBlobRequest
-from fdn.blobs.held_blobs import BlobService, HeldBlobs, HoldingStats
+from fdn.blobs.held_blobs import BlobService, HeldBlobs, HeldSource, HoldingStats
 from fdn.errors import BadRequest
 from fdn.messages.blob import Blob, Progress, backends_of
 from fdn.messages.blob_outline import BlobOutline, Buffer
@@ -108,10 +108,9 @@ class NodeBlobStore:
             content, outline = await self._open_and_hash(source)
         except ValueError as error:
             raise BadRequest(f"cannot create a blob: {error}", hint="raise blobs.piece_bytes") from error
-        self._holdings.add(outline, content)
+        hold = self._holdings.add(outline, content)
         reference = Reference(outline.id, outline.size, outline.chunk_bytes, outline.digest, (self._node,))
-        # `times` is the number of holds that this `Blob` owns, and releases.
-        return Blob(reference, self, times=1)
+        return Blob(reference, self, times=1, hold=hold)
 
     def knows_holder(self, reference: Reference) -> bool:
         return any(self._is_member(node) for node in reference.holders)
@@ -147,7 +146,7 @@ class NodeBlobStore:
 
     async def save(
         self, reference: Reference, path: str | os.PathLike[str], progress: Progress | None, hold: bool
-    ) -> None:
+    ) -> HeldSource | None:
         from fdn.blobs.content import FileContent
         from fdn.blobs.partial_file import PartFile
 
@@ -168,14 +167,17 @@ class NodeBlobStore:
             await self._threads.run(part.finish)
         finally:
             part.close()
-        if hold:
-            self._holdings.add(outline, await self._threads.run(FileContent.open, path))
+        return self._holdings.add(outline, await self._threads.run(FileContent.open, path)) if hold else None
 
-    def release(self, reference: Reference) -> None:
+    def release(self, reference: Reference, hold: HeldSource) -> None:
         if get_ident() == self._thread:
-            self._holdings.release(reference.id)
+            self._holdings.release(reference.id, hold)
         else:  # the caller's thread, in a program that uses `fdn.sync`
-            self._loop.call_soon_threadsafe(self._holdings.release, reference.id)
+            self._loop.call_soon_threadsafe(self._holdings.release, reference.id, hold)
+
+    def transfers(self) -> int:
+        """Return the number of running transfers from this node."""
+        return self._holdings.transfers(self._loop.time())
 
     async def close(self) -> None:
         """Release all blobs, and stop the disk threads. Idempotent."""

@@ -8,7 +8,7 @@ here block; they run on threads.
 """
 
 import os
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from pathlib import Path
 from typing import BinaryIO, Final, Protocol
 
@@ -18,6 +18,7 @@ from fdn.messages.blob_outline import BlobOutline, Buffer, OutlineHasher
 __all__ = ("BlobContent", "FileContent", "MemoryContent", "Spool")
 
 _HASH_BUFFER_BYTES: Final = 1024 * 1024
+_CONSTANT: Final = "constant"  # the origin of content that no program can change
 
 
 class BlobContent(Protocol):
@@ -26,10 +27,12 @@ class BlobContent(Protocol):
     Attributes:
         memory: The bytes of memory that the content occupies.
         blocks: Whether reading may wait for a disk.
+        origin: Equal for two contents of one blob if one cannot change without the other.
     """
 
     memory: int
     blocks: bool
+    origin: Hashable
 
     def read(self, offset: int, length: int) -> Buffer:
         """Return exactly `length` bytes from `offset`.
@@ -49,6 +52,7 @@ class MemoryContent:
     def __init__(self, data: Buffer) -> None:
         self._view = memoryview(data).cast("B").toreadonly()
         self.memory = self._view.nbytes
+        self.origin: Hashable = _CONSTANT if type(self._view.obj) is bytes else object()
 
     def outline(self, chunk_bytes: int) -> BlobOutline:
         """Hash the content, and return its outline."""
@@ -79,6 +83,8 @@ class FileContent:
         self._file = file
         self._name = name
         self._stamp = self._current_stamp()
+        stat = os.fstat(file.fileno())
+        self.origin: Hashable = (stat.st_dev, stat.st_ino, self._stamp) if stat.st_nlink else _CONSTANT
 
     @classmethod
     def open(cls, path: str | os.PathLike[str]) -> "FileContent":

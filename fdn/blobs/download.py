@@ -19,7 +19,7 @@ import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.blobs.held_blobs import OUTLINE_CHUNKS_MAX, BlobOutlineRequest, BlobReadRequest, BlobStatRequest
-from fdn.errors import BadRequest, Conflict, Corrupt, Denied, Error, NotFound
+from fdn.errors import BadRequest, Conflict, Corrupt, Denied, Error, NotFound, Unreachable
 from fdn.messages.blob_outline import DIGEST_BYTES, BlobOutline, Buffer, digest
 from fdn.messages.blob_reference import Reference
 from fdn.scopes.background import cancel_all, start_task
@@ -186,13 +186,15 @@ class BlobFetch:
                 return reply, holder
             except _PERMANENT_ERRORS as error:
                 await self._exclude(holder, error)
-            except Error:
+            except Error as error:
                 now = fetcher.loop.time()
                 scope = scope_var.get()
                 # A `deadline_at` of 0 means no deadline.
                 late = scope is not None and scope.deadline_at and now >= scope.deadline_at
                 # `_received_at` is the download's start or its last reply, from any holder.
                 if late or now - self._received_at >= settings.patience_s:
+                    if isinstance(error, Unreachable):
+                        error.hint = "no other member holds the blob; add holders with blob.save(path, hold=True)"
                     raise
                 failures += 1
                 fetcher.retried += 1

@@ -4,13 +4,15 @@ Held blobs are reference-counted. A blob stays until it is released as often as 
 Readers do not count: releasing a blob ends the downloads of other nodes, and they report that.
 """
 
+import asyncio
+import collections
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from fdn._dataclass import dataclass
 from fdn.blobs.disk_threads import BlobThreadPool
-from fdn.errors import BadRequest, NotFound, Overloaded
+from fdn.errors import BadRequest, Conflict, NotFound, Overloaded
 from fdn.handlers.services import Service
 from fdn.messages.blob_outline import DIGEST_BYTES, BlobOutline, Buffer
 
@@ -26,6 +28,7 @@ __all__ = (
     "BlobStatRequest",
     "HeldBlob",
     "HeldBlobs",
+    "HeldSource",
     "HoldingStats",
     "blob_requests",
 )
@@ -34,6 +37,9 @@ READ_BYTES_MAX: Final = 8 * 1024 * 1024  # in one reply
 OUTLINE_CHUNKS_MAX: Final = 16384  # digests in one reply: 512 KiB
 _CONCURRENCY: Final = 16  # concurrent requests; further ones wait, or get `Overloaded` and retry
 _MAILBOX_MAX: Final = 1024
+_SOURCES_MAX: Final = 8  # of one blob; each file costs a descriptor
+_TRANSFERS_MAX: Final = 64  # the latest transfers of one blob, for which a drain waits
+_ABANDONED_S: Final = 3.0  # a drain does not wait for a transfer that has been silent for this long
 
 
 class BlobStatRequest(msgspec.Struct, frozen=True):
@@ -74,8 +80,8 @@ def blob_requests(service: "BlobService") -> Service:
     return Service("fdn.blob", service, concurrency=_CONCURRENCY, mailbox_max=_MAILBOX_MAX, system=True)
 
 
-class HeldBlob:
-    """One held blob, and the counts that keep its content open.
+class HeldSource:
+    """One file or buffer of a held blob, and the counts that keep it open.
 
     Attributes:
         holds: The number of holds.
@@ -83,18 +89,67 @@ class HeldBlob:
             file.
     """
 
-    __slots__ = ("content", "holds", "outline", "readers")
+    __slots__ = ("_replaced", "content", "holds", "readers")
 
-    def __init__(self, outline: BlobOutline, content: "BlobContent") -> None:
-        self.outline = outline
+    def __init__(self, content: "BlobContent") -> None:
         self.content = content
-        self.holds = 1
+        self.holds = 0
         self.readers = 0
+        self._replaced: list[BlobContent] = []  # former contents, which running reads may still use
+
+    def replace(self, content: "BlobContent") -> None:
+        """Serve this source's holds from an equal content."""
+        self._replaced.append(self.content)
+        self.content = content
+        self.close_unused()
 
     def close_unused(self) -> None:
-        """Close the content if no holder or reader needs it."""
+        """Close each content that no holder or reader needs."""
+        while self._replaced and not self.readers:
+            self._replaced.pop().close()
         if not self.holds and not self.readers:
             self.content.close()
+
+
+class HeldBlob:
+    """One held blob.
+
+    Attributes:
+        sources: The files and buffers with the blob's content, oldest first. Each lives as long as its own holds.
+        transfers: For each unfinished transfer, the offset that it reads next, and the time of its last request.
+    """
+
+    __slots__ = ("outline", "sources", "transfers")
+
+    def __init__(self, outline: BlobOutline) -> None:
+        self.outline = outline
+        self.sources: list[HeldSource] = []
+        self.transfers: collections.deque[tuple[int, float]] = collections.deque(maxlen=_TRANSFERS_MAX)
+
+    @property
+    def memory(self) -> int:
+        """The bytes that count against the memory limit. Equal buffers count once."""
+        return max((source.content.memory for source in self.sources), default=0)
+
+    def hold(self, content: "BlobContent") -> HeldSource:
+        """Count a hold on the source for `content`, and return that source. Close a content that is not needed."""
+        source = next((it for it in self.sources if it.content.origin == content.origin), None)
+        if source is not None:
+            content.close()
+        elif len(self.sources) < _SOURCES_MAX:
+            self.sources.append(source := HeldSource(content))
+        else:  # the new content was just hashed, so it is the likeliest to be intact
+            source = self.sources[-1]
+            source.replace(content)
+        source.holds += 1
+        return source
+
+    def on_read(self, offset: int, length: int, now: float) -> None:
+        """Advance the transfer that reads at `offset`."""
+        if (transfer := next((it for it in self.transfers if it[0] == offset), None)) is not None:
+            self.transfers.remove(transfer)
+        if offset + length < self.outline.size:
+            self.transfers.append((offset + length, now))
 
 
 class HeldBlobs:
@@ -127,36 +182,41 @@ class HeldBlobs:
                 hint="make the blob of a file, or release others",
             )
 
-    def add(self, outline: BlobOutline, content: "BlobContent") -> None:
-        """Hold a blob. If it is held already, count one more hold and close the duplicate `content`.
+    def add(self, outline: BlobOutline, content: "BlobContent") -> HeldSource:
+        """Hold a blob, or hold it once more. Return the source to pass to `release`.
 
         Raises:
-            Overloaded: See `check_capacity`; the content is closed then, too.
+            Overloaded: See `check_capacity`; the content is closed then.
         """
-        held = self._held.get(outline.id)
-        if held is not None:
-            held.holds += 1
-            if held.content is not content:
+        if (held := self._held.get(outline.id)) is None:
+            try:
+                self.check_capacity(content.memory)
+            except Overloaded:
                 content.close()
-            return
-        try:
-            self.check_capacity(content.memory)
-        except Overloaded:
-            content.close()
-            raise
-        self._held[outline.id] = HeldBlob(outline, content)
-        self._memory += content.memory
+                raise
+            held = self._held[outline.id] = HeldBlob(outline)
+        self._memory -= held.memory
+        source = held.hold(content)
+        self._memory += held.memory
+        return source
 
-    def release(self, blob_id: bytes) -> None:
-        """Drop one hold on a blob. An unknown id is ignored, because the node may have stopped."""
+    def release(self, blob_id: bytes, source: HeldSource) -> None:
+        """Drop one hold on a blob's source. An unknown source is ignored, because the node may have stopped."""
         held = self._held.get(blob_id)
-        if held is None:
+        if held is None or source not in held.sources:
             return
-        held.holds -= 1
-        if not held.holds:
+        source.holds -= 1
+        if not source.holds:
+            self._memory -= held.memory
+            held.sources.remove(source)
+            self._memory += held.memory
+            source.close_unused()
+        if not held.sources:
             del self._held[blob_id]
-            self._memory -= held.content.memory
-            held.close_unused()
+
+    def transfers(self, now: float) -> int:
+        """Return the number of running transfers. A transfer without a recent request counts as abandoned."""
+        return sum(now - at < _ABANDONED_S for held in self._held.values() for _, at in held.transfers)
 
     def get(self, blob_id: bytes) -> HeldBlob | None:
         """Return the held blob with this id, or None."""
@@ -165,8 +225,9 @@ class HeldBlobs:
     def clear(self) -> None:
         """Release everything."""
         for held in self._held.values():
-            held.holds = 0
-            held.close_unused()
+            for source in held.sources:
+                source.holds = 0
+                source.close_unused()
         self._held.clear()
         self._memory = 0
 
@@ -197,13 +258,15 @@ class BlobService:
         return {"size": outline.size, "piece": outline.chunk_bytes, "outline": outline.digest}
 
     async def outline(self, request: BlobOutlineRequest) -> bytes:
-        outline = self._find(request.id).outline
+        held = self._find(request.id)
         if request.first < 0 or not 0 < request.count <= OUTLINE_CHUNKS_MAX:
             raise BadRequest(
                 f"digests of {request.count} pieces from {request.first}",
                 hint=f"ask for 1 to {OUTLINE_CHUNKS_MAX} at once",
             )
-        return outline.chunk_digests[request.first * DIGEST_BYTES : (request.first + request.count) * DIGEST_BYTES]
+        if not request.first:  # each transfer begins with this request
+            held.transfers.append((0, asyncio.get_running_loop().time()))
+        return held.outline.chunk_digests[request.first * DIGEST_BYTES : (request.first + request.count) * DIGEST_BYTES]
 
     async def read(self, request: BlobReadRequest) -> Buffer:
         held = self._find(request.id)
@@ -213,19 +276,31 @@ class BlobService:
                 f"bytes {offset} to {offset + length} of a blob of {size}",
                 hint=f"ask for 1 to {READ_BYTES_MAX} bytes that it has",
             )
-        held.readers += 1
-        try:
-            # `blocks` says that a read may block, as that of a file does.
-            if held.content.blocks:
-                data = await self._threads.run(held.content.read, offset, length)
-            else:
-                data = held.content.read(offset, length)
-        finally:
-            held.readers -= 1
-            held.close_unused()
+        held.on_read(offset, length, asyncio.get_running_loop().time())
+        data = await self._read_intact(held, offset, length)
         self._holdings.reads += 1
         self._holdings.bytes_read += length
         return data
+
+    async def _read_intact(self, held: HeldBlob, offset: int, length: int) -> Buffer:
+        """Read from the newest source that has not changed. Raise `Conflict` if all have."""
+        changed: list[HeldSource] = []
+        while True:
+            source = next(it for it in reversed(held.sources) if it not in changed)
+            source.readers += 1
+            try:
+                # `blocks` says that a read may block, as that of a file does.
+                if source.content.blocks:
+                    return await self._threads.run(source.content.read, offset, length)
+                return source.content.read(offset, length)
+            except Conflict:
+                changed.append(source)
+                if all(it in changed for it in held.sources):
+                    held.transfers.clear()
+                    raise
+            finally:
+                source.readers -= 1
+                source.close_unused()
 
     def _find(self, blob_id: bytes) -> HeldBlob:
         found = self._holdings.get(blob_id)

@@ -8,8 +8,10 @@ id, and the file is fsynced and atomically renamed over the target.
 All functions here block; they run on threads.
 """
 
+import contextlib
 import fcntl
 import os
+import stat
 import threading
 from pathlib import Path
 from typing import BinaryIO, Final
@@ -63,6 +65,7 @@ class PartFile:
         self.chunks = 0
         self._file = self._open()
         try:
+            self._copy_mode(stat.S_IRUSR | stat.S_IWUSR)  # a later download must be able to open the file
             self._verify_existing()
         except BaseException:
             self._file.close()
@@ -98,6 +101,7 @@ class PartFile:
                 self._file.close()
                 raise wrong_reference(self._outline.id, self._whole.digest())
             sync(self._file.fileno())
+            self._copy_mode()
             self._path.replace(self._target)
             self._file.close()
             sync_folder(self._target.parent)
@@ -106,6 +110,11 @@ class PartFile:
         """Close the file, and keep it for a later download. Idempotent."""
         with self._lock:
             self._file.close()
+
+    def _copy_mode(self, added: int = 0) -> None:
+        """Give the partial file the permission bits of an existing target, and the `added` ones."""
+        with contextlib.suppress(OSError):  # there is no target, or the file system has no modes
+            os.fchmod(self._file.fileno(), self._target.stat().st_mode & 0o777 | added)
 
     def _open(self) -> BinaryIO:
         """Open or create the partial file, and lock it exclusively."""

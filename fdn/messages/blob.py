@@ -4,7 +4,7 @@ import os
 import weakref
 from asyncio import AbstractEventLoop, get_running_loop
 from collections.abc import AsyncIterator, Callable
-from typing import Protocol
+from typing import Any, Protocol
 
 from fdn.errors import Error
 from fdn.messages.blob_outline import Buffer
@@ -28,9 +28,10 @@ class BlobBackend(Protocol):
 
     async def save(
         self, reference: Reference, path: str | os.PathLike[str], progress: Progress | None, hold: bool
-    ) -> None: ...
+    ) -> Any:
+        """Save the content. With `hold`, return the hold to pass to `release`."""
 
-    def release(self, reference: Reference) -> None: ...
+    def release(self, reference: Reference, hold: Any) -> None: ...
 
 
 _backends: "weakref.WeakKeyDictionary[AbstractEventLoop, list[BlobBackend]]" = weakref.WeakKeyDictionary()
@@ -61,11 +62,13 @@ class Blob:
 
     __slots__ = ("_backend", "_holds", "reference")
 
-    def __init__(self, reference: Reference, home: BlobBackend | None = None, times: int = 0) -> None:
+    def __init__(
+        self, reference: Reference, home: BlobBackend | None = None, times: int = 0, hold: object = None
+    ) -> None:
         self.reference = reference
         # None for a received blob; `_find_backend` then picks a node of the current loop.
         self._backend = home
-        self._holds = times  # the holds on the content that `release` must drop
+        self._holds = [hold] * times  # the holds on the content that `release` must drop
 
     @property
     def id(self) -> str:
@@ -103,8 +106,7 @@ class Blob:
         After the last release, running transfers switch to another holder or fail.
         """
         while self._holds and self._backend is not None:
-            self._holds -= 1
-            self._backend.release(self.reference)
+            self._backend.release(self.reference, self._holds.pop())
 
     async def aclose(self) -> None:
         """Alias of `release`, for `contextlib.aclosing`."""
@@ -136,6 +138,7 @@ class Blob:
         """Fetch and verify the content, then replace `path` atomically. Also raises the errors of `pieces`.
 
         An interrupted transfer leaves `NAME.<id>.part` beside `path`. The next attempt resumes from that file.
+        A file that is replaced keeps its permission bits.
 
         Args:
             path: The target file. Its folder must exist.
@@ -147,10 +150,10 @@ class Blob:
             OSError: The file cannot be written.
         """
         backend = self._find_backend()
-        await backend.save(self.reference, path, progress, hold)
+        held = await backend.save(self.reference, path, progress, hold)
         if hold:
             self._backend = backend
-            self._holds += 1
+            self._holds.append(held)
 
     def held_by(self, *nodes: str) -> "Blob":
         """Return a copy of this blob that also lists `nodes` as holders."""
@@ -167,6 +170,7 @@ class Blob:
         if not backends:
             raise Error(
                 "no node runs on this event loop, so nothing can fetch a blob",
-                hint="use the blob on the node's event loop",
+                hint="use the blob on the node's event loop; a worker process has no node, so save the blob "
+                "in a handler without processes=, and pass the path to the worker",
             )
         return next((backend for backend in backends if backend.knows_holder(self.reference)), backends[0])

@@ -1,6 +1,7 @@
 """Blobs on whole nodes over the in-memory transport."""
 
 import asyncio
+import contextlib
 import os
 import random
 from collections.abc import AsyncIterator, Iterator
@@ -302,3 +303,67 @@ async def test_the_chunks_of_a_blob_in_shared_memory_pass_as_handles():
         stats = await one.stats()
         assert stats.shared.passed == len(DATA) // (64 * KIB)  # the last, small piece goes in the message
         assert stats.shared.in_flight == 0
+
+
+@pytest.mark.parametrize("changed", [0, 1])
+@virtual
+async def test_a_blob_is_fetched_whatever_happens_to_an_equal_file_or_a_released_buffer(tmp_path, changed):
+    paths, buffers = [tmp_path / "last", tmp_path / "best"], [bytearray(b"buffer"), bytearray(b"buffer")]
+    for path in paths:
+        path.write_bytes(DATA)
+    async with World() as world:
+        one, two = await world.cluster(2, blobs=SMALL)
+        of_files, of_buffers = [await one.blob(it) for it in paths], [await one.blob(it) for it in buffers]
+        paths[changed].write_bytes(b"changed")
+        of_buffers[changed].release()
+        buffers[changed][0] = 0
+        assert await received(of_files[1 - changed], two).read() == DATA
+        assert await received(of_buffers[1 - changed], two).read() == b"buffer"
+        for blob in (*of_files, *of_buffers):
+            blob.release()
+        holdings = (await one.stats()).blobs.holdings
+        assert (holdings.held, holdings.memory_bytes) == (0, 0)
+
+
+@virtual
+async def test_a_new_blob_of_a_touched_file_is_fetched(tmp_path):
+    (path := tmp_path / "file").write_bytes(b"content")
+    async with World() as world:
+        [node] = await world.cluster(1)
+        for time in range(12):  # more often than a blob has sources
+            os.utime(path, (time, time))
+            assert await (await node.blob(path)).read() == b"content"
+
+
+@pytest.mark.parametrize("mode", [0o600, 0o444, 0o755])
+@virtual
+async def test_a_replaced_file_keeps_its_mode(file, mode):
+    file.chmod(mode)
+    async with World() as world:
+        [node] = await world.cluster(1)
+        await (await node.blob(b"new")).save(file)
+    assert (file.read_bytes(), file.stat().st_mode & 0o777) == (b"new", mode)
+
+
+@virtual
+async def test_a_draining_holder_finishes_a_running_transfer_and_gives_up_an_abandoned_one():
+    async def leave() -> bool:
+        report = await one.drain()
+        await one.stop()
+        return bool(report)
+
+    async with World() as world:
+        one, two = await world.cluster(2, blobs=SMALL)
+        blob = received(await one.blob(DATA), two)
+        async with contextlib.aclosing(blob.pieces()) as abandoned:
+            await anext(abandoned)
+        pieces = blob.pieces()
+        content = bytes(await anext(pieces))
+        leaving = asyncio.ensure_future(leave())
+        async for piece in pieces:
+            content += piece
+            await asyncio.sleep(0.4)
+        assert content == DATA
+        assert await leaving
+        with pytest.raises(fdn.Unreachable, match="no other member holds the blob"):
+            await blob.read()

@@ -37,12 +37,13 @@ def test_a_blob_held_twice_is_released_twice():
     outline = hold(holdings, b"abc")
     assert hold(holdings, b"abc") == outline
     assert (holdings.stats().held, holdings.stats().memory_bytes) == (1, 3)
-    holdings.release(outline.id)
+    [source] = holdings.get(outline.id).sources
+    holdings.release(outline.id, source)
     assert holdings.get(outline.id) is not None
-    holdings.release(outline.id)
+    holdings.release(outline.id, source)
     assert holdings.get(outline.id) is None
     assert holdings.stats().memory_bytes == 0
-    holdings.release(outline.id)
+    holdings.release(outline.id, source)
 
 
 def test_the_bounds_are_kept_and_named():
@@ -104,10 +105,10 @@ async def test_a_file_is_not_closed_under_a_read(tmp_path):
     content = Slow.open(path)
     outline = content.outline(PIECE)
     holdings = HeldBlobs(10, 0)
-    holdings.add(outline, content)
+    source = holdings.add(outline, content)
     reading = asyncio.ensure_future(service_of(holdings).read(BlobReadRequest(outline.id, 0, 10)))
     await asyncio.to_thread(began.wait, 10)
-    holdings.release(outline.id)
+    holdings.release(outline.id, source)
     go.set()
     assert await reading == b"0123456789"
     assert content._file.closed

@@ -33,7 +33,7 @@ class Home:
 
     async def save(self, *arguments: Any) -> None: ...
 
-    def release(self, reference: Reference) -> None:
+    def release(self, reference: Reference, hold: Any) -> None:
         self.released += 1
 
 
