@@ -80,7 +80,8 @@ def _mark_inherited() -> None:
     """Before a fork, mark each mapped segment, so that its content stays for the child."""
     for fd, reference in _not_inherited.copy().items():
         # `segment` keeps the descriptor open
-        if (segment := reference()) is not None and _not_inherited.pop(fd, None):
+        if (segment := reference()) is not None:
+            _not_inherited.pop(fd, None)
             with contextlib.suppress(OSError):
                 os.fchmod(segment.shared_fd, stat.S_IRUSR)
 
