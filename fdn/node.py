@@ -177,8 +177,6 @@ class Node(
         # The caller's task, while it is inside `start`.
         self._starting: asyncio.Task[Any] | None = None
         self._conflict: Error | None = None  # set if another process has this node's identity
-        # The addresses on which the node listens, which may differ from the advertised `_endpoints`.
-        self._bound: tuple[str, ...] = ()
         self._stops_with_loop = transport is None  # the peers of a simulated node end with its loop too
         # The subscriptions of `fdn.sync.Node`, which have buffers and threads of their own.
         self._blocking_readers: weakref.WeakSet[NodeSubscription[Any]] = weakref.WeakSet()

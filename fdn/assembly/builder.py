@@ -154,6 +154,8 @@ class Assembly:
         self._guard = ForkGuard("this node")
         # `fdn.node` moves this through "starting", "running", "stopping" and "stopped".
         self._state = "new"
+        # The addresses on which the node listens, which may differ from the advertised `_endpoints`.
+        self._bound: tuple[str, ...] = ()
         # the id of the user's loop's thread; comparing it is cheaper than asking asyncio for the running loop
         self._thread = 0
         self._journal = Journal(settings.parts.get("journal", JournalSettings()).entries_per_kind, self._wall)
@@ -751,8 +753,12 @@ class Assembly:
     def _check_running(self) -> None:
         """Raise unless the node is running, in this process and on the calling thread."""
         self._guard.check()
-        if self._state != "running" or get_ident() != self._thread:
+        if (self._state != "running" and not self._is_early_handler()) or get_ident() != self._thread:
             raise self._misuse_error()
+
+    def _is_early_handler(self) -> bool:
+        """Return whether a handler runs on a node that still joins. Clients and former members can reach it then."""
+        return self._state == "starting" and bool(self._bound) and get_scope() is not None
 
     def _misuse_error(self) -> Error:
         """Return the error for a node that is not running, or that is used from another thread than its loop's.
@@ -762,7 +768,7 @@ class Assembly:
         self._guard.check()
         if self._state == "stopping" and get_scope() is not None:  # a handler that is about to be cancelled
             return Unreachable(f"this node is stopping{call_site()}", hint="call another node")
-        if self._state != "running":
+        if self._state != "running" and not self._is_early_handler():
             return Error(
                 f"this node is {self._state}{call_site()}",
                 hint="use it inside `async with fdn.Node(...)`, or after start()",

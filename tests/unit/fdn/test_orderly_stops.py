@@ -474,6 +474,30 @@ async def test_a_node_that_cannot_join_finishes_the_casts_of_its_client():
         assert ended == begun != []
 
 
+@pytest.mark.parametrize("verb", ["call", "cast"])
+@virtual
+async def test_a_handler_can_use_its_node_while_that_joins(verb):
+    app, arrived = fdn.App("early"), []
+    app.service("record")(arrived.append)
+
+    @app.service("work")
+    async def work(node: fdn.Node) -> None:
+        await node.cast("record@n1", "acknowledged", delivery="at_least_once")
+        await node.cast_many("record@n1", ["one of many"])
+
+    async with Cluster(1, app=app) as cluster:
+        client = cluster.client()
+        await cluster.stop("n1")
+        starting = asyncio.create_task(cluster.start("n1", join=["memory://absent"], join_timeout_s=3))
+        await cluster.advance(1)
+        await getattr(client, verb)("work@n1")
+        await cluster.advance(0.5)
+        assert not starting.done()
+        assert sorted(arrived) == ["acknowledged", "one of many"]
+        with pytest.raises(fdn.Unreachable):
+            await starting
+
+
 @virtual
 async def test_a_single_event_that_meets_a_closed_subscription_is_logged_with_a_number(caplog):
     async with slow_cluster(1) as cluster, cluster.client() as client:

@@ -46,7 +46,7 @@ def test_unknown_fields_are_ignored():
 def test_interests_travel_along_and_cost_nothing_where_there_are_none():
     offers = Offers((Offer("math"),), (Interest("orders.>"), Interest("orders.>", "billing")))
     assert decode_offers(encode_offers(offers)) == offers
-    assert encode_offers(Offers((Offer("math"),))) == msgspec.msgpack.encode({"services": [{"name": "math"}]})
+    assert msgspec.msgpack.decode(encode_offers(Offers((Offer("math"),)))) == {"services": [{"name": "math"}]}
 
 
 def test_each_service_by_itself():
