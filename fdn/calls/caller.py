@@ -535,9 +535,11 @@ class Caller(PendingCalls):
         Raises:
             NotFound: No node offers it, or none that matches.
         """
-        if options is None or not options.match:
+        if options is None:
             return self._directory.route(target)
-        return self._directory.route_matching(target, options.match)
+        match = options.match
+        route = self._directory.route_matching(target, match) if match else self._directory.route(target)
+        return (route.for_imported or route) if options.clusters else route
 
     def fast_route(self, target: str, body: Body) -> Route | None:
         """Return the route on which a client's message can be forwarded without a task, or None if it needs a task."""

@@ -145,6 +145,10 @@ class Connector:
                 return node, connection
             avoided.append(node)
             node = route.next_but(avoided)
+        # A message from another cluster takes no fallback, which may lead back there.
+        if (fallback := route.fallback) is not None and (options is None or not options.clusters):
+            first = fallback.next() if options is None or options.key is None else fallback.of_key(options.key)
+            return await self.reach(fallback, first, (), deadline_at, options)
         assert failure is not None
         raise failure
 

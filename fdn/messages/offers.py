@@ -14,6 +14,7 @@ __all__ = (
     "Offer",
     "Offers",
     "Variant",
+    "cut_marker",
     "decode_interests",
     "decode_offer",
     "decode_offers",
@@ -153,6 +154,11 @@ _services_decoder = msgspec.msgpack.Decoder(_EncodedServices)
 _offer_decoder = msgspec.msgpack.Decoder(Offer)
 _NOTHING = Offers()
 _DECODED_MAX: Final = 16  # each new subject or load makes a new record, and nothing reads the former record again
+
+
+def cut_marker(link: str) -> str:
+    """Return the name that a gateway offers for a cut link whose services it does not know."""
+    return f"federation.{link}"
 
 
 def encode_offers(offers: Offers) -> bytes:

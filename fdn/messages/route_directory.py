@@ -39,9 +39,11 @@ class Route:
         only: The node id if there is exactly one; else empty.
         watch: Called for each call; None if calls are not watched.
         is_actor: Whether the target is an actor's method on every node, so that it never replies with a stream.
+        fallback: The route to farther clusters, for a message that can dial none of `nodes`; or None.
+        for_imported: The route for a message from another cluster, if it differs from this route; or None.
     """
 
-    __slots__ = ("_balance", "is_actor", "next", "nodes", "only", "to", "watch")
+    __slots__ = ("_balance", "fallback", "for_imported", "is_actor", "next", "nodes", "only", "to", "watch")
 
     def __init__(self, to: str, nodes: Sequence[str], first: int = 0, balance: BalancingPolicy | None = None) -> None:
         self.to = to
@@ -50,6 +52,8 @@ class Route:
         self.next: Callable[[], str] = itertools.cycle(self.nodes).__next__ if balance is None else balance.next
         self.watch = None if balance is None else balance.watch
         self.is_actor = False
+        self.fallback: Route | None = None
+        self.for_imported: Route | None = None
         self._balance = balance
 
     def of_key(self, key: Key) -> str:

@@ -17,7 +17,7 @@ from fdn.errors import BadRequest
 from fdn.registry.instance import HEALTH_RANK, Instance, with_variant
 from fdn.registry.versions import version_key
 
-__all__ = ("Match", "parse_match")
+__all__ = ("Match", "parse_match", "resolve_names")
 
 _Test = Callable[[Instance], bool]
 _CHARACTERS_MAX: Final = 500
@@ -25,6 +25,8 @@ _NESTED_MAX: Final = 16
 _KEPT_MAX: Final = 512
 # Three groups: 1 is a bare word, 2 is the text within double quotes (also a "word"), and 3 is a "sign".
 _TOKENS: Final = re.compile(r"""\s*(?:([\w.:/*+-]+)|"([^"]*)"|(<=|>=|!=|==|[<>=&|!(),?]))""")
+# A quoted text, or else, as group 1, a comparison of `node` or `service`.
+_NAME_TERMS: Final = re.compile(r""""[^"]*"|(?<![\w.:/*+-])((?:node|service)\s*[<>!=]=?\s*(?:[\w.:/*+-]+|"[^"]*"))""")
 _ORDER_OPERATORS: Final = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
 _Read = Callable[[Instance], str | None]
 _FIELDS: Final[dict[str, _Read]] = {
@@ -94,6 +96,20 @@ def parse_match(text: str, *, is_routed: bool = False) -> Match:
         BadRequest: The expression has a syntax error. A caret marks the position.
     """
     return _Parser(text, is_routed).read()
+
+
+def resolve_names(text: str, instance: Instance) -> str:
+    """Return an expression in which each comparison of `node` or `service` is replaced by its result for `instance`.
+
+    A gateway forwards this expression, because the caller's names do not hold in another cluster.
+    """
+
+    def resolve(found: re.Match[str]) -> str:
+        if found[1] is None:
+            return found[0]
+        return "node=*" if parse_match(found[1]).test(instance) else "node!=*"
+
+    return _NAME_TERMS.sub(resolve, text)
 
 
 class _Parser:

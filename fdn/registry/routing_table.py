@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from fdn.errors import BadRequest, Error, NotFound, Unreachable
-from fdn.messages.offers import Offer, Offers, decode_offer, decode_offers, sections, split_offers
+from fdn.messages.offers import Offer, Offers, cut_marker, decode_offer, decode_offers, sections, split_offers
 from fdn.messages.route_directory import BalancingPolicy, Route
 from fdn.registry.index import Change, InstanceIndex
 from fdn.registry.instance import Instance, instance_of, targets_of, unavailable_reason, with_variant
@@ -141,10 +141,10 @@ class RegistryDirectory:
         name, at, node = target.partition("@")
         if at:
             return self._route_to(name, node)
-        nodes = self._choose(self.index.serving(target))
-        if not nodes:
+        route = self._route_among(target, self.index.serving(target))
+        if route is None:
             raise self._none_ready(target)
-        route = self.routes[target] = self._make(target, nodes)
+        self.routes[target] = route
         return route
 
     def service_of(self, target: str) -> str:
@@ -167,13 +167,12 @@ class RegistryDirectory:
         if "@" in target:
             raise BadRequest(f"{target!r} with match={match!r}", hint="pass either a node or match=")
         offered = self.index.serving(target)
-        nodes = self._choose(tuple(filter(wanted.test, offered)), wanted)
-        if not nodes:
+        route = self._route_among(target, tuple(filter(wanted.test, offered)), wanted)
+        if route is None:
             raise self._no_match(target, match) if _best(offered) else self._none_ready(target)
         if self._n_matching >= _MATCHES_MAX:
             self._matching.clear()
             self._n_matching = 0
-        route = self._make(target, nodes)
         self._matching.setdefault(target, {})[match] = route
         self._n_matching += 1
         return route
@@ -229,15 +228,33 @@ class RegistryDirectory:
         # Routes with a match are always dropped, because a match can test any field, even the load.
         self._n_matching -= len(self._matching.pop(target, ()))
         if affects_routes and target in self.routes:
-            nodes = self._choose(self.index.serving(target))
-            if nodes:
-                self.routes[target] = self._make(target, nodes)
+            if route := self._route_among(target, self.index.serving(target)):
+                self.routes[target] = route
             else:
                 del self.routes[target]
 
-    def _choose(self, instances: tuple[Instance, ...], match: "Match | None" = None) -> list[str]:
-        """Return the node ids of the best ready instances, or else of the last resorts."""
-        return _best(instances, match) or [it.node for it in instances if self.is_last_resort(it)]
+    def _route_among(self, target: str, offered: tuple[Instance, ...], match: "Match | None" = None) -> Route | None:
+        """Return the route to the best of the nearest ready instances, or else to the last resorts, or None.
+
+        A healthy gateway to a farther cluster replaces the nearest instances while all are unhealthy. Otherwise it is
+        their fallback. An actor's calls never go farther, because its state is in the nearest cluster.
+        """
+        ready = [it for it in offered if it.ready]
+        distance = min(map(_distance, ready), default=0)
+        nearest = [it for it in ready if _distance(it) == distance]
+        nodes = _best(nearest, match) or [it.node for it in offered if self.is_last_resort(it)]
+        if not nodes:
+            return None
+        route = self._make(target, nodes)
+        farther = tuple(it for it in ready if _distance(it) > distance and it.is_well)
+        if not farther or any("actor" in it.capabilities for it in nearest):
+            return route
+        detour = self._route_among(target, farther, match)
+        if detour is None or any(it.is_well for it in nearest):
+            route.fallback = detour
+            return route
+        detour.for_imported = route  # the detour may lead back to the cluster that has sent the message
+        return detour
 
     def _make(self, target: str, nodes: list[str]) -> Route:
         # Start the round robin at another position after each change, so that the first node is not favoured.
@@ -277,6 +294,13 @@ class RegistryDirectory:
         )
 
     def _not_found(self, target: str) -> NotFound:
+        if markers := self.index.serving(cut_marker(link := target.partition(".")[0])):
+            return NotFound(
+                f"no node offers {target!r}: {unavailable_reason(markers[0])}",
+                hint="the gateway keeps redialling the link; `fdn federation ls` shows its state",
+                unoffered=target,
+                link=link,
+            )
         close = self.index.hints.closest(target)
         service = target.rpartition(".")[0]
         siblings = self.index.hints.starting_with(f"{service}.", 8)
@@ -330,18 +354,9 @@ def _pairs(instance: Instance) -> list[str]:
     return [*pairs, f"version={instance.version}"] if instance.version else pairs
 
 
-def _best(instances: tuple[Instance, ...], match: "Match | None" = None) -> list[str]:
-    """Return the node ids of the best ready instances, by three filters in turn.
-
-    1. The nearest: a gateway to another cluster counts only if no member of this cluster has a ready instance.
-    2. The healthy ones, if there are any.
-    3. The ones that fulfil the most preferences of `match`.
-    """
+def _best(instances: Sequence[Instance], match: "Match | None" = None) -> list[str]:
+    """Return the node ids of the best ready instances: the healthy ones, if any, and then by `match`'s preferences."""
     ready = [instance for instance in instances if instance.ready]
-    # `beyond` is set for a service of another cluster, which a gateway offers here.
-    if any(instance.beyond is not None for instance in ready):
-        nearest = min(map(_distance, ready))
-        ready = [instance for instance in ready if _distance(instance) == nearest]
     found = [instance for instance in ready if instance.is_well] or ready
     if match is not None and match.has_preferences and found:
         most = max(map(match.score, found))
@@ -350,4 +365,5 @@ def _best(instances: tuple[Instance, ...], match: "Match | None" = None) -> list
 
 
 def _distance(instance: Instance) -> int:
+    # `beyond` is set for a service of another cluster, which a gateway offers here.
     return 0 if instance.beyond is None else instance.beyond.distance

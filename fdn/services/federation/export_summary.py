@@ -17,7 +17,7 @@ import blake3
 import msgspec
 
 from fdn.errors import Denied, NotFound
-from fdn.messages.offers import Beyond, Offer
+from fdn.messages.offers import Beyond, Offer, Variant
 from fdn.messages.subject_matching import PatternTrie
 from fdn.registry.versions import version_key
 from fdn.settings.federation import FederationSettings
@@ -39,6 +39,7 @@ __all__ = (
 EXPORTS: Final = "fdn.federation.exports"
 GATE_PREFIX: Final = "federation."  # the prefix of the reverse tunnels' services, which are never exported
 CLUSTERS_MAX: Final = 8  # clusters on the path of one call, including the first and the last
+_VARIANTS_MAX: Final = 16  # of one service; the gateway's record must hold them
 _SERVICES_MAX: Final = 2000  # services in one summary, when sending and when receiving
 
 
@@ -65,6 +66,7 @@ class ExportedService(msgspec.Struct, frozen=True, omit_defaults=True):
         labels: The labels that all its instances have.
         idempotent: The methods that all its instances declare idempotent; its own name for a plain function.
         clusters: For a re-exported service, the clusters beyond the exporting one, the nearest first. Else empty.
+        variants: The versions and capabilities of its instances, if they differ.
     """
 
     name: str
@@ -74,6 +76,7 @@ class ExportedService(msgspec.Struct, frozen=True, omit_defaults=True):
     labels: dict[str, str] = {}
     idempotent: tuple[str, ...] = ()
     clusters: tuple[str, ...] = ()
+    variants: tuple[Variant, ...] = ()
 
 
 class ExportSummary(msgspec.Struct, frozen=True):
@@ -139,6 +142,7 @@ def exported(offers: Iterable[Offer], link: FederationSettings, requester: str) 
             # a plain function lists its own name as idempotent
             tuple(sorted({*offer.idempotent} & {*methods, offer.name})),
             clusters,
+            offer.variants,
         )
         existing = found.get(offer.name)
         if existing is None or len(clusters) < len(existing.clusters):
@@ -160,6 +164,7 @@ def _export_path(beyond: Beyond | None, requester: str) -> tuple[str, ...] | Non
 
 def _merged(one: ExportedService, other: ExportedService) -> ExportedService:
     """Merge two instances of one service whose routes have the same length."""
+    variants = {each for it in (one, other) for each in it.variants or [Variant(it.version, it.capabilities)]}
     return ExportedService(
         one.name,
         tuple(sorted({*one.methods, *other.methods})),
@@ -169,6 +174,7 @@ def _merged(one: ExportedService, other: ExportedService) -> ExportedService:
         {name: value for name, value in one.labels.items() if other.labels.get(name) == value},
         tuple(each for each in one.idempotent if each in other.idempotent),
         min(one.clusters, other.clusters),
+        tuple(sorted(variants)) if len(variants) > 1 else (),
     )
 
 
@@ -206,6 +212,7 @@ def imported(
             labels=service.labels,
             beyond=beyond,
             idempotent=tuple(local_name if each == service.name else each for each in service.idempotent),
+            variants=service.variants if len(service.variants) <= _VARIANTS_MAX else (),
         )
         yield offer, service.name
 

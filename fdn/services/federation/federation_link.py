@@ -15,7 +15,8 @@ Only the outcome of a poll changes the state. A failed call does not:
   by a second consecutive failure.
 
 While the link is cut, its services stay on offer, marked as cut off. Callers then prefer another gateway whose link is
-up. If there is none, they get an error that names the link instead of `NotFound`.
+up. If there is none, they get an error that names the link instead of `NotFound`. A link that knows no services
+offers a marker in their place, so that `NotFound` and the list of problems name the link.
 
 In an `Unreachable`, `not_begun` means that the call certainly did not run, and `maybe_carried_out` that its outcome is
 unknown.
@@ -32,8 +33,10 @@ import msgspec
 from fdn.errors import DeadlineExceeded, Error, Unreachable, to_wire
 from fdn.handlers.jobs import STREAMED, CallJob
 from fdn.handlers.request_stream import RequestItems
-from fdn.messages.offers import Offer
+from fdn.messages.offers import Beyond, Offer, cut_marker
 from fdn.messages.payloads import PLAIN, decode, encode
+from fdn.registry.instance import Instance
+from fdn.registry.match_expressions import resolve_names
 from fdn.runtime.data.send_options import clusters_of
 from fdn.runtime.diagnostics.facts import ClusterLinkDown, ClusterLinkUp, Fact
 from fdn.scopes.background import TaskSet, cancel_all, start_task
@@ -85,10 +88,12 @@ class FederationLinkHost(EventHost, TunnelHost, Protocol):
     """The node's services that a link uses, in addition to those of the reverse tunnel.
 
     Attributes:
+        node_name: The node's name.
         rng: The source of jitter.
         publish: Publishes a fact.
     """
 
+    node_name: str
     rng: random.Random
     publish: Callable[[Fact], object]
 
@@ -243,9 +248,11 @@ class FederationLink:
         self._host.publish(ClusterLinkDown(since_s, self.name, self.cluster, reason))
         self._abandon_gate(error)
         self.events.on_link_cut()
-        if self.offers:
-            self.offers = {name: (_cut_off(offer), remote_name) for name, (offer, remote_name) in self.offers.items()}
-            self._host.offers_changed(self)
+        if not self.offers and self.settings.imports:
+            marker = Offer(cut_marker(self.name), beyond=Beyond((self.cluster,)))
+            self.offers = {marker.name: (marker, "")}
+        self.offers = {name: (_cut_off(offer), remote_name) for name, (offer, remote_name) in self.offers.items()}
+        self._host.offers_changed(self)
 
     def _current_connection(self) -> FederationClient | ReverseTunnel | None:
         """Return the connection for new work. First replace it if its remote gateway drains, and there is another."""
@@ -294,6 +301,9 @@ class FederationLink:
             raise self._cut_error(envelope.to)
         target = self._target(envelope.to)
         meta = self._meta(visited, envelope.meta)
+        if isinstance(match := (envelope.meta or {}).get(MetaKey.MATCH), str):
+            here = Instance(self._service_of(envelope.to), self._host.node, self._host.node_name)
+            meta[int(MetaKey.MATCH)] = resolve_names(match, here)
         payload = decode(envelope.body, PLAIN)
         self.calls += 1
         try:
@@ -357,9 +367,12 @@ class FederationLink:
             **({"maybe_carried_out": True} if sent else {"not_begun": True}),
         )
 
+    def _service_of(self, to: str) -> str:
+        return to if to in self.offers else to.rpartition(".")[0]
+
     def _target(self, to: str) -> str:
         """Return the remote name of the local target `to`."""
-        name = to if to in self.offers else to.rpartition(".")[0]
+        name = self._service_of(to)
         entry = self.offers.get(name)
         if entry is None:
             raise self._cut_error(to)

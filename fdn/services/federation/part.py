@@ -51,6 +51,7 @@ class Federation(Part):
         super().__init__(kernel, declared)
         # These public attributes implement `FederationLinkHost`.
         self.node = kernel.identity.node
+        self.node_name = kernel.identity.name
         self.cluster = kernel.settings.cluster
         self.loop = kernel.loop
         self.rng = kernel.rng

@@ -26,12 +26,13 @@ from fdn.calls.retry import Retry
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.errors import Denied, Error, NotFound, Unreachable, may_have_run
 from fdn.messages.payloads import PLAIN, decode
-from fdn.runtime.data.send_options import SendOptions, clusters_of
+from fdn.runtime.data.send_options import SendOptions, clusters_of, options_from_wire
 from fdn.scopes.background import cancel_all, start_task
 from fdn.scopes.context import forwarded_scope, scope_var
 from fdn.services.federation.export_summary import EXPORTS, GATE_PREFIX, ExportSummary, ServiceFilter
 from fdn.services.federation.gateway_client import FederationClient
 from fdn.settings.federation import FederationSettings
+from fdn.transports.wire.envelope import MetaKey
 
 __all__ = ("ReverseGateway", "ReverseTunnel", "TunnelHost")
 
@@ -168,7 +169,7 @@ class ReverseGateway:
         visited = clusters_of(known)
         if self._cluster not in visited:  # the call came from that cluster, whatever its meta claims
             visited += (self._cluster,)
-        return SendOptions(clusters=visited)
+        return options_from_wire({**known, int(MetaKey.CLUSTERS): visited}) or SendOptions(clusters=visited)
 
     @contextlib.contextmanager
     def _marking_errors(self) -> Any:

@@ -1,7 +1,7 @@
 import pytest
 
 from fdn.errors import Denied, NotFound
-from fdn.messages.offers import Beyond, Offer
+from fdn.messages.offers import Beyond, Offer, Variant
 from fdn.services.federation.export_summary import (
     CLUSTERS_MAX,
     ExportedService,
@@ -42,7 +42,8 @@ def test_only_named_exports_are_announced():
 def test_many_who_offer_it_are_one_to_the_other_cluster():
     other = Offer("math", ("add", "mul"), "1.2", ("gpu",), {"zone": "us", "tier": "a"})
     (one,) = exported([MATH, other], link(exports=[">"]), "east")
-    assert one == ExportedService("math", ("add", "mul", "sub"), "1.2", ("cpu", "gpu"), {"tier": "a"})
+    variants = Variant("1.0", ("cpu",)), Variant("1.2", ("gpu",))
+    assert one == ExportedService("math", ("add", "mul", "sub"), "1.2", ("cpu", "gpu"), {"tier": "a"}, (), (), variants)
 
 
 def test_transit_services_are_announced_only_where_allowed_and_never_loop_back():
