@@ -14,8 +14,10 @@ import zmq
 from fdn.bridge.bridge_end import is_taken, unusable
 from fdn.transports.endpoint import Endpoint
 
-__all__ = ("dial", "listen", "tune")
+__all__ = ("dial", "limit_silence", "listen", "tune")
 
+_SILENCE_MS: Final = 20_000
+_WINDOW_PROBES_MAX: Final = 2  # unanswered in a row
 _TCP_OPTIONS: Final = {socket.TCP_NODELAY: 1, socket.TCP_KEEPIDLE: 5, socket.TCP_KEEPINTVL: 5, socket.TCP_KEEPCNT: 3}
 
 
@@ -65,11 +67,22 @@ async def dial(endpoint: Endpoint) -> socket.socket:
 
 
 def tune(connection: socket.socket) -> None:
-    """Make a TCP connection send at once, and fail 20 s after its peer's machine has vanished."""
+    """Make a TCP connection send at once, and fail while idle 20 s after its peer's machine has vanished."""
     if connection.family != socket.AF_UNIX:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option, value in _TCP_OPTIONS.items():
             connection.setsockopt(socket.IPPROTO_TCP, option, value)
+
+
+def limit_silence(connection: socket.socket) -> None:
+    """Make a busy TCP connection fail 20 s after its peer's machine has vanished. Call this every few seconds.
+
+    Keepalive pauses while bytes wait. `TCP_USER_TIMEOUT` covers that case, but it also ends the connection of a slow
+    reader. So it applies only while the peer's kernel leaves retransmissions or window probes unanswered.
+    """
+    _, _, retransmissions, probes = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4)
+    is_silent = retransmissions > 0 or probes > _WINDOW_PROBES_MAX
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _SILENCE_MS if is_silent else 0)
 
 
 def _bind_path(listener: socket.socket, endpoint: Endpoint, stack: contextlib.ExitStack) -> Endpoint:

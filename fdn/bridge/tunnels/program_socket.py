@@ -11,14 +11,16 @@ from typing import Final
 
 from fdn.bridge.bridge_end import BridgeEnd
 from fdn.bridge.goodbyes import POLL_S, cork, unsent_bytes
-from fdn.bridge.listeners import tune
+from fdn.bridge.listeners import limit_silence, tune
 from fdn.bridge.tunnels.exchange import GREETING_BYTES, SIGNATURE, Exchange
+from fdn.scopes.background import cancel
 
 __all__ = ("ProgramSocket",)
 
 _RESET: Final = struct.pack("ii", 1, 0)  # the SO_LINGER value that makes `close` reset the connection
 _NO_SIGNAL: Final = int(socket.MSG_NOSIGNAL)
 _LIGHT_BYTES: Final = 64 * 1024  # between two checks of a stop; fewer bytes fill no kernel buffer
+_SILENCE_CHECK_S: Final = 5.0
 _PAUSE_S: Final = 0.1  # the silence after which a stop ends a connection; a cork lasts twice as long
 
 
@@ -42,8 +44,10 @@ class ProgramSocket:
         self._socket = connection
         self._is_watched = self._is_ending = self._resets = self._has_hung_up = False
         self._carried_bytes = 0  # of both directions
-        with contextlib.suppress(OSError):
+        self._silence_check: asyncio.TimerHandle | None = None
+        with contextlib.suppress(OSError):  # a connection over ipc has no TCP options
             tune(connection)
+            self._check_silence()
 
     def watch(self, on_readable: Callable[[], object]) -> None:
         """Call `on_readable` whenever the program has bytes, until `unwatch` or the program's end."""
@@ -64,7 +68,7 @@ class ProgramSocket:
         except BlockingIOError:
             return None
         except OSError as error:  # Linux reports it only after the last accepted byte
-            self.was_reset |= not isinstance(error, BrokenPipeError)
+            self._on_error(error)
             chunk = buffer[:0]
         if chunk:
             self._carried_bytes += len(chunk)
@@ -131,6 +135,7 @@ class ProgramSocket:
         if self.is_closed:
             return
         self.is_closed = True
+        cancel(self._silence_check)
         self.unwatch()
         self._end.loop.remove_writer(self._socket.fileno())
         self._end.drops.count += len(self.unwritten)
@@ -139,6 +144,15 @@ class ProgramSocket:
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
         self._socket.close()
 
+    def _check_silence(self) -> None:
+        limit_silence(self._socket)
+        self._silence_check = self._end.loop.call_later(_SILENCE_CHECK_S, self._check_silence)
+
+    def _on_error(self, error: OSError) -> None:
+        self.was_reset |= not isinstance(error, BrokenPipeError)
+        if not isinstance(error, ConnectionError):
+            self._end.warn("a connection ends, because its program's machine does not answer: %s", error)
+
     def _send(self, chunk: bytes | bytearray | memoryview) -> int:
         """Return the number of bytes that were written or discarded."""
         try:
@@ -146,7 +160,7 @@ class ProgramSocket:
         except BlockingIOError:
             return 0
         except OSError as error:
-            self.was_reset |= isinstance(error, ConnectionResetError)
+            self._on_error(error)
             if self._has_hung_up:
                 self._end.warn("bytes that arrived during the stop are lost")
             else:  # a SUB may leave at any time

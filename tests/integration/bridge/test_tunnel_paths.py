@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import contextlib
+import ctypes
 import itertools
 import json
 import logging
@@ -19,6 +20,7 @@ from fdn.bridge.tunnels.messages import RESUMABLE, LegHello
 from fdn.testing import ProcessCluster, eventually, first_line
 from tests.integration.bridge.linking import PATIENCE_S
 
+SO_ATTACH_FILTER = 26
 _numbers = itertools.count()
 
 
@@ -252,6 +254,19 @@ def test_a_reset_follows_the_last_byte(path_to, stack, listener, order, caplog):
         other.recv(9)
     eventually("both bridges forget it", lambda: not any(it.socket.programs for it in bridges), PATIENCE_S)
     assert not warnings(caplog)
+
+
+def test_a_busy_connection_ends_with_the_servers_machine(path_to, stack, listener, caplog, monkeypatch):
+    monkeypatch.setattr("fdn.bridge.listeners._SILENCE_MS", 100)
+    monkeypatch.setattr("fdn.bridge.tunnels.program_socket._SILENCE_CHECK_S", 0.05)
+    near, far = connect(stack, path_to(listener.getsockname()[1])[0], listener)
+    # With this socket filter, the kernel discards every packet for `far`.
+    return_zero = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))
+    far.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(return_zero)))
+    near.sendall(b"request")
+    with pytest.raises(ConnectionResetError):
+        near.recv(1)
+    assert any("machine does not answer" in it for it in warnings(caplog))
 
 
 def test_a_half_closed_connection_carries_a_large_reply(path_to, stack, listener):
