@@ -19,6 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from fdn.errors import Error
+from fdn.messages.offers import cut_marker
 from fdn.runtime.diagnostics.journal import AFTER_CRASH
 from fdn.runtime.membership.view import View
 from fdn.runtime.parts.part import Part
@@ -132,7 +133,9 @@ class ProblemCollector:
 
     def services_from_journal(self) -> dict[str, tuple[str, ...]]:
         """Return the last known host of each service, according to this node's journal."""
-        return {it.subject: (it.actor,) for it in self._kernel.journal.recent(("service",), 0.0)}
+        changes = self._kernel.journal.recent(("service",), 0.0)
+        # the marker of a cut link has never worked, and its end is no outage
+        return {it.subject: (it.actor,) for it in changes if not it.subject.startswith(cut_marker(""))}
 
     async def read_vitals(self, services: Sequence[str]) -> None:
         """Request the vitals of all alive members, and derive problems from the replies."""

@@ -23,6 +23,7 @@ unknown.
 """
 
 import asyncio
+import contextlib
 import logging
 import random
 from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -55,6 +56,7 @@ _log = logging.getLogger("fdn.services.federation.link")
 _POLL_TIMEOUT_S_MIN: Final = 1.0  # the shortest timeout for a poll
 _BACKOFF: Final = Backoff(0.1, 5.0, jitter=1.0)
 _CLOSE_S: Final = 2.0
+_GATE_DRAIN_S: Final = 2.0
 _REDIAL_TIMEOUT_S_MIN: Final = 5.0  # for the handshakes of a cut link, because a proxy hides the round trip
 _DRAIN_S: Final = 30.0  # the grace period for calls in flight at a remote gateway that drains
 _FORWARDED_META: Final = (MetaKey.PARTITION_KEY, MetaKey.PRIORITY)  # forwarded in addition to trace and headers
@@ -154,6 +156,12 @@ class FederationLink:
         if self._closing:
             await asyncio.wait(self._closing, timeout=_CLOSE_S)
 
+    async def drain_gate(self) -> None:
+        """Let the remote callers choose other gateways of this cluster, and wait briefly for their calls in flight."""
+        if self._gate is not None:
+            with contextlib.suppress(Error, TimeoutError):
+                await asyncio.wait_for(self._gate.drain(), _GATE_DRAIN_S)
+
     # -- polling
 
     async def _poll_loop(self) -> None:
@@ -185,6 +193,8 @@ class FederationLink:
             if self._connection is not connection:
                 return  # the connection was replaced meanwhile
             if isinstance(error, DeadlineExceeded):
+                if self._gate is not None:
+                    self._gate.leave(connection.endpoint)  # its own heartbeats would notice the silence later
                 raise Unreachable(f"{connection.endpoint or 'its gateway'} does not answer") from error
             raise
         try:
@@ -229,8 +239,8 @@ class FederationLink:
         """
         if self._connection is not None:
             self._put_last(self._connection.endpoint)
-            if self._gate is not None and self._gate.uses(self._connection.endpoint):
-                self._abandon_gate(error)  # its own heartbeats would notice a silence later
+        if not isinstance(error, Unreachable):  # the remote side refuses the link; a lost gate reconnects by itself
+            self._abandon_gate(error)
         self._abandon_connection(error)
         if self.state.state == "up" and failures < 2 and len(self._gateways) > 1:
             self._connection = self._dial()  # only that gateway may have failed, so send calls to the next one
@@ -246,7 +256,6 @@ class FederationLink:
             return
         _log.warning("link %s to cluster %s is cut: %s", self.name, self.cluster, reason)
         self._host.publish(ClusterLinkDown(since_s, self.name, self.cluster, reason))
-        self._abandon_gate(error)
         self.events.on_link_cut()
         if not self.offers and self.settings.imports:
             marker = Offer(cut_marker(self.name), beyond=Beyond((self.cluster,)))

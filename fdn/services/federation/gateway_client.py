@@ -10,6 +10,7 @@ from typing import Any, Final, TypeVar
 
 from fdn.client.client import Client
 from fdn.client.client_operations import Steps
+from fdn.client.connection import Phase
 from fdn.client.pending import Pending
 from fdn.client.signals import Wait
 from fdn.client.streams import ClientStream
@@ -38,6 +39,13 @@ class FederationClient(Client):
     async def wait_connected(self) -> None:
         """Wait for one round of dials. A far gateway's handshake may exceed the timeout, by its round trips."""
         await self._run_steps(self._operations.wait_sendable("coordination", self._clock() + _CONNECT_S_MAX))
+
+    def leave(self, gateway: str) -> None:
+        """Connect anew if this client is connected to a gateway that is silent."""
+        connection = self._core.connection
+        if connection.phase is Phase.READY and connection.endpoint == gateway:
+            connection.switch_node(f"{gateway} does not answer", self._clock())
+            self._pump_all()
 
     def is_serving(self, name: str) -> bool:
         """Return whether this client serves a name."""

@@ -71,6 +71,10 @@ class Federation(Part):
         for name, link in self.kernel.settings.federation.items():
             self._open(name, link)
 
+    async def leave(self) -> None:
+        """Finish the calls that arrive through reverse tunnels."""
+        await asyncio.gather(*(link.drain_gate() for link in self._links.values()))
+
     async def close(self) -> None:
         """End every link."""
         links, self._links = self._links, {}

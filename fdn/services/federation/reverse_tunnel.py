@@ -92,16 +92,24 @@ class ReverseGateway:
         self._calls = FederationClient(gateways, self._cluster, _GATE_TIMEOUT_S, link.key_file, reconnect=True)
         self._polls = FederationClient(gateways, self._cluster, _GATE_TIMEOUT_S, link.key_file, reconnect=True)
         self._may_serve_polls = True
+        self._is_draining = False
         self._opening: asyncio.Task[None] | None = None
 
     def open(self) -> None:
         """Begin to serve each name of the gate that is not served."""
-        if self._opening is None or self._opening.done():
+        if not self._is_draining and (self._opening is None or self._opening.done()):
             self._opening = start_task(self._serve(), self._host.loop, name=f"fdn-federation-{self._name}-gate")
 
-    def uses(self, gateway: str) -> bool:
-        """Return whether a client of the gate is connected to this remote gateway, or dials it."""
-        return gateway in (self._calls.endpoint, self._polls.endpoint)
+    def leave(self, gateway: str) -> None:
+        """Reconnect the clients that use a silent remote gateway."""
+        self._calls.leave(gateway)
+        self._polls.leave(gateway)
+
+    async def drain(self) -> None:
+        """Take no further call, and return when the running calls have ended."""
+        self._is_draining = True
+        await cancel_all(self._opening)
+        await asyncio.gather(self._calls.drain(), self._polls.drain())
 
     async def abandon(self, why: Error) -> None:
         """Cancel the running calls, and close the clients."""

@@ -11,7 +11,7 @@ from fdn.client.memory_socket import MemoryClientSocket
 from fdn.errors import Denied, NotFound, RemoteError, Unreachable
 from fdn.services.federation.federation_link import FederationLink
 from fdn.services.federation.reverse_tunnel import ReverseTunnel
-from fdn.testing import until, virtual
+from fdn.testing import Cluster, until, virtual
 from tests.unit.fdn.services.federation.bridges import World
 
 app = fdn.App()
@@ -81,11 +81,12 @@ async def with_two_gateways(world: World) -> tuple[fdn.Node, list[str]]:
     return caller, sorted(["w1", "w2"], key=lambda name: name not in link_of(east, "west").state.gateway)
 
 
+@pytest.mark.parametrize("fault", [Cluster.kill, Cluster.pause])
 @virtual
-async def test_the_gate_moves_away_from_a_dead_gateway():
+async def test_the_gate_moves_away_from_a_dead_or_frozen_gateway(fault: Callable[[Cluster, str], None]):
     async with World() as world:
         caller, (used, _) = await with_two_gateways(world)
-        world.kill("west", used)
+        fault(world["west"], used)
         await asyncio.sleep(10)
         assert await caller.call("east.math.add", [2, 3]) == 5
 
@@ -115,6 +116,21 @@ async def test_a_rolling_restart_of_the_dialled_gateways_fails_no_call():
         while not restarting.done():
             await caller.call("east.math.slow", 0.1)
         await restarting
+
+
+@virtual
+async def test_the_stop_of_one_dialling_gateway_fails_no_call():
+    async with World() as world:
+        west = await world.start("west", "w1", east={})
+        await world.start("east", "e3", app)
+        for name in ("e1", "e2"):
+            await world.start("east", name, west={"gateways": ["w1"], "exports": ["math"]})
+        await asyncio.sleep(5)
+        calls = asyncio.gather(*(west.call("east.math.slow", 1.5) for _ in range(4)))
+        await asyncio.sleep(0.1)
+        await world["east"].stop("e1")
+        await calls
+        assert await west.call("east.math.add", [2, 3]) == 5
 
 
 @virtual

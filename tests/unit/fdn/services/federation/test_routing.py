@@ -93,9 +93,11 @@ async def test_a_gateway_that_starts_in_a_cut_names_the_link():
         await world.start("east", "e1", west={"gateways": ["w1"]})
         caller = await world.start("east", "e2")
         await asyncio.sleep(5)
-        assert "the link to cluster west is cut" in str(await caller.problems.ls())
+        (problem,) = await caller.problems.ls()
+        assert "the link to cluster west is cut" in problem.sentence
         with pytest.raises(NotFound, match="the link to cluster west is cut"):
             await caller.call("west.stock.where")
         await world.start("west", "w1", app(), east={"exports": ["stock"]})
         await until(lambda: caller.registry.instances("west.stock"), "the link is up")
-        assert not caller.registry.instances("federation.west")
+        await asyncio.sleep(5)
+        assert not await caller.problems.ls()
