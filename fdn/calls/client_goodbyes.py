@@ -45,14 +45,14 @@ class ClientGoodbyes:
 
     def hurry(self, *, drains_all: bool) -> None:
         """Tell the leaving clients to take their backlogs along. `drains_all` says that no backlog grows further."""
-        for session in self._sessions:
+        for session in list(self._sessions):  # a send may end a session
             if session.is_leaving:
                 session.reply(Envelope(Kind.CORE, HURRY, body=encode(drains_all)))
 
     async def wait_leaving(self) -> None:
         """Return when the clients have sent their last messages."""
         # The stop does not wait for every client, so the replies must not wait for this loop.
-        for session in self._sessions:
+        for session in list(self._sessions):
             session.listener.release_replies(session.source)
         await self._wait(lambda session, is_receiver: not session.is_leaving, SILENCE_S)
 
