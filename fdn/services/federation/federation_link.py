@@ -206,8 +206,8 @@ class FederationLink:
         self._on_poll_reply(connection.endpoint, self._loop.time() - started, is_new=summary.services is not None)
         if summary.takes and self.settings.exports and self._gateways:
             if self._gate is None:
-                answering_first = sorted(self._gateways, key=lambda it: it != connection.endpoint)
-                self._gate = ReverseGateway(self.name, self.settings, tuple(answering_first), self._host)
+                gateways = sorted(self._gateways, key=lambda it: it != connection.endpoint)  # the live one first
+                self._gate = ReverseGateway(self.name, self.settings, tuple(gateways), self._host)
             self._gate.open()
 
     def _dial(self) -> FederationClient | ReverseTunnel:
