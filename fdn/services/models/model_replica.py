@@ -6,7 +6,8 @@ exception belongs to one input, so a bad input fails only its own request.
 `state` is what the cluster sees. `ModelsPart` in `fdn.services.models.part` drives the scaling:
 
 - `unloaded`: `load`, or the first request, starts the task.
-- `loading`: requests wait. An isolated model returns to this state when its worker process has ended.
+- `loading`: requests wait. An isolated model returns to this state when its worker process has ended. A request with
+  `load_wait_s` is declined if the load takes longer.
 - `loaded`: batches run.
 - `leaving`: set by the part, so that routers choose other replicas. Batches still run. The part then calls `unload`, or
   sets `loaded` again.
@@ -26,7 +27,7 @@ import gc
 import inspect
 import logging
 import traceback
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence, Sized
 from pathlib import Path
 from typing import Any, Final
 
@@ -63,10 +64,12 @@ _END: Final = object()
 class _InferenceJob:
     """One input, and the results that its caller has yet to read."""
 
-    __slots__ = ("changed", "error", "is_done", "is_estimated", "items", "size", "value")
+    __slots__ = ("changed", "error", "is_done", "is_estimated", "is_used", "items", "plain", "size", "value")
 
-    def __init__(self, value: Any) -> None:
-        self.value = value
+    def __init__(self, plain: Any, value: Any) -> None:
+        self.plain = plain  # the input as it was sent
+        self.value = value  # a copy of the declared type, which the model may change
+        self.is_used = False  # whether a run has received `value`
         self.size = 0  # 0 until the model is loaded, if its `size` is needed
         self.is_estimated = True  # until an isolated model has measured it
         self.items: list[Any] = []
@@ -124,7 +127,10 @@ class ModelReplica:
         self._isolated: IsolatedModel | None = None
         self._task: asyncio.Task[None] | None = None
         self._wake = asyncio.Event()
+        self._state_changed = asyncio.Event()
         self._is_wanted = False
+        self._is_outdated = False  # whether the weights have been replaced since the load began
+        self._has_returned_rows = False  # whether a result has proved that the model's tuples hold rows
         # the sending node of each request that waits or runs
         self._senders: dict[_InferenceJob, str] = {}
         self._work = collections.Counter[str]()  # the total size of the requests, by sending node
@@ -178,10 +184,16 @@ class ModelReplica:
         self._is_wanted = False
         self._wake.set()
 
+    def reload(self) -> None:
+        """If the model is in memory, unload it after the running batch, and load it again."""
+        self._is_outdated = True
+        self._wake.set()
+
     def set_state(self, state: str) -> None:
         """Change the state that the cluster sees."""
         if state != self.state:
             self.state = state
+            self._state_changed.set()
             self._on_change()
 
     async def close(self) -> None:
@@ -195,12 +207,18 @@ class ModelReplica:
     async def infer(self, inference: Inference, sender: str) -> AsyncGenerator[InferenceReply, None]:
         """Queue one input, and yield its result, or each generated item.
 
-        If the replica has more work than `Inference.cost_max`, it yields one reply with `is_declined` instead.
+        If the replica has more work than `Inference.cost_max`, it yields one reply with `is_declined` instead. It also
+        declines if its load outlasts `Inference.load_wait_s`.
 
         Raises:
             Unreachable: The model failed to load.
             Overloaded: The queue is full.
         """
+        if inference.load_wait_s and self.state in ("unloaded", "loading"):
+            await self._wait_for_load(inference.load_wait_s)
+            if self.state == "loading":
+                yield InferenceReply(is_declined=True, is_loading=True)
+                return
         if self.state == "failed":
             raise self._not_loaded()
         if inference.streams != self._streams:
@@ -209,7 +227,7 @@ class ModelReplica:
         if self.request_count >= self._settings.requests_max:
             message = f"{self.label} holds {self.request_count} requests (models.requests_max)"
             raise Overloaded(message, hint="call less often, or allow more replicas")
-        job = _InferenceJob(self._typed(inference.value))
+        job = _InferenceJob(inference.value, self._typed(inference.value))
         job.size = self._measure(job.value) or 0
         # After a long idle time, the measured speed is forgotten, and the replica does not decline.
         is_stale = not (self.request_count or self.running) and self._loop.time() - self.used_at > _SPEED_STALE_S
@@ -271,13 +289,22 @@ class ModelReplica:
 
     # -- loading and unloading
 
+    async def _wait_for_load(self, limit_s: float) -> None:
+        """Begin to load, and wait until the load has ended or has lasted `limit_s`."""
+        self.load()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout_at(self.loading_since + limit_s):
+                while self.state == "loading":
+                    self._state_changed.clear()
+                    await self._state_changed.wait()
+
     async def _run_lifecycle(self) -> None:
         """Load the model, run batches while it is wanted or has requests, and unload it."""
         self._executor = FunctionExecutor(self._runner, f"model-{self.model.name}", threads=1)
         self._isolated = IsolatedModel(self.model, self._runner) if self.model.isolated else None
         try:
             is_loaded = await self._load()
-            while is_loaded and (self._is_wanted or self.waiting):
+            while is_loaded and not self._is_outdated and (self._is_wanted or self.waiting):
                 if self.waiting:
                     await self._run_next()
                 else:
@@ -291,7 +318,7 @@ class ModelReplica:
             if self._isolated is not None:
                 await self._isolated.close()
             self._instance = self._task = None
-        if self.waiting:  # a request has arrived during the unloading
+        if self.waiting or (is_loaded and self._is_wanted):  # after `reload`, or a request during the unloading
             self.load()
 
     async def _reload_if_lost(self) -> bool:
@@ -304,6 +331,7 @@ class ModelReplica:
 
     async def _load(self) -> bool:
         """Fetch the weights and load the model. On failure, fail all waiting requests, and return False."""
+        self._is_outdated = False
         try:
             weights = () if self._fetch is None else (await self._fetch(bool(self.error)),)
             instance = self._isolated or await self._invoke(self.model.target)
@@ -415,9 +443,18 @@ class ModelReplica:
         await self._run_bisecting(jobs[: len(jobs) // 2])
         await self._run_bisecting(jobs[len(jobs) // 2 :])
 
+    def _fresh_inputs(self, jobs: Sequence[_InferenceJob]) -> list[Any]:
+        """Return the inputs for a run. An input that an earlier run may have changed is decoded again."""
+        for job in jobs:
+            if job.is_used:
+                job.value = self._typed(job.plain)
+                self._measure(job.value)  # `size` may store its tokens in the input
+            job.is_used = True
+        return [job.value for job in jobs]
+
     async def _run(self, jobs: Sequence[_InferenceJob]) -> None:
         about = FunctionRun("model", self.model.name)
-        inputs = [job.value for job in jobs]
+        inputs = self._fresh_inputs(jobs)
         if self._isolated is None:
             results = await self._executor.run(about, self._instance.run, (inputs,))
         else:
@@ -430,7 +467,7 @@ class ModelReplica:
     async def _generate(self, jobs: Sequence[_InferenceJob]) -> None:
         """Run a generator batch step by step, until each of its requests has ended."""
         run: Any = self._instance.run if self._isolated is None else self._isolated.generate
-        steps = run([job.value for job in jobs])
+        steps = run(self._fresh_inputs(jobs))
         is_async, position = inspect.isasyncgen(steps), 0
         try:
             while not all(job.is_done for job in jobs):
@@ -471,7 +508,17 @@ class ModelReplica:
             given = f"{len(results)} results" if is_list else f"a {type(results).__name__}"
             hint = "return or yield a list with one entry for each input; for a table, its rows"
             raise Error(f"{self.label}: `run` gave {given} for a batch of {len(jobs)}", hint=hint)
+        if isinstance(results, tuple) and not self._has_returned_rows:
+            # `return labels, scores` fits a batch of two. The halves of the batch tell columns from rows.
+            if len(jobs) > 1 and _is_square(results) and not any(job.items for job in jobs):
+                raise ValueError("the tuple may hold columns")
+            self._has_returned_rows = True
         return list(zip(jobs, results, strict=True))
+
+
+def _is_square(results: tuple[Any, ...]) -> bool:
+    """Return whether each entry is as long as the tuple. An array without dimensions has no length."""
+    return all(isinstance(it, Sized) and getattr(it, "ndim", 1) and len(it) == len(results) for it in results)
 
 
 def _is_no_list(results: Any) -> bool:

@@ -178,6 +178,9 @@ class ModelsPart(Part):
                 sentence = f"Calls of the model {name} on {node} went to {router.fallback} in the last minute"
                 numbers = {"total_calls": router.fallbacks}
                 yield problem("model_fallback", name, "", sentence, router.last_fallback[1], numbers=numbers)
+            elif now - router.last_unshared < _FALLBACK_SHOWN_S:
+                sentence = f"Calls of the model {name} on {node} went to a version with share 0 in the last minute"
+                yield problem("model_fallback", name, "", sentence, "no version with a share was running")
 
     # -- requests
 
@@ -280,6 +283,8 @@ class ModelsPart(Part):
         for hosted in self._hosted.values():
             self._read_share(hosted)
             self._scale(hosted, self.kernel.loop.time())
+            if hosted.weights is not None:
+                hosted.weights.follow_source(hosted.replica.reload)
         for name in self._routers:
             self._publish(name)
 
@@ -335,8 +340,9 @@ class ModelsPart(Part):
                     if is_busy and hosted.loaded_count < len(hosted.router.versions().get(version, ()))
                     else 0
                 )
+                revision = hosted.weights.revision if hosted.weights else 0
                 # The node is left empty, because the label belongs to this node's own registry entry.
-                placed = ReplicaPlacement("", version, hosted.replica.state, wants, hosted.share)
+                placed = ReplicaPlacement("", version, hosted.replica.state, wants, hosted.share, revision)
                 labels.update([placement.replica_label(placed)])
         # After `close` there is no replica, and nothing is published.
         if len(labels) > 1:

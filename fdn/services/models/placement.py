@@ -39,6 +39,7 @@ class ReplicaPlacement:
     Attributes:
         wants: The number of replicas that this busy replica asks for, or 0.
         share: The version's declared share of the traffic, or None.
+        revision: 0 unless the node has the declared path of the weights. It rises when the node loads changed files.
     """
 
     node: str
@@ -46,13 +47,15 @@ class ReplicaPlacement:
     state: str
     wants: int = 0
     share: float | None = None
+    revision: int = 0
 
 
 def replica_label(placed: ReplicaPlacement) -> tuple[str, str]:
     """Return the name and value of the label that `placements` reads."""
     wants = f" wants={placed.wants}" if placed.wants else ""
     share = "" if placed.share is None else f" share={placed.share:g}"
-    return f"{_LABEL}/{placed.version}".removesuffix("/"), placed.state + wants + share
+    revision = f" revision={placed.revision}" if placed.revision else ""
+    return f"{_LABEL}/{placed.version}".removesuffix("/"), placed.state + wants + share + revision
 
 
 def placements(model: str, instances: Iterable[Instance]) -> dict[str, list[ReplicaPlacement]]:
@@ -66,14 +69,22 @@ def placements(model: str, instances: Iterable[Instance]) -> dict[str, list[Repl
             state, *words = text.split(" ")
             if kind == _LABEL and state in STATES:
                 numbers = {name: _number(value) for name, _, value in (word.partition("=") for word in words)}
-                wants = int(numbers.get("wants", 0))
-                found[version].append(ReplicaPlacement(instance.node, version, state, wants, numbers.get("share")))
+                placed = ReplicaPlacement(
+                    node=instance.node,
+                    version=version,
+                    state=state,
+                    wants=int(numbers.get("wants", 0)),
+                    share=numbers.get("share"),
+                    revision=int(numbers.get("revision", 0)),
+                )
+                found[version].append(placed)
     return dict(sorted(found.items()))
 
 
 def traffic_shares(versions: Mapping[str, Sequence[ReplicaPlacement]]) -> dict[str, float]:
     """Return each version's share of the calls. Versions without a declared share divide the rest by their nodes."""
-    declared = {name: placed[0].share for name, placed in versions.items()}
+    # A node that has just started publishes 0 until it has called its `share` function.
+    declared = {name: next((it.share for it in placed if it.share != 0), 0.0) for name, placed in versions.items()}
     rest = max(0.0, 1 - sum(share or 0 for share in declared.values()))
     nodes = sum(len(versions[name]) for name, share in declared.items() if share is None)
     shares = {name: rest * len(versions[name]) / nodes if it is None else it for name, it in declared.items()}

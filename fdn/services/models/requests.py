@@ -126,6 +126,7 @@ class Inference(msgspec.Struct, omit_defaults=True):
         streams: Whether the caller expects generated items instead of one result.
         cost_max: The replica declines if its work with this input would exceed this cost. With 0, it cannot decline.
         best_unit_s: The seconds per token of the fastest replica that the router knows.
+        load_wait_s: The replica declines once its load has lasted this many seconds. With 0, the input waits for it.
     """
 
     model: str
@@ -134,16 +135,18 @@ class Inference(msgspec.Struct, omit_defaults=True):
     streams: bool = False
     cost_max: float = 0.0
     best_unit_s: float = 0.0
+    load_wait_s: float = 0.0
 
 
 class InferenceReply(msgspec.Struct, omit_defaults=True):
     """A result or generated item, with the replica's current load.
 
     Attributes:
-        is_declined: Whether the replica has refused the input, because of `Inference.cost_max`.
+        is_declined: Whether the replica has refused the input, because of `Inference.cost_max` or its load.
         size: The size of the input.
         others: The total size of the requests that other routers have at the replica.
         unit_s: The replica's seconds per token, or 0 if unknown.
+        is_loading: Whether the replica has declined because of `Inference.load_wait_s`.
     """
 
     value: Any = None
@@ -151,6 +154,7 @@ class InferenceReply(msgspec.Struct, omit_defaults=True):
     size: int = 0
     others: int = 0
     unit_s: float = 0.0
+    is_loading: bool = False
 
 
 class WeightsRequest(msgspec.Struct):

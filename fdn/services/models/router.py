@@ -7,9 +7,11 @@ stale knowledge costs one round trip, and never a long wait.
 Calls with the same key stay on one replica. If the model fails before its first result, the call goes to its fallback.
 """
 
+import asyncio
 import collections
 import contextlib
 import dataclasses
+import logging
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
@@ -35,6 +37,7 @@ if TYPE_CHECKING:
 
 __all__ = ("Router", "time_left_s")
 
+_log = logging.getLogger(__name__)
 _TRIED_HEADER: Final = "fdn-fallback-of"
 # after this many, the request is sent with `cost_max` 0, which no replica declines
 _DECLINES_MAX: Final = 3
@@ -44,6 +47,15 @@ _SLACK: Final = 1.25  # a replica declines only if it is clearly worse than the 
 _WORK_FRESH_S, _SLOW_FRESH_S = 0.2, 2.0
 # the longest timeout, which a call without a deadline gets
 _NO_LIMIT_S: Final = 86_400.0
+_LOAD_WAIT_S: Final = 1.0  # a version that loads for longer leaves its calls without a key to a loaded version
+# While every share is 0, calls wait for a version with a share: one that restarts, or a `share` function's first value.
+_RESTART_WAIT_S: Final = 30.0
+_FIRST_SHARE_WAIT_S: Final = 1.0
+_SHARE_POLL_S: Final = 0.05
+
+
+class _StillLoading(Exception):
+    """A replica has declined a request, because its load takes too long."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -78,6 +90,7 @@ class Router:
         replicas: This node's versions of the model.
         fallbacks: The number of calls that went to the fallback.
         last_fallback: The loop time and the cause of the last such call.
+        last_unshared: The loop time of the last call that a version with a share of 0 took without being selected.
     """
 
     def __init__(self, name: str, kernel: "Kernel") -> None:
@@ -85,12 +98,15 @@ class Router:
         self.replicas: dict[str, ModelReplica] = {}
         self.fallbacks = 0
         self.last_fallback = (-math.inf, "")
+        self.last_unshared = -math.inf
         self._kernel = kernel
         self._keys_max: int = kernel.settings.section("models").keys_max
         # the registry's instances from which `_versions` was built, to be compared by identity
         self._instances: object = None
         self._versions: dict[str, list[ReplicaPlacement]] = {}
         self._shares: dict[str, float] = {}
+        # While every share is 0: the loop time at which that began, and the seconds for which calls may wait.
+        self._unshared: tuple[float, float] | None = None
         self._loads: dict[Any, _ReplicaLoad] = collections.defaultdict(_ReplicaLoad)  # by node and version
         # LRU: the sticky node of each key and version
         self._sticky_nodes = collections.OrderedDict[tuple[Key, str], str]()
@@ -106,6 +122,10 @@ class Router:
         """Return the candidate replicas of each version, in rank order."""
         if (instances := self._kernel.directory.index.instances(self.name)) is not self._instances:
             self._instances, self._versions = instances, placements(self.name, instances)
+            if not self._versions or any(it.share != 0 for placed in self._versions.values() for it in placed):
+                self._unshared = None
+            elif self._unshared is None:
+                self._unshared = (self._kernel.loop.time(), _RESTART_WAIT_S if self._shares else _FIRST_SHARE_WAIT_S)
             self._shares = traffic_shares(self._versions)
             kept = {(it.node, it.version) for placed in self._versions.values() for it in placed}
             for gone in self._loads.keys() - kept:
@@ -131,9 +151,12 @@ class Router:
         """
         failure: Exception = Unreachable(f"no node can run the model {self.name}", hint="see `fdn model ls`")
         has_begun = False
-        for version in self._versions_for(context):
+        versions = await self._versions_for(context)
+        for index, version in enumerate(versions):
+            load_wait_s = self._load_wait_s(versions[index + 1 :], context)
+            attempt = self._call_version(version, value, context, streams, load_wait_s)
             try:
-                async with contextlib.aclosing(self._call_version(version, value, context, streams)) as items:
+                async with contextlib.aclosing(attempt) as items:
                     async for item in items:
                         has_begun = True
                         yield item
@@ -163,7 +186,7 @@ class Router:
         except NotFound as error:
             raise NotFound(f"{message_of(failure)}, and its fallback is missing: {error.message}") from error
 
-    def _versions_for(self, context: Context) -> list[str]:
+    async def _versions_for(self, context: Context) -> list[str]:
         """Return the versions to try, in order.
 
         A header may pin one version. Otherwise the first is drawn by share, and calls with the same key draw the same
@@ -175,6 +198,9 @@ class Router:
                 known = ", ".join(map(repr, versions))
                 raise NotFound(f"the model {self.name} has no version {pinned!r}", hint=f"its versions are {known}")
             return [pinned.strip()]
+        if self._unshared is not None:
+            await self._wait_for_share(context)
+            versions = self.versions()
         if len(versions) < 2:
             return list(versions)
         key = context.key
@@ -182,8 +208,27 @@ class Router:
         point = self._kernel.rng.random() if key is None else int.from_bytes(rank_by(key)(self.name)) / 2**64
         return versions_in_order(self._shares, point)
 
+    async def _wait_for_share(self, context: Context) -> None:
+        """Wait for a version whose share is above 0, for up to half of the call's time. Warn if none appears."""
+        loop, limit_s = self._kernel.loop, time_left_s(context) / 2
+        while self.versions() and self._unshared is not None:
+            since, wait_s = self._unshared
+            if loop.time() >= since + min(wait_s, limit_s):
+                if self.last_unshared < since:
+                    _log.warning("each running version of model %s has a share of 0, and takes its calls", self.name)
+                self.last_unshared = loop.time()
+                return
+            await asyncio.sleep(_SHARE_POLL_S)
+
+    def _load_wait_s(self, others: Sequence[str], context: Context) -> float:
+        """Return `Inference.load_wait_s` for a call that may go on to the versions `others`."""
+        if not any(it.state == "loaded" for version in others for it in self._versions.get(version, ())):
+            return 0.0
+        # A key should keep its version, so its calls wait as long as they can.
+        return min(time_left_s(context) / 2, _LOAD_WAIT_S if context.key is None else math.inf)
+
     async def _call_version(
-        self, version: str, value: Any, context: Context, streams: bool
+        self, version: str, value: Any, context: Context, streams: bool, load_wait_s: float
     ) -> AsyncGenerator[Any, None]:
         """Yield the results from a replica of one version. Try another if it declines, or has not run the input."""
         own = self.replicas.get(version)
@@ -195,12 +240,14 @@ class Router:
         ):
             node, cost_max, best_unit_s = self._choose(candidates, size, context.key)
             cost_max = cost_max if declines < _DECLINES_MAX else 0.0
-            inference = Inference(self.name, version, value, streams, cost_max, best_unit_s)
+            inference = Inference(self.name, version, value, streams, cost_max, best_unit_s, load_wait_s)
             known, has_begun, is_declined = self._loads[node, version], False, False
             known.mine += size
             try:
                 async with contextlib.aclosing(self._send(node, inference, context)) as replies:
                     async for reply in replies:
+                        if reply.is_loading:
+                            raise _StillLoading
                         known.others, known.unit_s = reply.others, reply.unit_s
                         known.replied_at = self._kernel.loop.time()
                         self._mean_size += (max(reply.size, 1) - self._mean_size) / 8
@@ -210,6 +257,9 @@ class Router:
                 if not is_declined:
                     return
                 declines += 1
+            except _StillLoading:  # no other replica is tried, because it would begin to load too
+                message = f"version {version!r} of the model {self.name} is still loading"
+                raise Unreachable(message, hint="see `fdn model ls`") from None
             except Error as error:
                 if has_begun or not _may_fail_over(error):
                     raise

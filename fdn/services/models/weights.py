@@ -3,6 +3,9 @@
 The sources are, in order: a local path, another node, the model hub, and this node's cache. Between nodes, each file
 travels as a blob. For a repository of the hub, the other nodes ask the first node in rank order to download it, so the
 cluster normally downloads it once.
+
+A node that has the declared path is a *holder*. A node with a copy compares it with a holder's files when that holder
+loads them, and replaces a copy that differs. A copy that was made while no holder ran is compared with the first one.
 """
 
 import asyncio
@@ -41,6 +44,10 @@ _log = logging.getLogger(__name__)
 _DOWNLOADS: Final = OnDemandExecutor("fdn-model-hub", 4, daemon=True)  # a download must not delay the exit
 _POLL_S: Final = 0.25
 _PEERS_MAX: Final = 64
+_COMPARE_RETRY_S: Final = 30.0
+_SAMPLE_BYTES: Final = 16 * 1024
+
+_Listing = dict[str, tuple[int, int, int]]  # each file's size, time of modification and inode, by relative path
 
 
 class ModelWeights:
@@ -51,6 +58,7 @@ class ModelWeights:
 
     Attributes:
         origin: Where the weights came from: `folder`, `hub`, `cache`, another node's name, or empty.
+        revision: The value of `ReplicaPlacement.revision` for this node.
     """
 
     def __init__(
@@ -61,6 +69,8 @@ class ModelWeights:
         peers: Callable[[], Sequence[ReplicaPlacement]],
     ) -> None:
         self.origin = ""
+        # For a model with a version, where the declared path led when this node first found it.
+        self._pinned: Path | None = None
         self._model, self._source, self._kernel, self._peers = model, source, kernel, peers
         # A peer's weights are used only if it declares the same source and patterns.
         self._identity = [source.text, *source.files]
@@ -72,7 +82,16 @@ class ModelWeights:
         self._digests: dict[Path, bytes] = {}  # the expected digest of each file of `_path`
         self._downloading: asyncio.Future[Path] | None = None
         self._hashing: asyncio.Future[None] | None = None
-        self._offered: tuple[object, dict[str, Blob]] = (None, {})  # the files' sizes and times, and their blobs
+        self._offered: tuple[_Listing, dict[str, Blob]] = ({}, {})
+        self.revision = int(self._declared_path() is not None)
+        self._loaded_listing: _Listing = {}
+        # samples of the declared path's files: for the last load, and for the last load that is known to have succeeded
+        self._samples: dict[str, bytes] = {}
+        self._good_samples: dict[str, bytes] = {}
+        # the node and revision of the holders that the copy need not be compared with; empty if it has met no holder
+        self._compared: set[tuple[str, int]] = set()
+        self._following: asyncio.Future[None] | None = None
+        self._lock = asyncio.Lock()  # held while `_path` is replaced
 
     async def fetch(self, is_retry: bool) -> Path:
         """Return the local file or folder with the weights.
@@ -83,14 +102,32 @@ class ModelWeights:
         Raises:
             NotFound: No path, node, hub or cache has the weights.
         """
-        if is_retry:
-            self._path, self._digests = None, {}
-        self._verify({file: await offload(_digest, file) for file in self._digests})
-        if path := self._local_path():
-            if not await offload(_listing, path, self._source.files):
+        async with self._lock:
+            if is_retry:
+                self._path, self._digests, self._pinned = None, {}, None
+            else:
+                self._good_samples = self._samples
+            self._verify({file: await offload(_digest, file) for file in self._digests})
+            if (path := self._local_path()) is None:
+                self.revision = 0
+                return await self._fetch_copy()
+            if not (listing := await offload(_listing, path, self._source.files)):
                 raise self._no_files(path)
+            if path != self._path and listing != self._loaded_listing:
+                await self._note_change(path, listing)
             return path
+
+    def follow_source(self, on_replaced: Callable[[], None]) -> None:
+        """Begin to compare this node's copy with a holder's files, if that is due."""
+        is_busy = self._lock.locked() or (self._following is not None and not self._following.done())
+        if not is_busy and (holder := self._holder_to_compare()) is not None:
+            following = self._follow(holder, on_replaced)
+            self._following = start_task(following, self._kernel.loop, context=contextvars.Context())
+
+    async def _fetch_copy(self) -> Path:
+        """Return the weights from another node, the hub or the cache."""
         me, peers = self._kernel.identity.node, self._peers()
+        self._compared = set()
         likely = sorted((it for it in peers if it.node != me), key=lambda it: STATES.index(it.state))
         # Each source is a node, and whether to ask it to download the weights from the hub.
         sources = [(it.node, False) for it in likely[:_PEERS_MAX]]
@@ -100,6 +137,7 @@ class ModelWeights:
             try:
                 if (offer := await self._request_offer(node, download)).files:
                     self._path = await self._copy(node, offer)
+                    self._compared = _holders(peers)
                     return self._path
             except Error as error:
                 _log.warning("the weights of model %s did not come from node %s: %s", self._model.name, node, error)
@@ -126,14 +164,14 @@ class ModelWeights:
 
     async def offer(self, request: WeightsRequest) -> WeightFiles:
         """Serve another node's request for the weights. The reply is pending while they are downloaded or hashed."""
-        if request.source != self._identity:
+        if request.source != self._identity or self._holder_to_compare() is not None:  # the copy may be outdated
             return WeightFiles()
         if (path := self._local_path()) is None:
             if request.download and self._source.repository:
                 self._download()
             return WeightFiles(is_pending=self._downloading is not None and not self._downloading.done())
         listing = await offload(_listing, path, self._source.files)
-        if self._offered[0] != listing:
+        while self._offered[0] != listing:  # a task that was started earlier may have hashed older files
             if self._hashing is None:
                 hashing = self._hash(path, listing)
                 self._hashing = start_task(hashing, self._kernel.loop, context=contextvars.Context())
@@ -141,23 +179,53 @@ class ModelWeights:
             # The first set holds the finished tasks. While the hashing lasts, the requester polls again.
             if not (await asyncio.wait([task], timeout=_POLL_S))[0]:
                 return WeightFiles(is_pending=True)
-            self._hashing = None
+            if self._hashing is task:
+                self._hashing = None
             task.result()
         found = {path if path.is_file() else path / name: it.reference.id for name, it in self._offered[1].items()}
         if path == self._path and not self._verify(found):
             return WeightFiles()
-        return WeightFiles({name: blob.reference for name, blob in self._offered[1].items()}, path.is_file())
+        files = {self._offered_name(path, name): blob.reference for name, blob in self._offered[1].items()}
+        return WeightFiles(files, path.is_file())
 
     async def close(self) -> None:
-        """Abandon a download, and end the hashing."""
-        await cancel_all(self._downloading, self._hashing)
+        """Abandon a download, and end the hashing and the comparing."""
+        await cancel_all(self._downloading, self._hashing, self._following)
 
     def _local_path(self) -> Path | None:
         """Return the path of the weights if this node has them already, or None."""
-        if (path := self._source.path) is not None and path.exists():
+        if (path := self._declared_path()) is not None:
             self.origin = "folder"
             return path
         return self._path if self._path is not None and self._path.exists() else None
+
+    def _declared_path(self) -> Path | None:
+        """Return the declared path if it exists. A version keeps the target of a link that has moved."""
+        if (path := self._source.path) is None:
+            return None
+        target = Path(os.path.realpath(path))
+        if self._pinned not in (None, target) and os.path.exists(self._pinned):
+            return self._pinned
+        if not os.path.exists(path):
+            return None
+        self._pinned = target if self._model.version else None
+        return path
+
+    def _offered_name(self, path: Path, name: str) -> str:
+        """Return a file's name for other nodes. A single file has its declared name, also behind a moved link."""
+        return self._source.path.name if self._source.path and path == self._pinned and path.is_file() else name
+
+    async def _note_change(self, path: Path, listing: _Listing) -> None:
+        """Record that this node loads new files from the declared path. Warn if they differ within one version."""
+        self._loaded_listing = listing
+        self.revision += 1
+        if not self._model.version:
+            return
+        samples = await offload(_samples, path, listing)
+        self._samples = {self._offered_name(path, name): sample for name, sample in samples.items()}
+        if changed := [name for name, sample in self._good_samples.items() if self._samples.get(name) != sample]:
+            message = "model %s version %s loads other weights than before, because %s has changed in %s"
+            _log.warning(message, self._model.name, self._model.version, changed[0], self._source.text)
 
     def _verify(self, digests: dict[Path, bytes]) -> bool:
         """Return whether the copy in the cache is intact. Forget a damaged copy, so that the next load fetches it."""
@@ -171,18 +239,16 @@ class ModelWeights:
         matching = f" that matches {', '.join(self._source.files)}" if self._source.files else ""
         return NotFound(f"{where} has no file{matching}", hint="check weights= and files=")
 
-    async def _hash(self, path: Path, listing: dict[str, tuple[int, int]]) -> None:
-        """Make a blob of each file, and release the blobs of the previous offer."""
-        blobs: dict[str, Blob] = {}
+    async def _hash(self, path: Path, listing: _Listing) -> None:
+        """Release the blob of each file that has changed, then make a blob of each file that has none."""
+        listed, blobs = self._offered
+        for name in [name for name in listed if listed[name] != listing.get(name)]:
+            del listed[name]
+            blobs.pop(name).release()
         is_file = await offload(path.is_file)
-        try:
-            for name in listing:
-                blobs[name] = await self._kernel.blobs.make(path if is_file else path / name)
-            # After this swap, `finally` releases the previous offer's blobs. After an error, it releases the new ones.
-            blobs, self._offered = self._offered[1], (listing, blobs)
-        finally:
-            for blob in blobs.values():
-                blob.release()
+        for name in [name for name in listing if name not in listed]:
+            blobs[name] = await self._kernel.blobs.make(path if is_file else path / name)
+            listed[name] = listing[name]
 
     # -- from the hub
 
@@ -205,6 +271,33 @@ class ModelWeights:
 
     # -- from another node
 
+    def _holder_to_compare(self) -> ReplicaPlacement | None:
+        """Return a holder whose files may differ from this node's copy, or None."""
+        if self._path is None or self.origin in ("folder", "hub"):
+            return None
+        # A copy that has met a holder gives way only to files that have loaded.
+        states = ("loaded",) if self._compared else ("loaded", "leaving", "unloaded")
+        holders = (it for it in self._peers() if it.revision and it.state in states)
+        return next((it for it in holders if (it.node, it.revision) not in self._compared), None)
+
+    async def _follow(self, holder: ReplicaPlacement, on_replaced: Callable[[], None]) -> None:
+        """Replace the copy if the holder's files differ. After a failure, let a later tick try again."""
+        before = self._compared
+        compared = (before & _holders(self._peers())) | {(holder.node, holder.revision)}
+        try:
+            async with self._lock:
+                offer = await self._request_offer(holder.node, False)
+                if offer.files and not (self._path and self._path.is_relative_to(self._folder_of(offer))):
+                    self._path = await self._copy(holder.node, offer)
+                    _log.info("model %s takes the changed weights of node %s", self._model.name, holder.node)
+                    on_replaced()
+                self._compared = compared
+        except (Error, OSError) as error:
+            _log.warning("the weights of model %s did not come from node %s: %s", self._model.name, holder.node, error)
+            self._compared = compared  # meanwhile the copy is offered
+            await asyncio.sleep(_COMPARE_RETRY_S)
+            self._compared = before
+
     async def _request_offer(self, node: str, download: bool) -> WeightFiles:
         """Request the weights from a node, and poll while its reply is pending."""
         while True:
@@ -217,10 +310,14 @@ class ModelWeights:
             download = False  # do not restart a download that has failed
             await asyncio.sleep(_POLL_S)
 
-    async def _copy(self, node: str, offer: WeightFiles) -> Path:
-        """Copy the offered files into the cache, in a folder that is named by their digest, and evict old copies."""
+    def _folder_of(self, offer: WeightFiles) -> Path:
+        """Return the cache's folder for the offered files, which is named by their digest."""
         digest = blake3.blake3(b"".join(name.encode() + b"\0" + it.id for name, it in sorted(offer.files.items())))
-        folder, origin = self._cache / self._model.name / digest.hexdigest(16), "cache"
+        return self._cache / self._model.name / digest.hexdigest(16)
+
+    async def _copy(self, node: str, offer: WeightFiles) -> Path:
+        """Copy the offered files into the cache, and evict old copies."""
+        folder, origin = self._folder_of(offer), "cache"
         for name, reference in offer.files.items():
             parts = PurePosixPath(name).parts
             if not parts or ".." in parts or name.startswith("/") or "\0" in name:
@@ -267,15 +364,31 @@ class ModelWeights:
         return await with_retries(attempt, _POLL_S, when=lambda error: isinstance(error, Conflict) and not error.node)
 
 
-def _listing(path: Path, patterns: Iterable[str]) -> dict[str, tuple[int, int]]:
-    """Return the size and time of each file, by relative path. Hidden files and folders are left out."""
+def _holders(peers: Iterable[ReplicaPlacement]) -> set[tuple[str, int]]:
+    return {(it.node, it.revision) for it in peers if it.revision}
+
+
+def _samples(path: Path, listing: _Listing) -> dict[str, bytes]:
+    """Return a digest of each file's size, start, middle and end. Reading whole files would delay the load."""
+    samples = {}
+    for name, (size, *_) in listing.items():
+        with contextlib.suppress(OSError), open(path if path.is_file() else path / name, "rb") as file:
+            offsets = (0, size // 2, max(size - _SAMPLE_BYTES, 0))
+            parts = [os.pread(file.fileno(), _SAMPLE_BYTES, offset) for offset in offsets]
+            samples[name] = blake3.blake3(b"".join([b"%d\0" % size, *parts])).digest()
+    return samples
+
+
+def _listing(path: Path, patterns: Iterable[str]) -> _Listing:
+    """List the files that match the patterns. Hidden files and folders are left out."""
     found = {path.name: path} if path.is_file() else {}
     for file in _files_below(path, ()):
         name = file.relative_to(path).as_posix()
         # The string `*` iterates as the one pattern that matches every file.
         if any(fnmatch.fnmatchcase(name, it + "*" if it.endswith("/") else it) for it in patterns or "*"):
             found[name] = file
-    return {name: (file.stat().st_size, file.stat().st_mtime_ns) for name, file in sorted(found.items())}
+    stats = {name: file.stat() for name, file in sorted(found.items())}
+    return {name: (it.st_size, it.st_mtime_ns, it.st_ino) for name, it in stats.items()}
 
 
 def _files_below(folder: Path, above: tuple[Path, ...]) -> Iterator[Path]:

@@ -5,6 +5,7 @@ import collections
 import dataclasses
 import gc
 import hashlib
+import itertools
 import os
 import random
 import sys
@@ -20,8 +21,11 @@ import pytest
 
 import fdn
 from fdn.services.models.batching import next_batch
+from fdn.services.models.placement import ReplicaPlacement, traffic_shares
 from fdn.services.models.requests import WeightsRequest
 from fdn.testing import Cluster, virtual
+
+FRESH_KEYS = itertools.count()  # a key that a router has seen stays on its replica
 
 
 def echo_app(batches: list[list[str]] | None = None, *, token_s: float = 0.01, **options: Any) -> fdn.App:
@@ -85,6 +89,68 @@ async def test_a_replica_takes_what_waits_sorted_by_length_and_one_bad_input_fai
         ]
         [model] = await node.models.ls()
         assert (model.replicas, model.requests, model.failed, model.batch_max) == (1, 7, 1, 3)
+
+
+@pytest.mark.parametrize("name", ["score", "generate"])
+@virtual
+async def test_each_run_gets_the_inputs_as_they_were_sent(name: str) -> None:
+    app = fdn.App()
+
+    @app.model("score")
+    class Score:
+        def size(self, row: dict[str, float]) -> int:
+            row["unit"] = 100
+            return 1
+
+        async def run(self, rows: list[dict[str, float]]) -> Any:
+            for row in rows:
+                row["cents"] /= row["unit"]
+            return [row["cents"] + row["fee"] for row in rows]
+
+    @app.model("generate")
+    class Generate(Score):
+        async def run(self, rows: list[dict[str, float]]) -> AsyncIterator[Any]:
+            yield await super().run(rows)
+
+    async with Cluster(1, app=app) as cluster:
+
+        async def result(row: dict[str, float]) -> Any:
+            if name == "score":
+                return await cluster[0].call(name, row)
+            return sum([it async for it in cluster[0].stream(name, row)])
+
+        rows = [{"cents": 100, "fee": 0}] * 5 + [{"cents": 100}]
+        results = await asyncio.gather(*map(result, rows), return_exceptions=True)
+        assert [getattr(it, "remote_type", it) for it in results] == [1.0] * 5 + ["KeyError"]
+        assert (await cluster[0].models.ls(name))[0].batch_max > 1
+
+
+@virtual
+async def test_a_square_tuple_is_accepted_only_if_it_holds_rows() -> None:
+    app, counts = fdn.App(), list[int]()
+
+    @app.model("columns")
+    class Columns:
+        async def run(self, numbers: list[int]) -> Any:
+            return numbers, [-it for it in numbers]
+
+    @app.model("rows")
+    class Rows:
+        async def run(self, numbers: list[int]) -> Any:
+            counts.append(len(numbers))
+            await asyncio.sleep(1)
+            return tuple([it, -it] for it in numbers)
+
+    async with Cluster(1, app=app) as cluster:
+
+        async def pair(name: str) -> list[Any]:
+            return await asyncio.gather(*(cluster[0].call(name, it) for it in (1, 2)), return_exceptions=True)
+
+        assert ["gave 2 results for a batch of 1" in str(it) for it in await pair("columns")] == [True, True]
+        first = asyncio.ensure_future(pair("rows"))
+        await asyncio.sleep(0.5)
+        assert [await pair("rows"), await first] == [[[1, -1], [2, -2]]] * 2
+        assert counts == [2, 1, 1, 2]
 
 
 @virtual
@@ -307,6 +373,95 @@ async def test_a_node_fetches_a_folder_again_after_its_copy_failed_to_load(tmp_p
         assert len(list((tmp_path / "cache/read").iterdir())) == 1
 
 
+async def start_without_path(cluster: Cluster, name: str, weights: Path, **options: Any) -> fdn.Node:
+    """Start a node that declares `weights`, but cannot read that path."""
+    app = reader_app(weights, **options)
+    app.models[0] = dataclasses.replace(app.models[0], weights=dataclasses.replace(app.models[0].weights, path=None))
+    return await cluster.start(name, app, parts={"models": {"cache_dir": str(weights.parent / name)}})
+
+
+async def texts_served(cluster: Cluster, replicas: int) -> set[str]:
+    """Wait for the replicas, and return the weights with which they answer."""
+    await cluster.advance(5)
+    assert (await states(cluster[0], "read")).count("loaded") == replicas
+    return {(await cluster[0].call("read", key=str(next(FRESH_KEYS))))[0] for _ in range(12 * replicas)}
+
+
+@pytest.mark.parametrize("replicas", [1, 3])
+@virtual
+async def test_a_cached_copy_gives_way_to_the_declared_path(tmp_path: Path, replicas: int) -> None:
+    weights = tmp_path / "w.bin"
+    weights.write_text("old")
+    async with Cluster(1, app=reader_app(weights, replicas=2)) as cluster:
+        await start_without_path(cluster, "far", weights, replicas=2)
+        assert await texts_served(cluster, 2) == {"old"}
+    weights.write_text("newer")
+    async with Cluster(1) as cluster:
+        for name in ("far", "farther"):
+            await start_without_path(cluster, name, weights, replicas=replicas)
+            await cluster.advance(1)
+        assert await texts_served(cluster, min(replicas, 2)) == {"old"}
+        await cluster.start("holder", reader_app(weights, replicas=replicas))
+        assert await texts_served(cluster, replicas) == {"newer"}
+
+
+@virtual
+async def test_a_copy_is_replaced_when_its_source_loads_other_weights_and_only_then(tmp_path: Path) -> None:
+    weights = tmp_path / "w.bin"
+    weights.write_text("old")
+    async with Cluster(1) as cluster:
+        await cluster.start("holder0", reader_app(weights, replicas=2))
+        far = await start_without_path(cluster, "far", weights, replicas=2)
+        assert await texts_served(cluster, 2) == {"old"}
+        for number, (text, loads) in enumerate([("old", 1), ("newer", 2)]):
+            await cluster.stop(f"holder{number}")
+            weights.write_text(text)
+            await cluster.start(f"holder{number + 1}", reader_app(weights, replicas=2))
+            assert await texts_served(cluster, 2) == {text}
+            assert (await far.models.ls())[0].nodes[0].loads == loads
+
+
+@virtual
+async def test_a_version_keeps_its_weights_when_a_link_moves_and_warns_if_they_are_lost(tmp_path, caplog) -> None:
+    link = tmp_path / "current"
+    for name in ("r1", "r2"):
+        (tmp_path / name).write_text(name)
+    link.symlink_to("r1")
+    async with Cluster(1, app=reader_app(link, version="1", idle="1s")) as cluster:
+
+        async def reloaded() -> str:
+            await cluster.advance(4)
+            assert await states(cluster[0], "read") == ["unloaded"]
+            return str((await cluster[0].call("read"))[0])
+
+        assert (await cluster[0].call("read"))[0] == "r1"
+        link.unlink()
+        link.symlink_to("r2")
+        os.utime(tmp_path / "r1", (1, 1))
+        assert await reloaded() == "r1"
+        await start_without_path(cluster, "far", link, version="1", replicas=2)
+        await cluster.advance(2)
+        assert [it.read_text() for it in (tmp_path / "far").rglob("current")] == ["r1"]
+        await cluster.stop("far")
+        assert "has changed" not in caplog.text
+        (tmp_path / "r1").write_text("r3")
+        assert (await reloaded(), caplog.text.count("has changed")) == ("r3", 1)
+        (tmp_path / "r1").unlink()
+        assert (await reloaded(), caplog.text.count("has changed")) == ("r2", 2)
+
+
+@virtual
+async def test_weights_that_are_written_again_still_reach_a_new_node(tmp_path: Path) -> None:
+    weights = tmp_path / "w.bin"
+    weights.write_text("weights")
+    async with Cluster(1, app=reader_app(weights, replicas=2)) as cluster:
+        for number in (1, 2):
+            os.utime(weights, (number, number))
+            await start_without_path(cluster, f"far{number}", weights, replicas=2)
+            assert await texts_served(cluster, 2) == {"weights"}
+            await cluster.stop(f"far{number}")
+
+
 @virtual
 async def test_a_damaged_copy_is_neither_loaded_nor_passed_on(tmp_path: Path) -> None:
     (tmp_path / "w.bin").write_text("weights")
@@ -465,6 +620,65 @@ async def test_a_new_version_gets_its_share_and_a_key_keeps_its_version() -> Non
         assert await versions(3, headers={"echo.version": "2"}) == {"2": 3}
         with pytest.raises(fdn.NotFound, match="its versions are '1', '2'"):
             await versions(1, headers={"echo.version": "3"})
+
+
+@virtual
+async def test_a_ready_version_takes_the_calls_of_a_version_that_loads_slowly() -> None:
+    canary = fdn.App()
+
+    @canary.model("echo", version="2", share="50%", idle="5s")
+    class Slow:
+        async def load(self) -> None:
+            await asyncio.sleep(12)
+
+        async def run(self, texts: list[str]) -> list[Any]:
+            return [(text, 0, "2") for text in texts]
+
+    async with Cluster(1, app=echo_app(version="1", token_s=0, replicas=1)) as cluster:
+
+        async def versions(**options: Any) -> set[str]:
+            return {(await cluster[0].call("echo", "a", **options))[2] for _ in range(12)}
+
+        await cluster.advance(1)
+        for name in ("new", "spare"):
+            await cluster.start(name, canary)
+        assert await versions() == {"1"}
+        assert [await versions(key=key) for key in "abcd"] == [{"1"}] * 4
+        assert await states(cluster[0]) == ["loaded", "loading", "unloaded"]
+        assert await versions(headers={"echo.version": "2"}, timeout=20) == {"2"}
+        assert await versions() == {"1", "2"}
+        keys = [key for key in "abcdefgh" if await versions(key=key) == {"2"}]
+        await cluster.advance(8)
+        assert await states(cluster[0]) == ["loaded", "unloaded", "unloaded"]
+        assert await versions() == {"1"}
+        assert await versions(key=keys[0], timeout=60) == {"2"}
+
+
+@virtual
+async def test_calls_wait_for_a_restart_and_reach_a_version_without_traffic_only_with_a_warning(caplog) -> None:
+    async with Cluster(1, app=echo_app(version="2", share=0)) as cluster:
+        node = cluster[0]
+        await cluster.start("main", echo_app(version="1"))
+        await cluster.advance(2)
+        await cluster.stop("main")
+        call = asyncio.ensure_future(node.call("echo", "a", timeout=20))
+        await asyncio.sleep(5)
+        await cluster.start("again", echo_app(version="1"))
+        assert (await call)[2] == "1"
+        assert await model_problems(node) == []
+        await cluster.stop("again")
+        assert [(await node.call("echo", "a"))[2] for _ in range(2)] == ["2", "2"]
+        assert await model_problems(node) == ["warning model_fallback:echo@n1"]
+        assert caplog.text.count("has a share of 0") == 1
+
+
+@virtual
+async def test_a_live_share_that_is_not_read_yet_does_not_count_as_0() -> None:
+    placed = [ReplicaPlacement("", "", "loaded", share=share) for share in (0.0, 1.0)]
+    assert traffic_shares({"1": placed, "2": placed[:1]}) == {"1": 1, "2": 0}
+    async with Cluster(1, app=echo_app(version="1", share=lambda node: 1)) as cluster:
+        await cluster[0].call("echo", "a")
+        assert await model_problems(cluster[0]) == []
 
 
 @virtual
