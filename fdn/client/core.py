@@ -634,7 +634,8 @@ class Core(CoreJobs, ConnectionListener):
         channel, pending = link.name, self._calls.get(received.id)
         if received.kind == Kind.ERROR:
             if isinstance(error := from_wire(received.body), Denied):
-                self.notices.warn_once(f"denied by the node: {error.message}")
+                if pending is None or pending.target not in self.notices.optional_targets:
+                    self.notices.warn_once(f"denied by the node: {error.message}")
             elif pending is not None and channel == "data":  # also for streams, which the client does not retry
                 self.failover.on_failed(error, pending.target, now)
                 if isinstance(error, Overloaded):

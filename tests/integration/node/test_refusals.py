@@ -3,8 +3,11 @@
 import asyncio
 import json
 import logging
+import os
 import shutil
 import socket
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -122,3 +125,16 @@ def test_a_stalled_node_is_not_blamed_on_a_firewall(capsys: pytest.CaptureFixtur
         assert "firewall" not in str(caught.value)
 
     asyncio.run(scenario())
+
+
+def test_members_prints_no_denial_of_the_optional_problems(tmp_path: Path) -> None:
+    keys = Keys(tmp_path / "keys")
+
+    async def scenario() -> subprocess.CompletedProcess[str]:
+        async with watched(keys.of("n1")) as one:
+            command = [sys.executable, "-m", "fdn", "members", "--join", one.node.endpoint, "--timeout", "60"]
+            environment = os.environ | {"FDN_KEY_FILE": keys.of("shop")}
+            return await asyncio.to_thread(subprocess.run, command, env=environment, capture_output=True, text=True)
+
+    done = asyncio.run(scenario())
+    assert ("alive" in done.stdout, done.stderr) == (True, "")
