@@ -4,6 +4,7 @@ import asyncio
 import concurrent.futures
 import functools
 import logging
+import sys
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -39,6 +40,10 @@ def install_hooks(
 
 def _run_in_executor(run_in_executor: Callable[..., Any], executor: Any, func: Callable[..., Any], *args: Any) -> Any:
     """Carry the scope into an executor. In a task or a step, also track a thread that may outlive the run."""
+    if executor is None and "django.db" in sys.modules:
+        from fdn.runner.django_connections import call_with_usable_connections
+
+        func = functools.partial(call_with_usable_connections, func)
     is_thread_pool = executor is None or type(executor) is concurrent.futures.ThreadPoolExecutor
     if (run := current_run_var.get()) is None or not is_thread_pool or asyncio._get_running_loop() is None:
         return carry_into_executor(run_in_executor, executor, func, *args)

@@ -2,19 +2,29 @@
 
 import contextlib
 import select
+from collections.abc import Callable
 from typing import Any
 
 from fdn.values.imported_modules import imported
 
-__all__ = ("close_broken_async_connections", "close_stale_connections")
+__all__ = ("call_with_usable_connections", "close_broken_async_connections", "close_stale_connections")
 
 
 def close_stale_connections() -> None:
-    """Close the broken and the expired connections of this thread."""
+    """Close the broken and the expired connections of this thread, and those with a forgotten transaction."""
     if (database := imported("django.db")) is not None:
         _close_broken(database)
         with contextlib.suppress(Exception):  # Django has no settings yet, or a broken connection raises
             database.close_old_connections()
+            for it in database.connections.all(initialized_only=True):
+                if it.autocommit and not it.in_atomic_block and _has_transaction(it.connection):
+                    it.close()
+
+
+def call_with_usable_connections(function: Callable[..., Any], *args: Any) -> Any:
+    """Close this thread's broken connections, and call a job of the loop's default executor."""
+    _close_broken(imported("django.db"))
+    return function(*args)
 
 
 def close_broken_async_connections() -> None:
@@ -34,6 +44,11 @@ def _close_broken(database: Any) -> None:
         for it in database.connections.all(initialized_only=True):
             if it.connection is not None and not it.in_atomic_block and _is_suspect(it) and not it.is_usable():
                 it.close()
+
+
+def _has_transaction(driver: Any) -> bool:
+    """Return whether psycopg or sqlite3 is in a transaction. Django does not notice a raw `BEGIN`."""
+    return bool(getattr(getattr(driver, "info", None), "transaction_status", 0) or getattr(driver, "in_transaction", 0))
 
 
 def _is_suspect(connection: Any) -> bool:

@@ -1,5 +1,6 @@
 """Each kind of function in each place returns the process id of its session in PostgreSQL."""
 
+import asyncio
 import json
 import os
 
@@ -44,6 +45,11 @@ def declare(place: str, **options: int) -> None:
     @app.workflow(name=f"step.{place}")
     async def flow(alias: str, query: str, flow: fdn.Flow) -> int:
         return await flow.step(step, alias, query, retries=0, processes=options.get("processes", 0))
+
+
+@app.task
+async def to_thread(alias: str, query: str) -> int:
+    return await asyncio.to_thread(session, alias, query)
 
 
 declare("thread", threads=1)

@@ -42,6 +42,17 @@ def test_an_ended_session_fails_no_later_run(client, postgres, kind, place):
     assert len({first, second, run(client, name)}) == 3
 
 
+def test_an_ended_session_fails_no_later_call_of_to_thread(client, postgres):
+    for _ in range(3):
+        assert postgres.ask("SELECT pg_terminate_backend(%s, 20000)", run(client, "to_thread")) == [(True,)]
+
+
+def test_a_raw_transaction_ends_with_its_run(client):
+    with pytest.raises(fdn.RemoteError):
+        run(client, "task.thread", query="BEGIN")
+    assert run(client, "task.thread", query="SELECT (now() = statement_timestamp())::int") == 1
+
+
 @pytest.mark.parametrize("name", ["task.thread", "service.worker"])
 def test_an_idle_place_keeps_no_expired_connection(client, postgres, name):
     session = run(client, name, "brief")
