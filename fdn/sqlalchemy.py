@@ -24,12 +24,13 @@ class TaskOutbox:
 
     Args:
         metadata: The schema, from which `create_all` or Alembic creates the table.
+        schema: The database schema of the table. The default is that of the connection, also if `metadata` names one.
 
     Attributes:
         table: The table.
     """
 
-    def __init__(self, metadata: sql.MetaData) -> None:
+    def __init__(self, metadata: sql.MetaData, *, schema: str | None = None) -> None:
         self.table = sql.Table(
             TABLE,
             metadata,
@@ -41,7 +42,7 @@ class TaskOutbox:
             sql.Column("created_at", sql.Double, nullable=False),
             sql.Column("error", sql.String(500), nullable=False, default=""),
             sql.Index(f"{TABLE}_order", "name", "seq"),
-            schema=sql.schema.BLANK_SCHEMA,  # the relay reads the schema of its engine
+            schema=schema or sql.schema.BLANK_SCHEMA,
         )
         self._relays: list[sql.Engine] = []
 
@@ -100,7 +101,7 @@ class TaskOutbox:
         app._check_unused("the relay of an outbox")
         self._relays.append(engine)
         own_name, table = engine.url.database or "default", TABLE
-        if schema := _mapped_schema(engine):
+        if schema := self._schema_of(engine):
             own_name = f"{own_name}.{schema}"
             table = f"{engine.dialect.identifier_preparer.quote_schema(schema)}.{TABLE}"
         execute = functools.partial(_execute, engine)
@@ -125,17 +126,16 @@ class TaskOutbox:
 
     def _schema_options(self, connection: sql.Connection) -> dict[str, Any]:
         """Return the execution options that put a tenant's row into a schema that a relay reads."""
-        if not (schema := _mapped_schema(connection)):
+        if not (schema := self._schema_of(connection)):
             return {}
         relays = [it for it in self._relays if _address(it) == _address(connection.engine)]
-        relayed = [_mapped_schema(it) or it.dialect.default_schema_name or _default_schema(it) for it in relays]
-        return {} if not relayed or schema in relayed else {"schema_translate_map": {None: relayed[0]}}
+        relayed = [self._schema_of(it) or it.dialect.default_schema_name or _default_schema(it) for it in relays]
+        return {} if not relayed or schema in relayed else {"schema_translate_map": {self.table.schema: relayed[0]}}
 
-
-def _mapped_schema(bind: sql.Engine | sql.Connection) -> str | None:
-    schemas: Mapping[str | None, str | None] = bind.get_execution_options().get("schema_translate_map") or {}
-    # The key None maps the tables that name no schema, such as the outbox.
-    return schemas.get(None)
+    def _schema_of(self, bind: sql.Engine | sql.Connection) -> str | None:
+        """Return the table's schema after `schema_translate_map`, or None for that of the connection."""
+        schemas: Mapping[str | None, str | None] = bind.get_execution_options().get("schema_translate_map") or {}
+        return schemas.get(self.table.schema, self.table.schema)
 
 
 def _default_schema(engine: sql.Engine) -> str | None:

@@ -34,13 +34,17 @@ class _RelayRun(msgspec.Struct):
     name: str
     outboxes: list[str]
     addresses: list[tuple[str, str]] = []  # pairs of outbox and database; an older node drops them when it writes
+    identities: dict[str, str] = {}  # by address, what the database has said about itself; empty if unknown
 
 
-async def keep_relays_registered(kernel: "Kernel", addresses: Collection[tuple[str, str]]) -> None:
+async def keep_relays_registered(
+    kernel: "Kernel", addresses: Collection[tuple[str, str]], identities: dict[str, str]
+) -> None:
     """Keep this node's relays registered, even across a restore. Runs on the control plane until cancelled.
 
     Args:
         addresses: The name and the database of each outbox that this node relays.
+        identities: By address, a text that is equal for all addresses of one database, or empty.
     """
     identity, store = kernel.identity, MetadataStore(kernel.consensus.request_store)
     outboxes = sorted({outbox for outbox, _ in addresses})
@@ -57,6 +61,7 @@ async def keep_relays_registered(kernel: "Kernel", addresses: Collection[tuple[s
             name=identity.name,
             outboxes=outboxes,
             addresses=sorted(addresses),
+            identities=identities,
         )
         if mine not in (runs := _decode(entry.value)):
             runs = [run for run in runs if (run.node, run.generation) != (mine.node, generation)]
@@ -113,9 +118,11 @@ def outboxes_without_relay(kernel: "Kernel") -> Iterator[Problem]:
 
 def _warn_of_name_clash(kernel: "Kernel", mine: _RelayRun, running: list[_RelayRun]) -> None:
     """Warn if running relays use one of this node's outbox names for different databases."""
+    # The newest run has the current identity of an address.
+    identities = {address: it for run in [*running, mine] for address, it in run.identities.items() if it}
     for outbox in mine.outboxes:
         nodes = {address: run.name for run in running for name, address in run.addresses if name == outbox}
-        if len(nodes) > 1:
+        if len({identities.get(address, address) for address in nodes}) > 1:
             found = " and ".join(f"{address} on {node}" for address, node in nodes.items())
             kernel.warnings.warn(OUTBOX_NAME_SHARED, f"outbox {outbox}", f"the name stands for the databases {found}")
 

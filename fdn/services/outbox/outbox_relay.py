@@ -9,6 +9,7 @@ twice, however many relays run, and however long one of them was dead or frozen.
 """
 
 import asyncio
+import contextlib
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterator
@@ -16,7 +17,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from fdn.errors import BadRequest, Conflict, Overloaded
+from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Overloaded
 from fdn.runner.function_executor import FunctionExecutor
 from fdn.runtime.parts.trends import counted, rough_duration
 from fdn.services.outbox.outbox_table import TABLE, OutboxTable, RowCount, read_task
@@ -37,7 +38,7 @@ class OutboxRelay:
     """The relay of one table on one node. Each task name has its own asyncio task, so a stuck name holds up no other.
 
     Args:
-        place: The thread that runs the statements.
+        place: The threads for the statements. The relay uses one at a time, and leaves one whose statement hangs.
         send: Sends a batch to its leader, and returns the leader's receipt.
     """
 
@@ -55,6 +56,8 @@ class OutboxRelay:
         self._settings = settings
         self._wall = wall
         self._loop = asyncio.get_running_loop()
+        self._turn = asyncio.Lock()  # one statement at a time needs only one connection
+        self._statement_timeout_s = settings.backlog_s
         self._backlogs: list[RowCount] = []
         # the loop time at which the running count began; None between two counts
         self._counting_since: float | None = None
@@ -80,6 +83,12 @@ class OutboxRelay:
                 for name in sorted(names - self._sending.keys()):
                     self._sending[name] = group.create_task(self._relay(name), name=f"fdn-outbox-{name}")
                 await asyncio.sleep(max(self._settings.interval_s, delay_s))
+
+    async def identity(self) -> str:
+        """Return `OutboxTable.identity`, or an empty text if the database does not tell it."""
+        with contextlib.suppress(Exception):  # the count reports a database that cannot be read
+            return await self._run_sql(self._table.identity)
+        return ""
 
     def problems(self, node: str) -> Iterator[Problem]:
         """Yield the outbox's problems, as of the last count of its rows."""
@@ -145,6 +154,8 @@ class OutboxRelay:
         finally:
             self._counting_since = None
         self._unreadable = ""
+        if not self._backlogs:
+            self._statement_timeout_s = max(self._settings.backlog_s, 2 * (self._loop.time() - began))
         # The cap keeps the counts frequent enough to report a backlog in time.
         return min(_COUNT_DELAY_FACTOR * (self._loop.time() - began), self._settings.backlog_s / _COUNT_DELAY_FACTOR)
 
@@ -193,8 +204,22 @@ class OutboxRelay:
             limit = min(2 * limit, self._settings.batch_max)
 
     async def _run_sql(self, method: Callable[..., _T], *arguments: Any) -> _T:
-        result: _T = await self._place.run(None, method, arguments)
-        return result
+        """Run a method of the table. After a timeout, the next one gets another thread, and so a new connection.
+
+        Each timeout doubles the limit until the table is empty, so a statement that is only slow still ends. An
+        abandoned statement may take effect late, like that of a frozen relay.
+        """
+        async with self._turn:
+            try:
+                async with asyncio.timeout(self._statement_timeout_s) as limit:
+                    result: _T = await self._place.run(None, method, arguments)
+                    return result
+            except TimeoutError:
+                if not limit.expired():
+                    raise
+            waited = rough_duration(self._statement_timeout_s)
+            self._statement_timeout_s *= 2
+            raise DeadlineExceeded(f"a query has had no answer for {waited}", hint="check the database")
 
 
 def _describe(error: Exception) -> str:

@@ -27,6 +27,7 @@ __all__ = ("TABLE", "OutboxRow", "OutboxTable", "RowCount", "address_of", "colum
 TABLE: Final = "fdn_outbox"
 _BATCH_BYTES_MAX: Final = 512 * 1024
 _ERROR_CHARACTERS_MAX: Final = 500
+_EXPIRES_AT_MAX: Final = 1e10  # that of `NewTask`
 _SCHEMAS_MAX: Final = 1000
 _MYSQL: Final = ("mysql", "mariadb")
 
@@ -51,6 +52,9 @@ def columns_of(name: str, new: NewTask, token: str) -> dict[str, Any]:
     if new.after_s:  # the delay runs while the row waits
         new.at = now + new.after_s
         new.after_s = 0.0
+    if new.expires_s and not new.expires_at:
+        # So does the expiry. `expires_s` stays, because only the duration lets the leader recognise a duplicate.
+        new.expires_at = min(max(now + (new.debounce_s or 0.0), new.at) + new.expires_s, _EXPIRES_AT_MAX)
     return {"token": token, "name": name, "task": msgspec.msgpack.encode(new), "created_at": now}
 
 
@@ -113,6 +117,17 @@ class OutboxTable:
         oldest = "SELECT created_at FROM {}.{} WHERE error = '' ORDER BY seq LIMIT 1"
         schemas = [it for (it,) in self.execute(query, (TABLE, _SCHEMAS_MAX))]
         return {it: at for it in schemas for (at,) in self.execute(oldest.format(it, TABLE), ())}
+
+    def identity(self) -> str:
+        """Return a text that is equal for all addresses of one running database, on PostgreSQL. Otherwise it is empty.
+
+        The server's start time tells two copies of one image apart, which its system identifier does not.
+        """
+        if self.dialect != "postgresql":
+            return ""
+        query = "SELECT EXTRACT(EPOCH FROM pg_postmaster_start_time()), current_database()"
+        ((started_at, database),) = self.execute(query, ())
+        return f"{started_at}/{database}/{self.table}"
 
     def oldest(self, name: str, limit: int) -> list[OutboxRow]:
         """Return the first waiting rows of a name, as far as they fit one request."""

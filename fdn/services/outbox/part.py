@@ -3,7 +3,7 @@
 import asyncio
 import contextvars
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from fdn.parts import PartOf
 from fdn.runner.function_executor import FunctionExecutor
@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 __all__ = ("OutboxPart",)
 
+_THREADS_MAX: Final = 8  # of one relay; all but one are left in statements that hang
+
 
 class OutboxPart(Part):
     """Runs a relay for each declared outbox. A relay may stop at any moment, so it needs no drain."""
@@ -27,7 +29,7 @@ class OutboxPart(Part):
     def __init__(self, kernel: "Kernel", declared: PartOf) -> None:
         super().__init__(kernel, declared)
         self._relays: list[OutboxRelay] = []
-        self._addresses: set[tuple[str, str]] = set()  # the name and the database address of each outbox
+        self._tables: list[OutboxTable] = []
         self._places: list[FunctionExecutor] = []
         self._running: list[asyncio.Task[None]] = []
 
@@ -35,8 +37,8 @@ class OutboxPart(Part):
         kernel = self.kernel
         tasks = await kernel.load(TasksPart)
         for table in declarations:
-            self._addresses.add((table.name, table.address))
-            self._places.append(executor := FunctionExecutor(kernel.runner, "outbox", threads=1))
+            self._tables.append(table)
+            self._places.append(executor := FunctionExecutor(kernel.runner, "outbox", threads=_THREADS_MAX))
             self._relays.append(
                 OutboxRelay(table, executor, tasks.add_once, kernel.settings.section("outbox"), kernel.wall)
             )
@@ -48,7 +50,9 @@ class OutboxPart(Part):
 
     async def _stay_recorded(self) -> None:
         """Keep this node listed in the cluster's metadata record of outbox relays, until cancelled."""
-        await self.kernel.host.run(keep_relays_registered(self.kernel, self._addresses))
+        addresses = {(it.name, it.address) for it in self._tables}
+        identities = {it.address: await relay.identity() for it, relay in zip(self._tables, self._relays, strict=True)}
+        await self.kernel.host.run(keep_relays_registered(self.kernel, addresses, identities))
 
     async def leave(self) -> None:
         await cancel_all(*self._running)

@@ -3,11 +3,13 @@
 import json
 import subprocess
 import sys
+import threading
 
 import pytest
 import sqlalchemy as sql
 
 import fdn.sync
+from fdn.services.alerts import outbox_relays
 from fdn.services.outbox.settings import OutboxSettings
 from fdn.sqlalchemy import TaskOutbox
 from fdn.testing import eventually
@@ -51,6 +53,34 @@ def test_each_committed_row_runs_once_and_no_other(request, database):
     for relay in ("sqlalchemy", "django"):
         expected += [f"Note: {relay}", *(f"note: {way} {relay} True" for way in outbox_ways.WAYS)]
     assert sorted(json.loads(output)) == sorted(expected)
+
+
+def test_an_outbox_with_a_schema_leaves_the_shared_table_alone(postgres_url):
+    app, engine, metadata = fdn.App(), sql.create_engine(postgres_url, poolclass=sql.NullPool), sql.MetaData("shop")
+    own, shared = TaskOutbox(metadata, schema="shop"), TaskOutbox(sql.MetaData("billing"))
+    own.relay(app, engine)
+    with engine.begin() as connection:
+        connection.exec_driver_sql("CREATE SCHEMA shop")
+        for outbox in (shared, own):
+            outbox.table.create(connection)
+            task_id = outbox.submit(connection, "mail")
+    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node, engine.connect() as connection:
+        eventually("the row is handed over", lambda: not connection.execute(own.table.select()).all(), 60)
+        assert [it.id for it in node.tasks.list()] == [task_id]
+        assert connection.exec_driver_sql("SELECT COUNT(*) FROM public.fdn_outbox").scalar() == 1
+
+
+@pytest.mark.parametrize("same", [True, False])
+def test_only_another_database_makes_a_name_shared(postgres, same, caplog, monkeypatch):
+    registered, write = threading.Event(), outbox_relays._write
+    monkeypatch.setattr(outbox_relays, "_write", lambda *args: registered.set() or write(*args))
+    app, outbox = fdn.App(), TaskOutbox(sql.MetaData())
+    for host, database in (("127.0.0.1", "postgres"), ("localhost", "postgres" if same else "template1")):
+        url = f"postgresql+psycopg://test@{host}:{postgres.port}/{database}"
+        outbox.relay(app, sql.create_engine(url, poolclass=sql.NullPool), name="shop")
+    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0"):
+        assert registered.wait(60)
+    assert ("outbox_name_shared" in caplog.text) != same
 
 
 def test_rows_in_a_schema_without_a_relay_are_a_problem(postgres_url):

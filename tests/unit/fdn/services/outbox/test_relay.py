@@ -1,17 +1,19 @@
 """The outbox's relay on a virtual clock, with SQLAlchemy and SQLite."""
 
 import asyncio
+import threading
 
 import pytest
 import sqlalchemy as sql
 from sqlalchemy.orm import Session
 
 import fdn
+import fdn.sync
 from fdn.services.outbox.settings import OutboxSettings
 from fdn.services.tasks.part import TasksPart
 from fdn.services.tasks.settings import TaskSettings
 from fdn.sqlalchemy import TaskOutbox
-from fdn.testing import Cluster, virtual
+from fdn.testing import Cluster, eventually, virtual
 
 
 class Shop:
@@ -77,6 +79,38 @@ async def test_committed_rows_run_in_order_with_their_headers_and_delay(shop, mo
         assert (shop.runs, shop.left(), (await cluster[0].tasks.get(later)).state) == (texts, 0, "scheduled")
         await asyncio.sleep(12)
         assert shop.runs == [*texts, "acme:later"]
+
+
+@virtual
+async def test_an_expiry_counts_the_time_in_the_outbox(shop, monkeypatch):
+    async with Cluster(1, app=[shop.worker]) as cluster:
+        clock_of(cluster, monkeypatch)
+        (stale,) = shop.commit("stale", task=shop.mail, expires=3)
+        shop.commit("fresh", task=shop.mail, expires=30)
+        shop.commit("due later", task=shop.mail, expires=3, after=15)
+        await asyncio.sleep(10)
+        await cluster.start("relay", shop.relay, stateless=True)
+        await asyncio.sleep(0.9)
+        assert (await cluster[0].tasks.get(stale)).state == "cancelled"
+        await asyncio.sleep(10)
+        assert shop.runs == ["fresh", "due later"]
+
+
+@pytest.mark.long
+def test_a_relay_leaves_a_connection_that_hangs(shop):
+    hung, released = threading.Lock(), threading.Event()
+
+    @sql.event.listens_for(shop.engine, "before_cursor_execute")
+    def hang_once(connection, cursor, statement, *rest):
+        if "GROUP BY" in statement and hung.acquire(blocking=False):
+            released.wait()
+
+    shop.commit("mail")
+    try:
+        with fdn.sync.Node(shop.relay, bind="tcp://127.0.0.1:0", parts={"outbox": OutboxSettings(backlog_s=1)}):
+            eventually("the row is handed over", lambda: not shop.left(), 60)
+    finally:
+        released.set()
 
 
 @virtual
