@@ -14,10 +14,18 @@ from fdn.runner.current_node import current_node
 from fdn.system_requests.typed import Port
 from fdn.values.imported_modules import imported
 
-__all__ = ("process_port",)
+__all__ = ("process_node", "process_port")
 
 # By process id. A forked child neither uses nor closes its parent's client, and inherits no lock that could be held.
 _clients: dict[int, "fdn.sync.Client"] = {}
+
+
+def process_node(node_id: str = "") -> "fdn.sync.Node | None":
+    """Return the blocking form of this process's node, or of a worker process's parent node, or None."""
+    if (node := current_node(node_id)) is not None:
+        return cast("fdn.sync.Node", node._injected[fdn.sync.Node])
+    worker = imported("fdn.workers.child")
+    return None if worker is None else cast("fdn.sync.Node | None", worker.parent_node())
 
 
 def process_port(node_id: str = "") -> Port:
@@ -26,10 +34,8 @@ def process_port(node_id: str = "") -> Port:
     Raises:
         Unreachable: The process has no node, and no node answers its client.
     """
-    if (node := current_node(node_id)) is not None:
-        return cast("fdn.sync.Node", node._injected[fdn.sync.Node])._port
-    if (worker := imported("fdn.workers.child")) and (parent := worker.parent_node()) is not None:
-        return cast("fdn.sync.Node", parent)._port
+    if (node := process_node(node_id)) is not None:
+        return node._port
     if os.getpid() not in _clients:
         client = _connect()
         if _clients.setdefault(os.getpid(), client) is not client:  # another thread won the race

@@ -5,7 +5,7 @@ import secrets
 import threading
 import time
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 from django.core.exceptions import ImproperlyConfigured
@@ -18,9 +18,13 @@ from fdn.django import outbox
 from fdn.django.project import declared, find_task, listed, name_of, queue_of, split_name
 from fdn.django.results import BaseBackend, change, error_of, errors, new_result, signals, submitted, tasks
 from fdn.django.running import define
+from fdn.django.transactions import note_other_transactions
+from fdn.parts import resolve
 from fdn.services.outbox.outbox_table import columns_of, read_task
+from fdn.services.tasks.face.api import eager_ports, store_task
 from fdn.services.tasks.face.definition import TaskDefinition
 from fdn.services.tasks.face.submission import new_task
+from fdn.sync.blocking import run_at_once
 
 __all__ = ("TaskBackend", "client")
 
@@ -80,6 +84,11 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
         if (at := task.run_after) is not None and timezone.is_naive(at):
             at = timezone.make_aware(at, timezone.get_default_timezone())
         options: dict[str, Any] = {"id": result.id, "at": at, "priority": int(task.priority) or None}
+        # The call is encoded here, so that it has this moment's headers, and bad arguments raise before the commit.
+        new = new_task(name, definition, result.args, result.kwargs, time.time, **options)
+        function = name if definition is None else definition.function
+        if waits_for_commit := self.options.get("ENQUEUE_ON_COMMIT", True):
+            note_other_transactions(name, self.outbox or DEFAULT_DB_ALIAS)
 
         # `change` sets fields of the `TaskResult`, which is frozen.
         def announce() -> None:
@@ -87,20 +96,19 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
             signals.task_enqueued.send(type(self), task_result=result)
 
         def store() -> None:
-            function = name if definition is None else definition.function
+            port = eager_ports[-1] if eager_ports else self._client._port
             # The result takes the id that the cluster returns, because `unique` or `debounce` may merge the call into
             # another.
-            change(result, id=self._client.tasks.submit(function, result.args, result.kwargs, **options).id)
+            change(result, id=run_at_once(lambda: store_task(port, function, name, new, has_id=True)).id)
             announce()
 
         if self.outbox:
-            new = new_task(name, definition, result.args, result.kwargs, time.time, **options)
-            outbox.rows(self.outbox).create(**columns_of(name, new, result.id))
+            outbox._insert(function, columns_of(name, new, result.id), self.outbox)
             if transaction.get_connection(self.outbox).in_atomic_block:
                 transaction.on_commit(announce, self.outbox)
             else:
                 announce()
-        elif self.options.get("ENQUEUE_ON_COMMIT", True) and connection.in_atomic_block:
+        elif waits_for_commit and connection.in_atomic_block:
             transaction.on_commit(store)
         else:
             store()
@@ -115,8 +123,7 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
             info = self._client.tasks.get(str(result_id))
         except (fdn.NotFound, fdn.BadRequest):
             missing = errors.TaskResultDoesNotExist(result_id)
-            if self.outbox:
-                missing.add_note("with OUTBOX, a call has no result if unique or debounce has merged it into another")
+            missing.add_note("an id from a transaction or an outbox ends if unique or debounce merges its call")
             raise missing from None
         task = self._task_of(info.name, info.id, info.priority, info.start_at)
         times = {"enqueued_at": info.submitted_at, "started_at": info.started_at, "finished_at": info.finished_at}
@@ -172,6 +179,8 @@ class TaskBackend(BaseBackend):  # type: ignore[misc]
 
 def _client_of(options: Mapping[str, Any]) -> "fdn.sync.Client":
     join, cluster, key_file = given = [options.get(name) for name in ("JOIN", "CLUSTER", "KEY_FILE")]
+    if not (join or os.environ.get("FDN_JOIN")) and (node := resolve("fdn.cli.process_port:process_node")()):
+        return cast("fdn.sync.Client", node)  # a worker needs no address: its blocking node has the client's methods
     key = (os.getpid(), repr(given))
     with _clients_lock:
         if key not in _clients:

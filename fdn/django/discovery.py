@@ -18,9 +18,10 @@ def autodiscover_tasks(app: fdn.App) -> None:
     """Make each node with this app set Django up, and import the views and each installed app's module `tasks`.
 
     The call itself imports nothing, so models and settings may import the app's module. The node runs the tasks of this
-    app and those of `fdn.shared_task`. At its start, it reports the tasks of other apps.
+    app and those of `fdn.shared_task`. At its start, it reports the tasks of other apps. It also relays each outbox
+    that the option `OUTBOX` in `TASKS` names.
     """
-    app._importers.append(_discover)
+    app._importers.append(functools.partial(_discover, app))
 
 
 def installed_task_apps() -> list[AppContents]:
@@ -30,10 +31,23 @@ def installed_task_apps() -> list[AppContents]:
     return [app for app, task in declared if task is not None and app_config_of(task.function.__module__ or "")]
 
 
-def _discover() -> list[AppContents]:
+def _discover(app: fdn.App) -> list[AppContents]:
     importlib.import_module("fdn.django.whole_project").load_project()
     _warn_about_celery_tasks()
+    _relay_outboxes(app)
     return installed_task_apps()
+
+
+def _relay_outboxes(app: fdn.App) -> None:
+    """Declare the missing relays. The settings are read directly, because the project may lack Django's tasks."""
+    if not importlib.import_module("django.apps").apps.is_installed("fdn.django.outbox"):
+        return
+    outbox = importlib.import_module("fdn.django.outbox")
+    for backend in getattr(importlib.import_module("django.conf").settings, "TASKS", {}).values():
+        if chosen := backend.get("OPTIONS", {}).get("OUTBOX"):
+            using = "default" if chosen is True else chosen
+            if not any(outbox._reads(it, using) for it in app.outboxes):
+                outbox.relay(app, using)
 
 
 @functools.cache

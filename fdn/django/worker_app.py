@@ -1,13 +1,16 @@
 """The app that runs a Django project's tasks, and relays its outboxes."""
 
 import contextlib
+import logging
 from collections.abc import AsyncIterator, Iterable
 from typing import Any, Final
+
+from django.conf import settings
 
 import fdn
 from fdn.django import outbox
 from fdn.django.discovery import installed_task_apps
-from fdn.django.project import declared, home_of, import_tasks, listed, own_backends, queue_of, split_name
+from fdn.django.project import declared, home_of, import_tasks, listed, options_of, own_backends, queue_of, split_name
 from fdn.django.running import define
 from fdn.errors import UNANSWERED
 from fdn.services.tasks.part import TasksPart
@@ -15,6 +18,7 @@ from fdn.services.tasks.worker.task_runner import TaskRunner
 
 __all__ = ("worker",)
 
+_log = logging.getLogger("fdn.django.discovery")
 _QUEUE_SCAN_INTERVAL_S: Final = 2.0  # the interval of the scan for queues that no setting names
 
 
@@ -35,6 +39,7 @@ def worker() -> fdn.App:
         raise fdn.ConfigError("the Django project has no task for fdn", hint=hint)
     for backend in backends:
         _check(backend)
+    app.lifespan(_log_schedules_in_utc)
     placements = [
         (path, backend.alias, queue)
         for backend in backends
@@ -62,6 +67,15 @@ def _check(backend: Any) -> None:
     chosen = listed(backend.options.get("WORKER_QUEUES", ()))
     if backend.queues and (unknown := [queue for queue in chosen if queue not in backend.queues]):
         raise fdn.ConfigError(f"WORKER_QUEUES names {unknown[0]!r}, which is not in QUEUES", hint="add it there")
+
+
+async def _log_schedules_in_utc(node: fdn.Node) -> AsyncIterator[None]:
+    """Name the schedules that a reader of the settings would expect to follow `TIME_ZONE`."""
+    paths = [path for path in declared if (options := options_of(path)).get("cron") and "timezone" not in options]
+    if paths and settings.TIME_ZONE != "UTC":
+        text = 'the cron of %s follows UTC; for the project\'s time zone, add "timezone": "%s" to its options'
+        _log.info(text, ", ".join(paths), settings.TIME_ZONE)
+    yield
 
 
 def _queues_of(backend: Any, path: str) -> Iterable[str]:

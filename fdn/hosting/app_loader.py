@@ -76,18 +76,25 @@ def source_folders(names: Sequence[str]) -> list[Path]:
     cwd = _add_cwd_to_path()
     folders = []
     for name in names:
-        top = _split(name)[0].partition(".")[0]
+        module = _split(name)[0]
+        # The source of `fdn.django:worker` is the project, whose apps lie beside the top package of its settings.
+        project = os.environ.get("DJANGO_SETTINGS_MODULE") if module == "fdn.django" else None
+        top = (project or module).partition(".")[0]
         try:
             spec = importlib.util.find_spec(top)
         except ValueError:  # an imported module without `__spec__`
             spec = None
+        if project and spec is not None and spec.origin is None:  # a folder without `__init__.py`
+            folders += [Path(it).resolve().parent for it in spec.submodule_search_locations or ()]
+            continue
         if spec is None or not spec.has_location or spec.origin is None:
             near = _closest_module(top)
             raise BadRequest(
                 f'there is no source of "{top}" for "{name}"',
                 hint=f'did you mean "{near}"?' if near else f"fdn searches {cwd} and sys.path",
             )
-        folders.append(Path(spec.origin).resolve().parent)
+        folder = Path(spec.origin).resolve().parent
+        folders.append(folder.parent if project and spec.submodule_search_locations else folder)
     # A folder inside another of these folders is left out.
     return sorted({folder for folder in folders if not any(other in folder.parents for other in folders)})
 

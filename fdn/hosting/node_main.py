@@ -30,7 +30,7 @@ from fdn.hosting.process_tuning import settle_process
 from fdn.hosting.restarts import RESTART_STATUS, RESTARTERS, ProcessRestarter
 from fdn.hosting.stop_signals import StopSignals, ignore_sigterm_at_exit
 from fdn.node import Node
-from fdn.runtime.diagnostics.log_limit import LogLimit
+from fdn.runtime.diagnostics.log_limit import LIBRARY_LOGGERS, LogLimit
 from fdn.runtime.loops.fork import ForkGuard
 from fdn.scopes.background import TaskSet, start_task
 from fdn.scopes.process_exits import run_loop
@@ -71,6 +71,7 @@ def run_node(
     Raises:
         Error: The node could not start.
     """
+    _enable_own_loggers()
     # `RESTARTERS` is the process-wide table in which `fdn restart` finds a node's restarter.
     restarter = RESTARTERS[node] = restarter or ProcessRestarter(may_exec=False)
     RELEASE.pin(_UNTIL_EXIT)  # the steps after the node's stop may import too
@@ -83,6 +84,13 @@ def run_node(
     except OSError as error:
         _log.error("the node restarts, but could not prepare its data directory: %s", error)
     return RESTART_STATUS
+
+
+def _enable_own_loggers() -> None:
+    """Undo the default of `dictConfig`, which disables each logger that an app's import finds. Levels still apply."""
+    for name, logger in list(logging.root.manager.loggerDict.items()):
+        if isinstance(logger, logging.Logger) and name.partition(".")[0] in LIBRARY_LOGGERS:
+            logger.disabled = False
 
 
 def run(*apps: "App", **settings: Any) -> None:

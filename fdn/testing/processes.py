@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from fdn.hosting.processes.member_views import is_converged
 from fdn.messages.record_acks import KNOWS
+from fdn.testing.django_databases import use_test_databases
 from fdn.testing.fault_proxy import FaultProxy
 from fdn.testing.node_process import LaunchPlan, NodeProcess, eventually, sigint_enabled, tail_of
 from fdn.testing.project import strictness
@@ -126,6 +127,7 @@ class ProcessCluster:
         """
         if faults:
             self.with_faults()
+        self._follow_django_test()
         fresh = []
         for index in range(n):
             self._started += 1
@@ -257,6 +259,7 @@ class ProcessCluster:
         self, *arguments: str, timeout_s: Duration = 60.0, given: str = ""
     ) -> "subprocess.CompletedProcess[str]":
         """Run one `fdn` command in `folder`, with `given` as its standard input, and wait for its exit."""
+        self._follow_django_test()
         with sigint_enabled():
             return subprocess.run(
                 [sys.executable, "-m", "fdn.cli", *arguments],
@@ -273,6 +276,7 @@ class ProcessCluster:
         self, *arguments: str, errors: Path | None = None, environment: Mapping[str, str] | None = None
     ) -> "subprocess.Popen[str]":
         """Start one `fdn` command in the background, with a pipe as its standard output. `close` kills it."""
+        self._follow_django_test()
         with (errors or self.folder / "stderr").open("a") as stream, sigint_enabled():
             process = subprocess.Popen(
                 [sys.executable, "-m", "fdn.cli", *arguments],
@@ -316,6 +320,9 @@ class ProcessCluster:
             if self.nodes:
                 raise AssertionError("some nodes run without a proxy; ask for `faults` when the first is started")
             self._proxy = FaultProxy(self._seed)
+
+    def _follow_django_test(self) -> None:
+        use_test_databases(self.environment, self._temp_dir / "django")
 
     def _running(self) -> list[NodeProcess]:
         return [node for node in self.nodes if node.runs]

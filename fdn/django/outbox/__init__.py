@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 from django.apps import apps as installed  # `apps` is a module of this package
 from django.core.exceptions import ImproperlyConfigured
-from django.db import DEFAULT_DB_ALIAS, connections
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
-from fdn.services.outbox.outbox_table import OutboxTable, address_of, new_row
+from fdn.django.transactions import note_other_transactions
+from fdn.services.outbox.outbox_table import OutboxTable, address_of, new_row, read_task
+from fdn.values.imported_modules import imported
 
 if TYPE_CHECKING:
     from fdn.app import App
@@ -32,7 +34,8 @@ def submit(task: Callable[..., Any] | str, /, *args: Any, using: str = DEFAULT_D
         BadRequest: An option is invalid, or the arguments do not fit the function.
     """
     task_id, columns = new_row(task, args, options)
-    rows(using).create(**columns)
+    note_other_transactions(columns["name"], using)
+    _insert(task, columns, using)
     return task_id
 
 
@@ -41,7 +44,7 @@ def relay(app: "App", using: str = DEFAULT_DB_ALIAS, *, name: str = "") -> None:
 
     Args:
         app: The app of the nodes.
-        using: The alias of the database.
+        using: The alias of the database. A later call replaces the app's relay of this database.
         name: The name of the outbox, by default that of the database. Give each outbox of a cluster its own.
 
     Raises:
@@ -52,6 +55,7 @@ def relay(app: "App", using: str = DEFAULT_DB_ALIAS, *, name: str = "") -> None:
     own_name = str(database["NAME"])
     address = address_of(database["HOST"], database["PORT"], own_name)
     execute = functools.partial(_execute, using)
+    app.outboxes[:] = [it for it in app.outboxes if not _reads(it, using)]
     app.outboxes.append(OutboxTable(name or own_name, execute, connections[using].vendor, address=address))
 
 
@@ -60,6 +64,26 @@ def rows(using: str = DEFAULT_DB_ALIAS) -> Any:
     if not installed.is_installed(__name__):
         raise ImproperlyConfigured(f'the outbox needs "{__name__}" in INSTALLED_APPS, and a migration')
     return installed.get_model("fdn_outbox", "OutboxTask").objects.using(using)
+
+
+def _insert(task: Callable[..., Any] | str, columns: dict[str, Any], using: str) -> None:
+    """Insert a row. Under `eager_tasks`, the commit takes the place of the relay."""
+    rows(using).create(**columns)
+    ports = getattr(imported("fdn.services.tasks.face.api"), "eager_ports", [])
+
+    def run_eagerly() -> None:
+        if ports and rows(using).filter(token=columns["token"]).delete()[0]:
+            ports[-1].store(task, read_task(columns["task"]))
+
+    if ports and connections[using].in_atomic_block:
+        transaction.on_commit(run_eagerly, using)
+    elif ports and connections[using].get_autocommit():
+        run_eagerly()
+
+
+def _reads(table: OutboxTable, using: str) -> bool:
+    """Return whether `relay` has declared a table for this database."""
+    return isinstance(table.execute, functools.partial) and table.execute.args == (using,)
 
 
 def _execute(using: str, statement: str, values: Sequence[Any]) -> Sequence[Sequence[Any]]:

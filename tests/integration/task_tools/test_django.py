@@ -1,8 +1,11 @@
 """The backend for Django's tasks and the outbox, with the real libraries on both sides, and PostgreSQL."""
 
 import json
+import os
+import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 import sqlalchemy as sql
@@ -29,6 +32,15 @@ def test_a_django_project_enqueues_tasks_that_a_node_runs(pytestconfig, postgres
 def test_a_django_project_works_on_sqlite(pytestconfig, tmp_path):
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "db"), "OPTIONS": {"timeout": 60}}
     check_project(pytestconfig, {"TEST_DATABASE": json.dumps(database)})
+
+
+def test_the_tests_of_a_django_project_pass(tmp_path):
+    site = shutil.copytree(Path(__file__).with_name("tested_site"), tmp_path / "site")
+    environment = os.environ | {"DJANGO_SETTINGS_MODULE": "settings"}
+    subprocess.run(
+        [sys.executable, "-m", "django", "test", "tests"], cwd=site, env=environment, timeout=200, check=True
+    )
+    assert not (site / "real").exists(), "a node has opened the real database"
 
 
 def check_project(pytestconfig, database):

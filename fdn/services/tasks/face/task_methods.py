@@ -26,7 +26,7 @@ class _TaskMethods:
 
     def delay_on_commit(self, /, *args: Any, **kwargs: Any) -> None:
         """Call `delay` when Django's current transaction commits."""
-        resolve("django.db.transaction:on_commit")(lambda: self._function.delay(*args, **kwargs))
+        resolve("fdn.django.transactions:submit_on_commit")(self._name, lambda: self._function.delay(*args, **kwargs))
 
     def delay(self, /, *args: Any, **kwargs: Any) -> Any:
         """Submit the task, and return its handle. Every keyword is an argument of the function."""

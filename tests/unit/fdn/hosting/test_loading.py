@@ -122,6 +122,13 @@ def test_an_invalid_declaration_is_reported_with_its_line():
     assert said.endswith("wrong_of_these_tests.py, line 3")
 
 
+@pytest.mark.parametrize("settings", ["calc_of_this_test", "shop_of_this_test.settings", "plain_folder.settings"])
+def test_the_source_of_the_django_worker_is_the_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings: str):
+    (tmp_path / "plain_folder").mkdir()
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", settings)
+    assert source_folders(["fdn.django:worker"]) == [tmp_path]
+
+
 def test_where_the_source_is(tmp_path: Path):
     shop = tmp_path / "shop_of_this_test"
     assert source_folders(["shop_of_this_test.app:app"]) == [shop]
