@@ -96,6 +96,8 @@ class ClientGateways:
             self._make_workers,
         )
         self.events = EventGateway(kernel.events, acked_delivery, self.queues, self.probe, node, settings, loop)
+        self.events.subscriptions.on_resubscribed = self.handover.on_resubscribed
+        self.handover.end_subscription = self.events.subscriptions.end_lost
         self.late_subscribers = LateSubscribers(
             by_channel(self.services.on_subscribe, self.events.on_subscribe),
             by_channel(self.services.on_unsubscribe, self.events.on_unsubscribe),

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from fdn.assembly.lazy import Lazy
-from fdn.calls.client_handover import CLIENT_MOVED
+from fdn.calls.client_handover import CLIENT_MOVED, RESUBSCRIBED
 from fdn.calls.client_liveness import BEGUN
 from fdn.calls.frame_router import by_channel
 from fdn.calls.overtaken_messages import OVERTAKES
@@ -53,6 +53,7 @@ class LazyRoutes:
         data.handlers[Kind.SUBSCRIBE] = lambda *frame: clients().late_subscribers.on_subscribe(*frame)
         data.handlers[Kind.UNSUBSCRIBE] = lambda *frame: clients().late_subscribers.on_unsubscribe(*frame)
         data.protocols[CLIENT_MOVED] = lambda *frame: clients().handover.on_notice(*frame)
+        data.protocols[RESUBSCRIBED] = lambda *frame: clients().handover.on_resubscribed_notice(*frame)
         data.protocols[OVERTAKES] = lambda *frame: clients().handover.overtaken.on_notice(*frame)
         data.flows.receiver_of = self._receiver_of
 

@@ -9,6 +9,7 @@ Wire format: spec 0001, sections 6.2 and 6.4.
 
 import asyncio
 import collections
+import contextlib
 import functools
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
@@ -24,6 +25,7 @@ from fdn.messages.payloads import encode
 from fdn.runtime.data.data_plane import DataPlane, Origin, Ticket
 from fdn.runtime.links.link import Link
 from fdn.runtime.links.sessions import Session
+from fdn.runtime.membership.view import version_key
 from fdn.scopes.background import TaskSet, cancel_all
 from fdn.system_requests.retry import with_retries
 from fdn.transports.channel import Channel
@@ -33,9 +35,11 @@ if TYPE_CHECKING:
     from fdn.calls.flow_queues import FlowQueues
     from fdn.events.flows import EventFlows
 
-__all__ = ("CLIENT_MOVED", "ClientHandover")
+__all__ = ("CLIENT_MOVED", "RESUBSCRIBED", "ClientHandover")
 
 CLIENT_MOVED: Final = "fdn.moved"  # the `to` of the CORE that names a client's lost connection, and of its reply
+RESUBSCRIBED: Final = "fdn.resubscribed"  # the `to` of the CORE that ends a subscription of a lost connection
+_RESUBSCRIBED_SINCE: Final = (0, 6)
 # the timeout of the former node's reply; a frozen node fences its clients by itself
 _FORMER_NODE_TIMEOUT_S: Final = 0.25
 _FLUSH_TIMEOUT_S: Final = 0.75  # less than a client without `handover` waits before it resumes sending
@@ -44,6 +48,7 @@ _REPORTED_RECEIVERS_MAX: Final = 1024  # a longer report is nil, which means any
 _POLL_S: Final = 0.01
 # A notice holds an id and the epoch of the former connection. Its reply holds the number of dropped messages.
 _moved_decoder = msgspec.msgpack.Decoder(tuple[str, int] | int | None)
+_resubscribed_decoder = msgspec.msgpack.Decoder(tuple[str, int, int])
 
 
 class ClientHandover:
@@ -51,7 +56,10 @@ class ClientHandover:
 
     Attributes:
         overtaken: Drops the messages that a silent former node has in flight.
+        end_subscription: Ends a subscription at this node, given the client's id, the connection's epoch and its id.
     """
+
+    end_subscription: Callable[[str, int, int], None]
 
     def __init__(
         self,
@@ -102,6 +110,24 @@ class ClientHandover:
             self.when_arrived(lambda late: origin.reply(reply))
         elif (awaited := self._replies.get(envelope.id)) is not None and not awaited.done():
             awaited.set_result(moved or 0)
+
+    def on_resubscribed(self, session: Session, number: int, node: str, epoch: int) -> None:
+        """End the subscription that a client has repeated, at the node of its lost connection."""
+        member = self._links.view.members.get(node)
+        if node == self._node:
+            self.end_subscription(session.peer, epoch, number)
+        elif member is not None and version_key(member.version) >= _RESUBSCRIBED_SINCE:
+            notice = Envelope(Kind.CORE, RESUBSCRIBED, body=encode((session.peer, epoch, number)))
+            with contextlib.suppress(Error):
+                link = self._links.link(node, Channel.EVENTS)
+                link.send_exempt(notice)
+                link.open()
+
+    def on_resubscribed_notice(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
+        """Handle a member's notice of a repeated subscription. Ignore a client's notice, and a malformed one."""
+        if not origin.is_client:
+            with contextlib.suppress(msgspec.DecodeError, UnicodeError):
+                self.end_subscription(*_resubscribed_decoder.decode(envelope.body))
 
     def report_waiting(self, session: Session, call_id: int) -> None:
         """Reply to a leaving client with the receivers for which its messages still wait. Only the last ping counts."""

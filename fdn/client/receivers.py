@@ -63,6 +63,7 @@ class ReceiverTable:
         route: _Deliver,
     ) -> None:
         self._connection = connection
+        self._events_link: tuple[str, int] | None = None  # the node id and the epoch of the last link for events
         self._notices = notices
         self._formers = formers
         self._on_envelope = on_envelope
@@ -222,9 +223,11 @@ class ReceiverTable:
                 if not service.is_draining:
                     self._send_offer(service)
         else:
+            lost = None if self._formers else self._events_link
+            self._events_link = self._connection.node["node"], self._connection.links["events"].epoch
             for inbox in self.inboxes.values():
                 if not inbox.is_draining:
-                    self._send_subscribe(inbox)
+                    self._send_subscribe(inbox, lost)
 
     def on_lost(self, lost: Collection[str], now: float) -> None:
         """Handle the loss of the channels `lost`. A connection that keeps `events` has left that link dormant."""
@@ -339,8 +342,10 @@ class ReceiverTable:
 
     # -- requests to the nodes
 
-    def _send_subscribe(self, inbox: Inbox) -> None:
+    def _send_subscribe(self, inbox: Inbox, lost: tuple[str, int] | None = None) -> None:
         body: dict[str, Any] = {"queue": inbox.queue, "timeout_ms": inbox.timeout_ms}
+        if lost is not None and inbox.queue:  # its node may not have noticed the loss, and still give it a share
+            body["former"] = lost
         if any(former.sends_for(inbox.number) for former in self._formers):
             body["moved"] = True
         if inbox.is_latest:

@@ -68,12 +68,14 @@ class SubscribeBody(msgspec.Struct, frozen=True):
         timeout_ms: How long the reply may wait for members to confirm. None means `events.subscribe_timeout_s`.
         moved: Whether the client still has this subscription at a draining node.
         latest: Whether a newer at-most-once event replaces the waiting event of its subject.
+        former: The node id and the epoch of a lost connection that had this subscription, or None.
     """
 
     queue: str = ""
     timeout_ms: int | None = None
     moved: bool = False
     latest: bool = False
+    former: tuple[str, int] | None = None
 
 
 _subscribe_decoder = msgspec.msgpack.Decoder(SubscribeBody | None)
@@ -149,6 +151,8 @@ class ClientSubscriptions:
         self._draining: set[tuple[Session, int]] = set()
         self._drops = events.recorder.drops
         self._tasks = TaskSet()
+        # Takes the new session, the subscription's id, and the `former` of its SUBSCRIBE.
+        self.on_resubscribed: Callable[[Session, int, str, int], None] = lambda session, number, node, epoch: None
 
     async def close(self) -> None:
         """End all subscriptions."""
@@ -229,6 +233,14 @@ class ClientSubscriptions:
         task = self._start(self._serve(origin, envelope.id, subscription, timeout_s, request.moved))
         self._forwarding[key], self._subscriptions[key] = task, subscription
         task.add_done_callback(lambda _: self._forget(key, subscription))
+        if request.former is not None:
+            self.on_resubscribed(origin, envelope.id, *request.former)
+
+    def end_lost(self, client: str, epoch: int, number: int) -> None:
+        """End a subscription of a connection that its client has lost. The subscription goes on at a newer one."""
+        for (session, each), task in self._forwarding.items():
+            if (session.peer, session.hello.epoch, each) == (client, epoch, number):
+                task.cancel()
 
     def on_unsubscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Handle a client's UNSUBSCRIBE: cancel the subscription, or drain it if `to` is "drain"."""
