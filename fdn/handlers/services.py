@@ -255,11 +255,11 @@ class Service:
         self.is_replaceable = yields
         self.is_tunable = is_tunable and not threads
         self.retries = valid_retries(retries, target)
-        self.version = "" if version is None else str(version)  # no member could decode an offer with another type
+        self.version = str(version or "")  # no member could decode an offer with another type
         self.clients_make_progress: Callable[[], bool] | None = None  # None unless the service is relayed
         self.is_draining = False  # whether callers must choose other instances, while this one finishes its backlog
         self.unhealthy_reason = ""  # if not empty, the reason why callers should prefer another instance
-        self.capabilities = tuple(sorted(str(it) for it in capabilities if it is not None))
+        self.capabilities = tuple(sorted(map(str, filter(None, capabilities))))
         self.variants: tuple[Variant, ...] = ()  # of the clients that serve the name, if they differ
         self.concurrency = concurrency
         self.mailbox_max = mailbox_max

@@ -85,6 +85,7 @@ STAYING: Final = {
         "services/backup/backup_schedule:_send_heartbeats",
         "services/capacity/part:_export",
         "services/dashboard/feeds:_run",
+        "services/federation/event_forwarder:_run",
         "services/federation/federation_link:_poll_loop",
         "services/healing/part:_heal",
         "services/log/replica_driver:_sweep_forever",

@@ -188,22 +188,23 @@ async def test_an_event_arrives_once_over_a_direct_link_and_a_hub(is_mesh: bool)
         assert [collections.Counter(it) for it in heard] == [{"both routes": 1, "only the hub": 1}] * 2
 
 
-@pytest.mark.parametrize(("kind", "count"), [("cast", 3000), ("publish", 10_000)])
+@pytest.mark.parametrize(("kind", "count", "size"), [("cast", 3000, 0), ("publish", 400, 2**18)])
 @virtual
-async def test_a_burst_slows_its_sender(kind: str, count: int):
+async def test_a_burst_slows_its_sender(kind: str, count: int, size: int):
     heard, app = [], fdn.App()
 
-    @app.service("orders")
+    @app.service("orders", concurrency=1)
     @app.subscribe("west.orders")
-    def hear(number: int) -> None:
-        heard.append(number)
+    async def hear(payload: tuple[int, bytes]) -> None:
+        heard.append(payload[0])
+        await asyncio.sleep(size and 0.01)
 
     async with World() as world:
         await world.start("west", "w1", app, east={"exports": ["orders"]})
         east = await world.start("east", "e1", west={"gateways": ["w1"], "events": ["west.>"]})
         await until(lambda: east.registry.instances("west.orders"), "the link is up")
         for number in range(count):
-            await getattr(east, kind)("west.orders", number)
+            await getattr(east, kind)("west.orders", [number, bytes(size)])
         await until(lambda: len(heard) == count, "all arrive")
         assert heard == list(range(count))
 
