@@ -27,6 +27,7 @@ STAYING: Final = {
         "client/publish_operations:_send_until_acknowledged",
         "events/delivery/transmitter:_send_when_ready",
         "registry/resilience/resilient_caller:_with_retries",
+        "services/federation/event_forwarder:_run",
     ),
     "These run a user's handler again, or restart a process or a task, after any exception.": (
         "client/event_reader:_run_series",
@@ -85,7 +86,6 @@ STAYING: Final = {
         "services/backup/backup_schedule:_send_heartbeats",
         "services/capacity/part:_export",
         "services/dashboard/feeds:_run",
-        "services/federation/event_forwarder:_run",
         "services/federation/federation_link:_poll_loop",
         "services/healing/part:_heal",
         "services/log/replica_driver:_sweep_forever",
