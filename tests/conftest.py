@@ -82,12 +82,16 @@ def pytest_make_collect_report(collector):
 
 
 def pytest_collection_finish() -> None:
-    # A test file imports the SDK. Nodes that saw it would all get an observer, and leave their default path untested.
-    sys.modules.pop("opentelemetry.sdk.trace", None)
     gc.enable()
     gc.set_threshold(10_000)  # simulations allocate millions of short-lived objects
     gc.collect()
     gc.freeze()  # or each full garbage collection walks all collected tests, and stalls the nodes under test
+
+
+@pytest.fixture(scope="module", autouse=True)
+def hidden_opentelemetry():
+    """Hide the SDK that another file has imported. Nodes would get an observer, and skip their default path."""
+    sys.modules.pop("opentelemetry.sdk.trace", None)
 
 
 @pytest.fixture(scope="module", autouse=True)
