@@ -2,31 +2,81 @@
 
 import asyncio
 import concurrent.futures
+import contextlib
 import functools
 import inspect
+import os
+import queue
 import sys
 import threading
+import weakref
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from fdn.client.port import ClientPort
-from fdn.errors import ConfigError
+from fdn.errors import ConfigError, Error
 from fdn.runner.on_thread import on_thread
 from fdn.runner.thread_pool import WorkerThreads
-from fdn.scopes.background import as_future
+from fdn.scopes.background import as_future, start_task
 from fdn.scopes.interruptions import cannot_wait, start_daemon
 from fdn.services.streams.consumers.clients import client_subscription
 from fdn.services.streams.consumers.event import DurableEvent
-from fdn.services.streams.consumers.subscription import DurableSubscription
+from fdn.services.streams.consumers.subscription import DurableSubscription, thread_var
 from fdn.values.durations import NO_LIMIT_S, Duration
 
 __all__ = ("BlockingDurableSubscription", "subscribe_client", "subscribe_node")
 
 T = TypeVar("T")
+_local = threading.local()
+
+
+class _ThreadReader:
+    """A thread as a subscription's `Reader`. Callbacks run only if an exception ends the thread."""
+
+    def __init__(self) -> None:
+        thread = threading.current_thread()
+        _local.token = set()  # Python frees it when the thread ends
+        self._token = weakref.ref(_local.token)
+        self._error: BaseException | None = None
+        self._callbacks: dict[Callable[[Any], object], asyncio.AbstractEventLoop] = {}
+        # `threading.excepthook` would not do, because the program may replace it.
+        if (report := getattr(thread, "_invoke_excepthook", None)) is not None:
+            vars(thread)["_invoke_excepthook"] = functools.partial(self._on_raised, report)
+
+    @classmethod
+    def current(cls) -> "_ThreadReader":
+        reader: _ThreadReader = getattr(_local, "reader", None) or cls()
+        _local.reader = reader
+        return reader
+
+    def done(self) -> bool:
+        return self._error is not None or self._token() is None
+
+    def cancelled(self) -> bool:
+        return self._error is not None and not isinstance(self._error, Exception)
+
+    def exception(self) -> BaseException | None:
+        return self._error
+
+    def add_done_callback(self, callback: Callable[[Any], object], /) -> None:
+        self._callbacks[callback] = asyncio.get_running_loop()
+
+    def remove_done_callback(self, callback: Callable[[Any], object], /) -> None:
+        self._callbacks.pop(callback, None)
+
+    def _on_raised(self, report: Callable[[threading.Thread], None], thread: threading.Thread) -> None:
+        self._error = sys.exception()
+        for callback, loop in self._callbacks.copy().items():
+            with contextlib.suppress(RuntimeError):  # the loop has closed
+                loop.call_soon_threadsafe(callback, self)
+        report(thread)
 
 
 class BlockingDurableSubscription(Generic[T]):
-    """Blocking form of `fdn.DurableSubscription`. Read it from one thread; any thread may close it."""
+    """Blocking form of `fdn.DurableSubscription`. Any thread may close it.
+
+    Threads that loop over it side by side each acknowledge only their own event, as tasks do.
+    """
 
     pattern: str  # the subject or pattern
     durable: str  # the name of the group
@@ -42,11 +92,17 @@ class BlockingDurableSubscription(Generic[T]):
     ) -> None:
         self._client_obstacle = wait_obstacle
         self._subscription = subscription
-        # resolved when the subscription has ended, so that other threads can wait for that
-        self._ended: concurrent.futures.Future[Any] = concurrent.futures.Future()
+        self._pid = os.getpid()
+        self._has_ended = False
+        # The calls for which threads wait. A signal's exception could leave the lock of a future taken.
+        self._calls: set[queue.SimpleQueue[asyncio.Task[Any] | None]] = set()
+        # Whether two threads have read at once, or loop at once. Until then, the threads of a pool may take turns.
+        self._is_shared = False
+        self._looping: _ThreadReader | None = None  # the thread that has begun the last `for` loop
+        self._waiting: dict[asyncio.Task[Any] | None, object] = {}  # the thread of each running `next`
         self._watching = as_future(subscription._ended.wait())
         self._watching.add_done_callback(lambda _: threads.end())
-        self._watching.add_done_callback(self._ended.set_result)
+        self._watching.add_done_callback(self._on_ended)
 
     # The attributes annotated above are read from the subscription. Type checkers must not see this, or they would
     # accept any name.
@@ -64,11 +120,16 @@ class BlockingDurableSubscription(Generic[T]):
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self._run_on_loop(lambda: self._subscription.__aexit__(kind, error, traceback))
+        if self._pid == os.getpid():
+            self._run_on_loop(lambda: self._subscription.__aexit__(kind, error, traceback))
 
     def __iter__(self) -> Self:
         # read in the caller's thread, because the loop's thread cannot see its exception
         is_after_error = isinstance(sys.exception(), Exception)
+        thread = _ThreadReader.current()
+        earlier, self._looping = self._looping, thread
+        if earlier is not None and earlier is not thread and not earlier.done():
+            self._is_shared = True
         self._run_on_loop(lambda: self._subscription._begin_loop(is_after_error))
         return self
 
@@ -79,7 +140,8 @@ class BlockingDurableSubscription(Generic[T]):
 
     def next(self, timeout: Duration) -> DurableEvent[T] | None:
         """Acknowledge the last event. Return the next event, or None after `timeout` or after `close`."""
-        event: DurableEvent[T] | None = self._run_on_loop(lambda: self._subscription.next(timeout))
+        read = functools.partial(self._next, timeout, _ThreadReader.current())
+        event: DurableEvent[T] | None = self._run_on_loop(read)
         if event is None and self._subscription.error is not None:
             raise self._subscription.error
         return event
@@ -94,7 +156,9 @@ class BlockingDurableSubscription(Generic[T]):
 
     def close(self) -> None:
         """Let the running handler finish, and give all other events back. Repeated calls are harmless."""
-        if self._wait_obstacle() and not self._ended.done() and not sys.is_finalizing():
+        if self._pid != os.getpid():
+            return
+        if self._wait_obstacle() and not self._has_ended and not sys.is_finalizing():
             start_daemon("fdn-durable-close", self.close)
         else:
             self._run_on_loop(self._subscription.close)
@@ -109,6 +173,24 @@ class BlockingDurableSubscription(Generic[T]):
         if self._subscription.error is not None:
             raise self._subscription.error
 
+    async def _next(self, timeout: Duration, thread: _ThreadReader) -> DurableEvent[T] | None:
+        if any(it is not thread for it in self._waiting.values()):
+            self._is_shared = True
+            thread_var.set((thread, True))
+        self._waiting[task := asyncio.current_task()] = thread
+        try:
+            return await self._subscription.next(timeout)
+        finally:
+            del self._waiting[task]
+
+    def _on_ended(self, watching: object) -> None:
+        self._has_ended = True
+        for call in self._calls.copy():
+            call.put(None)
+
+    def _is_over(self) -> bool:
+        return self._has_ended or self._subscription._loop.is_closed() or sys.is_finalizing()
+
     def _abort(self) -> None:
         self._run_on_loop(self._subscription._abort)
 
@@ -121,22 +203,49 @@ class BlockingDurableSubscription(Generic[T]):
 
         Return None if the subscription has ended, because its loop may end with it.
         """
-
-        async def there() -> Any:
-            result = act()
-            return await result if inspect.isawaitable(result) else result
-
-        if self._ended.done() or sys.is_finalizing():
+        if self._pid != os.getpid():
+            raise Error("this subscription was made before a fork", hint="subscribe again in the child")
+        if self._is_over():
             return None
         if obstacle := self._wait_obstacle():
             raise cannot_wait(obstacle)
-        future = asyncio.run_coroutine_threadsafe(there(), self._subscription._loop)
+        loop, thread = self._subscription._loop, _ThreadReader.current()
+        call: queue.SimpleQueue[asyncio.Task[Any] | None] = queue.SimpleQueue()
+        begun: list[asyncio.Task[Any]] = []
+
+        async def there() -> Any:
+            thread_var.set((thread, self._is_shared))
+            result = act()
+            return await result if inspect.isawaitable(result) else result
+
+        def on_done(task: "asyncio.Task[Any]") -> None:
+            if not task.cancelled():
+                task.exception()  # otherwise asyncio would log it, if the thread waits no longer
+            call.put(task)
+
+        def begin() -> None:
+            begun.append(start_task(there(), loop))
+            begun[0].add_done_callback(on_done)
+
+        def abandon() -> None:
+            if begun:
+                self._subscription._abandon(begun[0])
+
         try:
-            concurrent.futures.wait([future, self._ended], return_when=concurrent.futures.FIRST_COMPLETED)
-        except BaseException:
-            future.cancel()
+            self._calls.add(call)  # before the check, so that the end cannot miss the call
+            try:
+                loop.call_soon_threadsafe(begin)
+            except RuntimeError:
+                if not loop.is_closed():
+                    raise
+            task = None if self._is_over() else call.get()
+            self._calls.discard(call)
+            return None if task is None or task.cancelled() else task.result()
+        except BaseException:  # a signal handler may have raised, so the program never gets the result
+            self._calls.discard(call)
+            with contextlib.suppress(RuntimeError):
+                loop.call_soon_threadsafe(abandon)
             raise
-        return future.result() if future.done() and not future.cancelled() else None
 
 
 async def subscribe_node(node: Any, pattern: str, handler: Any, **options: Any) -> BlockingDurableSubscription[Any]:

@@ -33,8 +33,9 @@ import contextvars
 import itertools
 import logging
 import sys
+import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Sized
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Generic, Protocol, Self, TypeVar
 
 from fdn.errors import BadRequest, Error, NotFound, is_outage
 from fdn.messages.failure_log import FailureLog
@@ -63,7 +64,7 @@ from fdn.values.durations import Duration, to_seconds
 from fdn.values.exception_reports import release_frames
 from fdn.warnings.state import LOOP_ACKNOWLEDGES
 
-__all__ = ("DeliveryInterrupted", "DurableSubscription", "StoredHandler")
+__all__ = ("DeliveryInterrupted", "DurableSubscription", "Reader", "StoredHandler", "thread_var")
 
 T = TypeVar("T")
 StoredHandler = Callable[[str, StoredEvent, int], Awaitable[object]]  # takes the stream, the event and the attempt
@@ -79,6 +80,18 @@ _LEAVE_S: Final = 3.0
 _REJOIN_S: Final = 0.5  # between the attempts to join of a subscription that has no stream, or is refused
 # the subscription whose handler runs in this context
 _handling: contextvars.ContextVar[object] = contextvars.ContextVar("fdn_durable", default=None)
+# In a task that acts for a thread: that thread, and whether it reads beside other threads.
+thread_var: "contextvars.ContextVar[tuple[Reader, bool] | None]" = contextvars.ContextVar("fdn_thread", default=None)
+
+
+class Reader(Protocol):
+    """A task or thread that iterates over a subscription. The methods are those of `asyncio.Task`."""
+
+    def done(self) -> bool: ...
+    def cancelled(self) -> bool: ...
+    def exception(self) -> BaseException | None: ...
+    def add_done_callback(self, callback: Callable[[Any], object], /) -> None: ...
+    def remove_done_callback(self, callback: Callable[[Any], object], /) -> object: ...
 
 
 class DeliveryInterrupted(Exception):
@@ -151,7 +164,10 @@ class DurableSubscription(Generic[T]):
         self._yield_at, self._leave_s = 0.0, _LEAVE_S
         self._idle: dict[asyncio.Future[None], None] = {}  # workers and readers that wait for an event
         # the unfinished event of each task that iterates over the subscription
-        self._reading: dict[asyncio.Task[Any] | None, _Started] = {}
+        self._reading: dict[Reader | None, _Started] = {}
+        # By reading task, the task or thread for which it reads: `asyncio.wait_for` reads in a task of its own.
+        self._owners: dict[Reader | None, Reader] = {}
+        self._readers: weakref.WeakSet[Reader] = weakref.WeakSet()  # the tasks and threads that have been owners
         self._tasks: set[asyncio.Task[None]] = set()
         self._workers: set[asyncio.Task[None]] = set()
         self._closing: asyncio.Task[None] | None = None
@@ -168,11 +184,11 @@ class DurableSubscription(Generic[T]):
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if isinstance(error, Exception):
-            self.mark_failed(error)
+            self._end_reading(error)
         elif error is None:
             if self._has_looped and self._holds_event():
                 report_close(self._port.warnings, f"the durable group {self.durable}")
-            self.mark_handled()
+            self._end_reading(None)
         await self.close()
 
     def __aiter__(self) -> Self:
@@ -192,17 +208,25 @@ class DurableSubscription(Generic[T]):
             try:
                 self._port.warnings.warn_or_refuse(kind, place, detail)
             except BadRequest as refusal:
-                self.mark_failed(refusal)  # otherwise a program that catches every error would be refused for ever
+                self._end_reading(refusal)  # otherwise a program that catches every error would be refused for ever
                 raise
 
     def _holds_event(self) -> bool:
-        """Return whether `mark_handled` would acknowledge an event."""
-        return any(it is None or it is asyncio.current_task() or _has_returned(it) for it in self._reading)
+        """Return whether the caller's next request would acknowledge an event."""
+        caller = self._caller()
+        holders = (self._holder(it) for it in self._reading)
+        return any(it is None or it is caller or _has_returned(it) for it in holders)
 
-    async def __anext__(self) -> DurableEvent[T]:
+    def __anext__(self) -> Coroutine[Any, Any, DurableEvent[T]]:
+        return self._next_for(self._caller())  # a coroutine function would not see the caller of `asyncio.wait_for`
+
+    async def _next_for(self, owner: Reader | None) -> DurableEvent[T]:
         if self._handler is not None:
             raise TypeError(f"the events of {self.pattern!r} go to its handler; subscribe without one to iterate")
-        self.mark_handled()
+        reader = asyncio.current_task()
+        self._end_reading(None, owner)
+        if owner is not None:
+            self._readers.add(owner)
         self._fail_without_stream()
         while started := await self._begin():
             try:
@@ -210,9 +234,12 @@ class DurableSubscription(Generic[T]):
             except BadRequest as invalid:
                 self._end(started, "failed", invalid)
             else:
-                self._reading[reader := asyncio.current_task()] = started
+                self._reading[reader] = started
                 if reader is not None:
                     reader.add_done_callback(self._on_reader_done)
+                if owner is not None and owner is not reader:
+                    self._owners[reader] = owner
+                    owner.add_done_callback(self._on_reader_done)
                 return event
         self._is_noticed = True
         raise self.error or StopAsyncIteration
@@ -241,13 +268,13 @@ class DurableSubscription(Generic[T]):
 
     def mark_handled(self) -> None:
         """Acknowledge this task's last event without requesting the next one."""
-        self._end_reading(None)
+        self._end_reading(None, is_helper=self._caller() not in self._readers)
 
     def mark_failed(self, error: BaseException) -> None:
         """Fail this task's last event, as a handler does by raising `error`."""
         if not isinstance(error, BaseException):
             raise TypeError(f'mark_failed takes an exception, such as ValueError("why"), and got {error!r:.100}')
-        self._end_reading(error)
+        self._end_reading(error, is_helper=self._caller() not in self._readers)
 
     async def close(self) -> None:
         """Let running handlers finish, and give all other events back to the group. Repeated calls are harmless."""
@@ -542,30 +569,60 @@ class DurableSubscription(Generic[T]):
         elif run.events:
             self._runs.appendleft(run)
 
-    def _end_reading(self, error: BaseException | None) -> None:
-        """End this task's event, and those of finished tasks: `asyncio.wait_for` reads in a task of its own."""
+    def _caller(self) -> Reader | None:
+        """Return the task or thread that calls a method."""
+        if thread := thread_var.get():
+            return thread[0]
+        return asyncio.current_task() if asyncio._get_running_loop() is self._loop else None
+
+    def _holder(self, reader: Reader | None, is_helper: bool = False) -> Reader | None:
+        """Return the task or thread that works on a reading task's event.
+
+        Threads that do not read side by side count as one reader. So do a helper and the owners.
+        """
+        owner = self._owners.get(reader)
+        if owner is None or reader is None or not _has_returned(reader):
+            return reader
+        thread = thread_var.get()
+        is_shared = not is_helper and (thread is None or thread[1])
+        return owner if is_shared or owner.done() else reader
+
+    def _end_reading(self, error: BaseException | None, owner: Reader | None = None, is_helper: bool = False) -> None:
+        """End the caller's event, that of `owner`, and those of finished tasks and threads.
+
+        Args:
+            is_helper: Whether the caller has never read, and so can only mean an event that an owner has passed to it.
+        """
+        own = (owner, self._caller())
         for reader in tuple(self._reading):
-            if reader is not None and reader.cancelled():
+            holder = self._holder(reader, is_helper)
+            if holder is not None and holder.cancelled():
                 self._end_read(reader, "interrupted")
-            elif reader is None or reader.done() or reader is asyncio.current_task():
-                cause = (reader.exception() if reader is not None and reader.done() else None) or error
+            elif holder is None or holder.done() or holder in own:
+                cause = (holder.exception() if holder is not None and holder.done() else None) or error
                 self._end_read(reader, "handled" if cause is None else "failed", cause)
 
-    def _on_reader_done(self, reader: "asyncio.Task[Any]") -> None:
-        """Release the event of a task that has died. No other task may ever read again."""
-        if reader not in self._reading:
-            return
-        if reader.cancelled():
-            self._end_read(reader, "interrupted")
-        elif (error := reader.exception()) is not None:
-            if isinstance(error, Exception):
+    def _on_reader_done(self, done: Reader) -> None:
+        """Release the event of a task or thread that has died. No other one may ever read again."""
+        for reader in [it for it in self._reading if done in (it, self._owners.get(it))]:
+            if done.cancelled():
+                self._end_read(reader, "interrupted")
+            elif isinstance(error := done.exception(), Exception):
                 self._end_read(reader, "failed", error)
-            else:  # Ctrl-C or an exit
+            elif error is not None:  # Ctrl-C or an exit
                 self._end_read(reader, "interrupted")
 
-    def _end_read(self, reader: "asyncio.Task[Any] | None", kind: str, error: BaseException | None = None) -> None:
+    def _abandon(self, reader: "asyncio.Task[Any]") -> None:
+        """Cancel a task whose thread waits no longer, and give back the event that it may have read."""
+        reader.cancel()
+        if reader in self._reading:
+            self._end_read(reader, "unbegun")
+
+    def _end_read(self, reader: Reader | None, kind: str, error: BaseException | None = None) -> None:
         if reader is not None:
             reader.remove_done_callback(self._on_reader_done)
+        if (owner := self._owners.pop(reader, None)) is not None and owner not in self._owners.values():
+            owner.remove_done_callback(self._on_reader_done)
         self._end(self._reading.pop(reader), kind, error)
 
     async def _work(self, handler: StoredHandler) -> None:
@@ -596,5 +653,5 @@ class DurableSubscription(Generic[T]):
                 return
 
 
-def _has_returned(task: "asyncio.Task[Any]") -> bool:
+def _has_returned(task: Reader) -> bool:
     return task.done() and not task.cancelled() and task.exception() is None

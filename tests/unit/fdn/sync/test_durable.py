@@ -1,8 +1,11 @@
 import queue
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import fdn.sync
+from fdn.services.streams.consumers import blocking
 from tests.unit.fdn.cli.stream_shop import stream_shop
 
 
@@ -25,3 +28,61 @@ def test_blocking_nodes_and_clients_consume_and_replay(capsys, tmp_path):
                 list(events)
         left_open = [reader.subscribe("orders.>", durable="open") for reader in (node, client)]
     assert [list(each) for each in left_open] == [[], []]
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory):
+    with fdn.sync.Node(data_dir=str(tmp_path_factory.mktemp("shop"))) as node:
+        node.streams.create("orders", "orders")
+        for order in range(4):
+            node.publish("orders", order, durable=True)
+        yield node
+
+
+@pytest.mark.timeout(120)
+def test_threads_that_loop_side_by_side_keep_their_own_events(shop, monkeypatch):
+    seen, fail = queue.SimpleQueue(), threading.Event()
+    monkeypatch.setattr(threading, "excepthook", lambda _: None)
+
+    def read():
+        for event in events:
+            seen.put((event.payload, event.attempt))
+            if (event.payload, event.attempt) == (0, 1):
+                fail.wait()
+                raise ValueError("no card")
+
+    with shop.subscribe("orders", durable="threads", retries=1, backoff=0) as events:
+        readers = [threading.Thread(target=read, daemon=True) for _ in range(2)]
+        readers[0].start()
+        assert seen.get() == (0, 1)
+        readers[1].start()
+        assert {seen.get()[0] for _ in range(3)} == {1, 2, 3}
+        fail.set()
+        assert seen.get() == (0, 2)
+    for reader in readers:
+        reader.join()
+
+
+@pytest.mark.timeout(120)
+def test_the_threads_of_pools_may_take_turns_at_reading_and_marking(shop):
+    events = shop.subscribe("orders", durable="turns", retries=0)
+    with ThreadPoolExecutor(1) as one, ThreadPoolExecutor(1) as other, events:
+        assert [pool.submit(next, events).result().payload for pool in (one, other)] == [0, 1]
+        assert events.handled == 1
+        events.mark_failed(ValueError("no card"))
+        assert (events.handled, events.failed) == (1, 1)
+
+
+@pytest.mark.timeout(120)
+def test_an_event_that_an_interrupted_read_has_not_returned_comes_again(shop, monkeypatch):
+    class Interrupted(queue.SimpleQueue):
+        def get(self):
+            super().get()
+            raise KeyboardInterrupt
+
+    with shop.subscribe("orders", durable="signals") as events:
+        with monkeypatch.context() as patch:
+            patch.setattr(blocking, "queue", type("queue", (), {"SimpleQueue": Interrupted}))
+            with pytest.raises(KeyboardInterrupt):
+                next(events)
+        assert {next(events).payload for _ in range(4)} == {0, 1, 2, 3}

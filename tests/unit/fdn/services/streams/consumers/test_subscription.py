@@ -97,3 +97,28 @@ async def test_a_reader_that_dies_or_names_no_exception_does_not_keep_its_event(
         events.mark_failed(ValueError())
         await events.close()
         assert await group(cluster[0], "handled", "dead") == [0, 2]
+
+
+@virtual
+async def test_a_task_that_reads_through_wait_for_keeps_its_event():
+    async with ordering(events=range(4)) as cluster:
+        events = await cluster[0].subscribe("orders.>", durable="billing")
+
+        async def read():
+            while (await asyncio.wait_for(anext(events), 300)).payload:
+                pass
+            await asyncio.Event().wait()
+
+        readers = [asyncio.create_task(read()) for _ in range(3)]
+        await cluster.advance(2)
+        assert (events.handled, events.pending) == (3, 1)
+        for reader in readers:
+            reader.cancel()
+        await asyncio.wait(readers)
+        assert (await asyncio.wait_for(anext(events), 30)).payload == 0
+
+        async def help_out():
+            events.mark_handled()
+
+        await asyncio.create_task(help_out())
+        assert (events.handled, events.pending) == (4, 0)
