@@ -57,6 +57,7 @@ from fdn.scopes.background import TaskSet, cancel, done_within, start_task, stop
 from fdn.scopes.context import scope_var
 from fdn.scopes.scope_blocks import warning_logs
 from fdn.settings import Settings
+from fdn.settings.fields import with_absolute_paths
 from fdn.system_requests.api_variants import add_handles
 from fdn.transports.wire.handshake import Identity
 from fdn.verbs.calls import NodeCallMethods
@@ -213,6 +214,8 @@ class Node(
             stop_with_loop(self, self._loop)
         token = scope_var.set(None)  # the node must not inherit a trace or deadline from the code that starts it
         try:
+            written = self.settings
+            self.settings = with_absolute_paths(written)
             install_hooks(self._process_hooks, self.settings, self._loop, pins_release=self._stops_with_loop)
             self._identity = establish_identity(self._load_credentials(), self.settings.data_dir)
             await self._assemble(self._identity, self._stop_soon)
@@ -238,7 +241,7 @@ class Node(
             try:
                 await self._start_and_join()
                 self._has_joined.set()
-                self._changes.on_joined(self.name, self.settings, self._apps)
+                self._changes.on_joined(self.name, written, self._apps)
                 await self._fetch_release()
                 await self._start_apps()
             except Exception:

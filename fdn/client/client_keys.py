@@ -78,9 +78,9 @@ class ClientKeys:
         own = read_key(path)
         self.public, self.secret, self.name = own.entry.key, own.secret, own.entry.name
         self.former = read_former_keys(own.folder, self.name)
-        self._folder = own.folder
+        self._folder = own.folder.absolute()
         self._wall = wall
-        self._trusted = _trusted.setdefault(own.folder.absolute(), _TrustedNodes(read_authorized(own.folder)))
+        self._trusted = _trusted.setdefault(self._folder, _TrustedNodes(read_authorized(own.folder)))
         self._last_report: dict[str, Collection[bytes]] = {}  # the keys of the latest report, by its node's id
 
     def nodes(self, first: Collection[bytes] = ()) -> list[bytes]:

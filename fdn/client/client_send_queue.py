@@ -190,7 +190,8 @@ class ClientSendQueue:
     in a second queue. A chunked message always needs credit.
 
     `_data_count` and `_data_bytes` count every body in the `run` of every entry in `_data`. A cancelled
-    or expired entry stays queued, and counted, until it reaches the head.
+    or expired entry stays queued, and counted, until it reaches the head. A signal handler may raise after any call. So
+    a sender changes the counts directly before the call that changes the queue, with no other call between.
 
     `put_plain` and `put_with_headers` append to the entry `_open`. So code that queues another data message or builds
     a batch must clear `_open`. Otherwise a message would overtake another, or be lost.
@@ -293,10 +294,10 @@ class ClientSendQueue:
             self._latest.pop(series_of("", outgoing.to, outgoing.meta) or _NO_SERIES, None)
         if outgoing.kind in _NEEDS_CREDIT or is_chunked:
             self.has_one_way |= outgoing.kind in _ONE_WAY_KINDS
-            self._data.append(outgoing)
-            self._data_count += 1
             self._data_bytes += len(outgoing.body)
+            self._data_count += 1
             self._open = None
+            self._data.append(outgoing)
         else:
             self._control.append(outgoing)
 
@@ -355,10 +356,10 @@ class ClientSendQueue:
             and len(last.run) < _ENVELOPES_MAX
             and not last.meta
         ):
-            last.run.append(body)
             self._open_free_bytes -= size
             self._data_count += 1
             self._data_bytes += size
+            last.run.append(body)
         else:
             self.put(last := QueuedEnvelope(kind, to, 0, body))
             self._open, self._open_free_bytes = last, _RUN_BYTES_MAX - size
@@ -374,10 +375,10 @@ class ClientSendQueue:
             and last.meta
             and last.meta[Meta.HEADERS] == headers
         ):
-            last.run.append(body)
-            self._open_free_bytes = self._open_free_bytes - size if len(last.run) < _ENVELOPES_MAX else 0
-            self._data_count += 1
+            self._open_free_bytes = self._open_free_bytes - size if len(last.run) + 1 < _ENVELOPES_MAX else 0
             self._data_bytes += len(body)
+            self._data_count += 1
+            last.run.append(body)
         else:
             self.put(last := QueuedEnvelope(kind, to, 0, body, meta={Meta.HEADERS: {**headers}}))
             self._open = last
@@ -545,12 +546,12 @@ class ClientSendQueue:
             self._transfers[chunks.number] = QueuedEnvelope(first.kind, first.to, first.number)
             self._transfers.pop(chunks.number - _TRANSFERS_KEPT, None)
             return frames
-        queue.popleft()
         if queue is self._data:
-            self._data_count -= 1
             self._data_bytes -= len(first.body)
+            self._data_count -= 1
         else:
             self._paced.on_left(first)
+        queue.popleft()
         # No chunk was sent, so there is no transfer to end or abort.
         if not chunks.offset:
             return None
@@ -590,8 +591,8 @@ class ClientSendQueue:
                 body_bytes = len(each.body)
                 if body_bytes > plain_bytes_max and each is not head and self._ends_batch(each):
                     break
-                self._data_count -= messages
                 self._data_bytes -= body_bytes if messages == 1 else sum(map(len, each.run))
+                self._data_count -= messages
             elif queue is self._paced.entries:
                 if len(each.body) > _BATCH_BYTES_MAX:
                     break

@@ -197,6 +197,15 @@ class _ChannelSocket:
             # Linger on, with 0 seconds: closing then sends a reset.
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
+    def drop_inherited(self) -> None:
+        """In a forked child, replace the TCP connection by `/dev/null`. libzmq's objects still own its number."""
+        with (
+            contextlib.suppress(OSError),
+            self._tcp_connection(checks_monitor=False),
+            open(os.devnull, "rb") as null,
+        ):
+            os.dup2(null.fileno(), self._connection, inheritable=False)
+
     @contextlib.contextmanager
     def _tcp_connection(self, checks_monitor: bool = True) -> "Iterator[socket.socket]":
         """Borrow libzmq's TCP connection. Raise `OSError` if there is none."""
@@ -351,6 +360,12 @@ class ClientSockets:
         context = self.release()
         if context is not None:
             context.term()
+
+    def drop_inherited(self) -> None:
+        """In a forked child, release the connections, so that they end when the parent dies."""
+        for each in self._open.values():
+            if type(each) is _ChannelSocket:
+                each.drop_inherited()
 
     def _read(self, channel_socket: _ChannelSocket, name: str) -> None:
         core, budget = self._core, _MESSAGES_MAX

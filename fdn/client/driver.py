@@ -152,7 +152,10 @@ class Driver:
         return f"{self._keys.name if self._keys else 'client'}-{random_bytes(8).hex()}"
 
     def _on_fork(self) -> None:
-        """In a forked child, make a client that has never connected a client of this process, with a new id."""
+        """In a forked child, make a client that has never connected a client of this process, with a new id.
+
+        Any other client stays the parent's, and the child gives up its copies of the connections.
+        """
         connection = self._core.connection
         if not connection.connected and connection.phase is Phase.IDLE:
             self.id = self._new_id()
@@ -160,6 +163,8 @@ class Driver:
             vars(self._operations).pop("warnings", None)
             self._set_up()
             self._forked_pid = os.getpid()
+        else:
+            self._sockets.drop_inherited()
 
     @staticmethod
     def _sender_id() -> object:
@@ -232,8 +237,12 @@ class Driver:
         return result
 
     def _run_soon(self, function: Callable[..., object], *arguments: Any) -> None:
-        """Act as `_run_now`, but postpone the call if a signal handler or finalizer has interrupted the client."""
-        self._run_now(function, *arguments)
+        """Act as `_run_now`, but postpone the call if a signal handler or finalizer has interrupted the client.
+
+        `function` releases something. A forked child skips it, because the parent owns that thing.
+        """
+        if self._pid == os.getpid():
+            self._run_now(function, *arguments)
 
     def _forget(self, pending: Pending) -> None:
         self._run_soon(self._core.forget, pending)

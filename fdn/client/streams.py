@@ -110,7 +110,7 @@ class ClientService(BaseService):
 
         Running handlers go on, but their callers get `Unreachable`. The running tasks of a worker finish as usual.
         """
-        self._client._run_now(self._client._core.receivers.withdraw, self._service)
+        self._client._run_soon(self._client._core.receivers.withdraw, self._service)
 
     async def drain(self) -> None:
         """End the service without losing a cast or failing a call. Return when its handlers have finished.

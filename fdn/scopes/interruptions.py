@@ -4,15 +4,24 @@ Such a caller has interrupted other code on its thread, which may hold any lock.
 """
 
 import _thread
+import contextlib
 import sys
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import FrameType
+from typing import Any
 
 from fdn.errors import Error
 
-__all__ = ("cannot_wait", "holds_logging_lock", "is_in_finalizer", "is_in_signal_handler", "start_daemon")
+__all__ = (
+    "cannot_wait",
+    "holds_logging_lock",
+    "is_in_finalizer",
+    "is_in_signal_handler",
+    "lending_logging_lock",
+    "start_daemon",
+)
 
 
 def holds_logging_lock() -> bool:
@@ -22,6 +31,23 @@ def holds_logging_lock() -> bool:
         if is_owned is not None and is_owned():
             return True
     return False
+
+
+@contextlib.contextmanager
+def lending_logging_lock() -> Iterator[None]:
+    """Release the lock of the module `logging` for a block, if this thread holds it.
+
+    `dictConfig` holds it while it constructs handlers, and every other thread needs it to get or first use a logger.
+    """
+    lock: Any = getattr(sys.modules.get("logging"), "_lock", None)
+    if lock is None or not lock._is_owned() or is_in_signal_handler() or is_in_finalizer():
+        yield
+        return
+    state = lock._release_save()
+    try:
+        yield
+    finally:
+        lock._acquire_restore(state)
 
 
 def is_in_finalizer() -> bool:

@@ -1,8 +1,11 @@
 """Declares the dataclass fields of settings with their ranges and choices, and converts and validates their values."""
 
+import copy
 import dataclasses
 import math
 import os
+from collections.abc import Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from fdn.values.durations import NO_LIMIT_S, Duration, read_seconds
@@ -10,7 +13,7 @@ from fdn.values.text import trim, unquote
 from fdn.values.text_files import user_path
 from fdn.values.units import format_size, parse_long_duration, parse_number, parse_size
 
-__all__ = ("Seconds", "check_field", "duration", "is_path", "one_of", "read_field", "within")
+__all__ = ("Seconds", "check_field", "duration", "is_path", "one_of", "read_field", "with_absolute_paths", "within")
 
 _KINDS: Final[dict[object, str]] = {
     float: "a number",
@@ -20,6 +23,7 @@ _KINDS: Final[dict[object, str]] = {
     tuple[str, ...]: "a list of strings",
 }
 _T = TypeVar("_T", int, float)
+_Section = TypeVar("_Section")
 
 if TYPE_CHECKING:
 
@@ -53,6 +57,32 @@ def one_of(default: str, *others: str) -> str:
 def is_path(name: str) -> bool:
     """Return whether the setting with this name holds a path."""
     return name.endswith(("_dir", "_file", "_topologies"))
+
+
+def with_absolute_paths(section: _Section) -> _Section:
+    """Return settings whose paths name the same files after a change of the working directory.
+
+    Settings without a relative path are returned as they are.
+    """
+    changed: dict[str, object] = {}
+    for field in dataclasses.fields(section):  # type: ignore[arg-type]
+        value = getattr(section, field.name)
+        if isinstance(value, str):
+            if (is_path(field.name) or field.name == "dir") and value and not value.startswith(("/", "~")):
+                changed[field.name] = str(Path(value).absolute())
+        elif isinstance(value, Mapping):
+            tables = {name: with_absolute_paths(it) for name, it in value.items() if dataclasses.is_dataclass(it)}
+            if any(it is not value[name] for name, it in tables.items()):
+                changed[field.name] = {**value, **tables}
+        elif dataclasses.is_dataclass(value) and (inner := with_absolute_paths(value)) is not value:
+            changed[field.name] = inner
+    if changed:
+        section = copy.copy(
+            section
+        )  # `dataclasses.replace` would check the working directory's name like a user's text
+        for name, value in changed.items():
+            object.__setattr__(section, name, value)
+    return section
 
 
 def read_field(field: dataclasses.Field[Any], value: object) -> object:

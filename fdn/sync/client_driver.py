@@ -33,7 +33,7 @@ from fdn.client.signals import Wait
 from fdn.errors import Error
 from fdn.runner.slot_lending import holding_var, wait_in_slices
 from fdn.runner.thread_pool import WorkerThreads
-from fdn.scopes.child_exit import run_at_child_exit
+from fdn.scopes.child_exit import run_at_child_exit, run_before_child_ends
 from fdn.scopes.interruptions import cannot_wait, holds_logging_lock, start_daemon
 from fdn.sync.blocking import run_at_once
 from fdn.sync.deferred_sends import LOGGING_DEADLOCK, POLL_S, DeferredSends
@@ -165,7 +165,7 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
         if self._wait_obstacle():
             self._postpone(functools.partial(function, *arguments))
         else:
-            self._run_now(function, *arguments)
+            super()._run_soon(function, *arguments)
 
     def _from_finalizer(self, function: Callable[[T], object], argument: T) -> None:
         """Call a function of the core for a finalizer, which may have interrupted the client."""
@@ -246,8 +246,11 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
             if not self._core.has_effects:
                 return  # the client is closed, and stays so until an operation dials
             io_thread = self._start_io_thread()
-        # A signal handler may raise on the main thread while a frame is built. That must not lose earlier messages.
-        if threading.get_ident() == self._main_thread and (io_thread.sends_at or self._core.has_backlog):
+        # A signal handler may raise on the main thread while a frame is built. That must not lose earlier messages,
+        # nor leave a socket half opened.
+        if threading.get_ident() == self._main_thread and (
+            io_thread.sends_at or self._core.has_backlog or self._core.has_effects
+        ):
             io_thread.wake()
             return
         # True means that work is left for the I/O thread. That thread's `until` is the end of its current poll.
@@ -266,7 +269,8 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
         )
         _open.add(self)
         run_at_child_exit(_close_at_exit, self._pid)
-        self._io_thread = io_thread = ClientIoThread(self._reference, self.id)
+        run_before_child_ends(_confirm_sent, self._pid)
+        self._watched.poller = self._io_thread = io_thread = ClientIoThread(self._reference, self.id)
         return io_thread
 
     # -- signal handlers, finalizers and logging handlers
@@ -378,8 +382,8 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
             self._operations.closed = True
             self._core.close()
             self._sockets.push()
-            io_thread = self._detach_threads()
             context = self._sockets.release()
+            io_thread = self._detach_threads()
         if io_thread is not None:
             io_thread.join()
         if context is not None:
@@ -388,7 +392,8 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
 
     def _detach_threads(self) -> ClientIoThread | None:
         """Let the threads end soon, and return the I/O thread. The caller holds the lock."""
-        io_thread, self._io_thread = self._io_thread, None
+        io_thread = self._io_thread
+        self._watched.poller = self._io_thread = None
         if io_thread is not None:
             io_thread.end()
         self._reference.pinned = None
@@ -410,6 +415,16 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
             io_thread.wake()
             with contextlib.suppress(RuntimeError):  # no thread can start, so the exit closes the client
                 start_daemon("fdn-client-close", close)
+
+
+def _confirm_sent() -> None:
+    """Wait until the nodes have the casts and events of this process. The clients stay open."""
+    for client in list(_open):
+        if client._pid == os.getpid() and not client._in_memory:
+            client._deferred.wait_all(client)
+            queues = [link.send_queue for link in client._run_now(lambda core: list(core.links()), client._core)]
+            if any(queue.unconfirmed or len(queue) for queue in queues if queue.has_one_way):
+                client._run_steps(client._stops.wait_confirmed())
 
 
 @atexit.register

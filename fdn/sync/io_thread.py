@@ -9,7 +9,7 @@ import select
 import threading
 import time
 import weakref
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from fdn.client.client_operations import FOREVER
 from fdn.client.client_reference import ClientReference
@@ -19,17 +19,22 @@ if TYPE_CHECKING:
 
 __all__ = ("ClientIoThread", "WatchedDescriptors")
 
+_LEAVE_POLL_S: Final = 0.0001
+_LEAVE_POLLS_MAX: Final = 10_000  # a finalizer may block the thread beside its poll
+
 
 class WatchedDescriptors:
     """The file descriptors that the I/O thread must poll.
 
     Attributes:
         has_changed: Whether the thread's poll set is outdated.
+        poller: The thread that polls the descriptors, or None.
     """
 
     def __init__(self) -> None:
         self.descriptors: set[int] = set()
         self.has_changed = False
+        self.poller: ClientIoThread | None = None
 
     def add(self, descriptor: int) -> None:
         """Begin to poll a descriptor."""
@@ -37,9 +42,11 @@ class WatchedDescriptors:
         self.has_changed = True
 
     def discard(self, descriptor: int) -> None:
-        """Stop polling a descriptor."""
+        """Stop polling a descriptor, so that the caller may close it."""
         self.descriptors.discard(descriptor)
         self.has_changed = True
+        if self.poller is not None:
+            self.poller.leave_poll()
 
 
 class ClientIoThread:
@@ -56,7 +63,7 @@ class ClientIoThread:
         self.until = 0.0
         self.sends_at = 0.0
         self._client = client
-        self._is_ended = False
+        self._is_ended = self._is_polling = False
         self._reads, self._writes = os.pipe()
         # The pipe lasts as long as this object, because a finalizer may call `wake` without the lock.
         for descriptor in (self._reads, self._writes):
@@ -72,6 +79,17 @@ class ClientIoThread:
             os.write(self._writes, b"\0")
         except BlockingIOError:
             pass  # the pipe is full, so the thread wakes anyway
+
+    def leave_poll(self) -> None:
+        """Wait for the end of the current poll. The caller holds the client's lock, so no further poll begins.
+
+        gevent aborts the process if a descriptor is closed during a poll.
+        """
+        for _ in range(_LEAVE_POLLS_MAX):
+            if not self._is_polling:
+                return
+            self.wake()
+            time.sleep(_LEAVE_POLL_S)
 
     def end(self) -> None:
         """Let the thread end soon."""
@@ -99,6 +117,7 @@ class ClientIoThread:
         with client._lock:
             if client._io_thread is not self:
                 self._is_ended = True
+                self._watch(poll, frozenset())  # the descriptors are closed
                 return 0.0
             client._run_postponed()
             more = client._sockets.pump(readable)
@@ -112,6 +131,7 @@ class ClientIoThread:
             if self.sends_at <= time.monotonic():
                 self.sends_at = 0.0
             self.until = min(client._core.next_deadline() or FOREVER, self.sends_at or FOREVER)
+            self._is_polling = True
         if client._log.lines:
             client._log.write_in_background()
         return 0.0 if more else self.until
@@ -128,6 +148,7 @@ class ClientIoThread:
         """Wait, and return the events of the readable descriptors."""
         left_ms = None if until == FOREVER else max(0.0, (until - time.monotonic()) * 1000 + 1)
         readable = dict(poll.poll(left_ms and min(left_ms, 2**31 - 1)))  # poll() takes a C int
+        self._is_polling = False
         if self._reads in readable:
             os.read(self._reads, 4096)
         return readable

@@ -39,6 +39,7 @@ from fdn.scopes.interruptions import (
     holds_logging_lock,
     is_in_finalizer,
     is_in_signal_handler,
+    lending_logging_lock,
     start_daemon,
 )
 from fdn.scopes.process_exits import run_loop
@@ -164,14 +165,15 @@ class Node(BlockingNodeVerbs):
             raise Error("this node was started already; a node starts once", hint="make a new Node")
         started = threading.Event()
         self._thread = threading.Thread(target=self._run_loop, args=(started,), name="fdn-sync-node", daemon=True)
-        self._thread.start()
-        started.wait()
-        _started.add(self)
-        try:
-            self._do(self._node.start)
-        except BaseException:
-            self._end_loop()
-            raise
+        with lending_logging_lock():
+            self._thread.start()
+            started.wait()
+            _started.add(self)
+            try:
+                self._do(self._node.start)
+            except BaseException:
+                self._end_loop()
+                raise
 
     def stop(self) -> None:
         """Drain, leave the cluster, and release everything. Idempotent. Ctrl-C cuts the drain short.
@@ -454,11 +456,12 @@ class Node(BlockingNodeVerbs):
         elif holding_var.get() is not None:
             wait_in_slices(call.wait, math.inf)
         else:
-            call.wait(None)
+            with lending_logging_lock():
+                call.wait(None)
 
     def _do_unless_stopped(self, make: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run a cleanup coroutine on the loop, unless the node has stopped and so has released everything."""
-        if self._loop is None or self._loop.is_closed() or sys.is_finalizing():
+        if self._pid != os.getpid() or self._loop is None or self._loop.is_closed() or sys.is_finalizing():
             return
         if self._wait_obstacle():
             LoopCall(make).start(self._loop)

@@ -94,7 +94,7 @@ class NodeConfigMethods(Assembly):
             self.settings = self._config_holder().tree.own_settings.in_force
 
     def _config_file(self) -> Path | None:
-        return Path(self.settings.data_dir, "config.json") if self.settings.data_dir else None
+        return Path(self.settings.data_dir, "config.json").absolute() if self.settings.data_dir else None
 
     def _config_holder(self) -> "LocalConfig":
         """Return the local state of the live configuration, and create it at the first use."""
