@@ -14,7 +14,7 @@ from typing import Any, Final
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.errors import Error
 from fdn.runtime.links.sessions import Session
-from fdn.scopes.background import start_task
+from fdn.scopes.background import cancel, start_task
 
 __all__ = ("BEGUN", "ClientLiveness")
 
@@ -37,15 +37,16 @@ class ClientLiveness:
     Attributes:
         has_begun_feature: Whether the client has the feature `begun`.
         is_blocked: Whether a ping has timed out, and is still unanswered.
+        is_frozen: Whether the client has been blocked for a long time.
         last_heard_at: The loop time of the thread's last reply.
-        watchers: Called at each change of `is_blocked`.
+        watchers: Called at each change of `is_blocked` or `is_frozen`.
         unannounced: The callback for the client's announcement that a run has begun, by the id of its CALL.
     """
 
     def __init__(self, session: Session, streams: StreamCaller, clients: Sized = ()) -> None:
         self.has_begun_feature = BEGUN in session.hello.features
-        self.is_blocked = False
-        self._blocked_at = 0.0
+        self.is_blocked = self.is_frozen = False
+        self._freeze_timer: asyncio.TimerHandle | None = None
         self.last_heard_at = 0.0
         self.watchers: set[Callable[[], None]] = set()
         self.unannounced: dict[int, Callable[[], None]] = {}
@@ -55,11 +56,6 @@ class ClientLiveness:
         self._loop = asyncio.get_running_loop()
         self._ping_task: asyncio.Task[None] | None = None
         self._watching = self._start(self._watch()) if self.has_begun_feature else None
-
-    @property
-    def is_frozen(self) -> bool:
-        """Whether the client has been blocked for a long time."""
-        return self.is_blocked and self._loop.time() >= self._blocked_at + _FROZEN_S
 
     async def ping(self, timeout_s: float) -> bool:
         """Ping the client, and return whether it replies in time. Otherwise it counts as blocked until it replies."""
@@ -76,8 +72,7 @@ class ClientLiveness:
 
     def close(self) -> None:
         """Stop pinging."""
-        for task in filter(None, (self._ping_task, self._watching)):
-            task.cancel()
+        cancel(self._ping_task, self._watching, self._freeze_timer)
 
     def _start(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         return start_task(work, self._loop, name="fdn-client-ping", context=contextvars.Context())
@@ -104,6 +99,11 @@ class ClientLiveness:
     def _set_blocked(self, is_blocked: bool) -> None:
         if is_blocked != self.is_blocked:
             self.is_blocked = is_blocked
-            self._blocked_at = self._loop.time()
-            for watcher in list(self.watchers):
-                watcher()
+            cancel(self._freeze_timer)
+            self._freeze_timer = self._loop.call_later(_FROZEN_S, self._notify, True) if is_blocked else None
+            self._notify(False)
+
+    def _notify(self, is_frozen: bool) -> None:
+        self.is_frozen = is_frozen
+        for watcher in list(self.watchers):
+            watcher()

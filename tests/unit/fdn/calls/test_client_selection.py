@@ -123,3 +123,15 @@ async def test_the_last_matching_client_finishes_its_calls_before_its_drain_ends
         await paper.drain()
         assert await calls == ["paper"] * 30
         assert seen == list(range(30))
+
+
+@virtual
+async def test_the_waiting_calls_of_a_frozen_client_move_with_their_keys(app):  # noqa: F811
+    async with Cluster(1, app=app) as cluster:
+        workers = {kind: await add_gateway(cluster, kind, "1.0") for kind in ("first", "second")}
+        owner = await cluster[0].call("order", key="k")
+        with blocked(workers.pop(owner)):
+            sent, *waiting = [asyncio.create_task(cluster[0].call("order", key="k", timeout=60)) for _ in range(3)]
+            await cluster.advance(25)
+            assert [it.done() and it.result() for it in waiting] == [*workers] * 2
+        assert await sent == owner
