@@ -203,7 +203,7 @@ class TransferScheduler:
     ) -> Transfer:
         """Queue a message as a transfer, and return the transfer. The body of `envelope` must be a `Parcel`."""
         transfer = Transfer(self.next_id, envelope, keys, deadline_at, on_expired, rank)
-        self.order.add(transfer)
+        self.order.add(transfer, is_medium=transfer.size <= self._limits.chunk_bytes)
         self.next_id += 1
         transfer.is_reply = is_reply
         self._waiting.append(transfer)

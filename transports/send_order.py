@@ -1,8 +1,9 @@
 """The order among the messages of one connection, while some of them travel in chunks.
 
 Small messages pass between the chunks of a large one, unless they share an *order key* with it. The keys are a cast's
-service, an event's subscriptions, a stream, and a partition key. A call waits for the earlier casts to its service, but
-no later message waits for that call. Each priority has its own order.
+service, an event's subscriptions, a stream, and a partition key. A call waits for the earlier casts to its service.
+Later messages wait for a call only if it is a medium transfer, so that congestion changes no order within a service.
+Each priority has its own order.
 
 Each key has a FIFO queue, and a message may leave when it is first in all its queues. A small message that has to wait
 is a *follower*. Pure: no clock, no socket.
@@ -118,7 +119,7 @@ class SendOrder:
         self._queues: dict[Hashable, OrderedDict[OrderedMessage, None]] = {}
         self._followers: dict[HeldMessage, None] = {}
         self._named: dict[tuple[str, str], OrderedMessage] = {}
-        self._calls: set[OrderedMessage] = set()  # the calls that still wait in the queue of their service
+        self._calls: set[OrderedMessage] = set()  # the calls that leave the queue of their service at its front
         # the followers that have left their queues, until `take_released` returns them
         self._released: list[HeldMessage] = []
 
@@ -134,15 +135,15 @@ class SendOrder:
         """Return whether a new message with these keys has to wait."""
         return not self._queues.keys().isdisjoint(keys)
 
-    def add(self, message: OrderedMessage) -> None:
-        """Append a message to the queue of each of its keys."""
+    def add(self, message: OrderedMessage, *, is_medium: bool = False) -> None:
+        """Append a message to the queue of each of its keys. A medium call stays in the queue of its service."""
         for key in message.keys:
             self._queues.setdefault(key, OrderedDict())[message] = None
         if message.name is not None:
             self._named[message.name] = message
         if isinstance(message, HeldMessage):
             self._followers[message] = None
-        if message.envelope.kind == _CALL and message.keys:
+        if message.envelope.kind == _CALL and message.keys and not is_medium:
             self._calls.add(message)
             self._advance([message.keys[0]])
 
@@ -168,7 +169,7 @@ class SendOrder:
     def _advance(self, keys: list[Hashable]) -> None:
         """Release the followers that are first in all their queues, beginning with the queues of `keys`.
 
-        A call that reaches the front of its service's queue leaves that queue, so that it blocks no later message.
+        A call in `_calls` leaves its service's queue at the front, so that it blocks no later message.
         """
         while keys:
             key = keys.pop()

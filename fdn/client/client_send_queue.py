@@ -127,22 +127,22 @@ class QueuedEnvelope:
         # 0 on the wire means no deadline, so less than a millisecond becomes 1.
         return int((self.deadline_at - now) * 1000) or 1 if self.deadline_at else 0
 
-    def order_keys(self) -> tuple[list[Hashable], list[Hashable]]:
-        """Return the keys of the earlier messages that this one follows, and those by which later ones follow it.
+    def order_keys(self) -> list[Hashable]:
+        """Return the keys of this message. Messages that share a key leave in order.
 
         Only the node knows a target's service, so the first part of the name stands for it.
         """
         if self.kind in (Kind.ITEM, Kind.END):
-            return [(self.to, self.number)], [(self.to, self.number)]
+            return [(self.to, self.number)]
         meta = self.meta or {}
-        service = self.to.partition("@")[0].partition(".")[0]
-        keys: list[Hashable] = [Kind.CAST] if self.kind == Kind.CAST else []
+        keys: list[Hashable] = [self.to.partition("@")[0].partition(".")[0]]
+        if self.kind == Kind.CAST:
+            keys.append(Kind.CAST)
         if Meta.PARTITION_KEY in meta:
             keys.append((meta[Meta.PARTITION_KEY],))
         if Meta.REQUEST_STREAM in meta:
             keys.append((TO_CALLEE, self.number))
-        holds_service = self.kind == Kind.CAST or self.to.startswith(_SYSTEM)
-        return [service, *keys], [service, *keys] if holds_service else keys
+        return keys
 
 
 class _PacedQueue:
@@ -165,19 +165,19 @@ class _PacedQueue:
 
     def precedes(self, message: QueuedEnvelope) -> bool:
         """Return whether a message must not pass the entries."""
-        return bool(self._keys) and not self._keys.keys().isdisjoint(message.order_keys()[0])
+        return bool(self._keys) and not self._keys.keys().isdisjoint(message.order_keys())
 
     def append(self, message: QueuedEnvelope) -> None:
         self.entries.append(message)
         self.size += sum(map(len, message.run))
         self.large += len(message.body) > CHUNK_BYTES
-        self._keys.update(message.order_keys()[1])
+        self._keys.update(message.order_keys())
 
     def on_left(self, message: QueuedEnvelope) -> None:
         """Forget a message that was taken from `entries`."""
         self.size -= sum(map(len, message.run))
         self.large -= len(message.body) > CHUNK_BYTES
-        for key in message.order_keys()[1]:
+        for key in message.order_keys():
             self._keys[key] -= 1
             if not self._keys[key]:
                 del self._keys[key]

@@ -286,6 +286,18 @@ async def test_a_small_call_passes_medium_calls_that_overfill_the_window():
     assert wire.delivered == [1, 99, *range(2, 22)]
 
 
+@on_loop
+async def test_medium_calls_keep_their_place_among_the_messages_for_their_service():
+    wire = congested()
+    for number, size in enumerate([900_000, 200_000, 1, 70_000, 1], 1):
+        wire.send(Envelope(Kind.CAST if number == 5 else Kind.CALL, "big", number, 0, None, bytes(size)))
+    wire.send(Envelope(Kind.CALL, "small", 99, 0, None, NIL))
+    await turn(3)
+    wire._sample_path = lambda now: None
+    await until(lambda: len(wire.delivered) == 6)
+    assert wire.delivered == [99, 1, 2, 3, 4, 5]
+
+
 @pytest.mark.parametrize(("to", "granted", "large"), [("fdn.request", 0, 0), ("big", 1000, 0), ("big", 0, 4)])
 @on_loop
 async def test_a_medium_call_stays_whole_if_its_transfer_would_wait_for_more_than_the_link(to, granted, large):

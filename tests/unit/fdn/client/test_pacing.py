@@ -73,8 +73,8 @@ class Path:
         return sender
 
 
-def call(number, body=b"\xc0", to="echo", meta=None):
-    return QueuedEnvelope(Kind.CALL, to, number, body, meta=meta)
+def call(number, body=b"\xc0", to="", meta=None):
+    return QueuedEnvelope(Kind.CALL, to or f"service{number}", number, body, meta=meta)
 
 
 def reply(sender, number, body=LARGE, kind=Kind.REPLY):
@@ -108,10 +108,11 @@ KEY = {Meta.PARTITION_KEY: "k"}
     "make",
     [
         lambda body: [cast(1, body), cast(2), cast(3, body), cast(4, to="other"), call(5, to="shop.total@n1")],
+        lambda body: [call(1, body, "shop.put"), call(2, to="shop.get"), call(3, body, "shop.put"), cast(4)],
         lambda body: [call(1, body, meta=KEY), cast(2, meta=KEY), call(3, to="shop")],
         lambda body: [call(1, body, meta={Meta.REQUEST_STREAM: True}), item(body), item(b"\x01"), item(b"", Kind.END)],
     ],
-    ids=["casts", "key", "stream"],
+    ids=["casts", "calls", "key", "stream"],
 )
 def test_ordered_messages_keep_their_order_and_an_unrelated_call_passes_them(make, body):
     path, ordered = Path(), make(body)
