@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, NoReturn, TypeAlias
 
 from fdn.assembly.kernel import Kernel
-from fdn.errors import BadRequest, DeadlineExceeded, Error, NotFound, VersionMismatch
+from fdn.errors import BadRequest, DeadlineExceeded, Error, NotFound
 from fdn.handlers.dispatch import no_longer_served
 from fdn.messages.preferred_client import NAMED_CLIENT
 from fdn.registry.instance import Instance
@@ -22,7 +22,6 @@ from fdn.scopes.context import current_scope, headers
 __all__ = ("FanOut",)
 
 _LISTS_CLIENTS_SINCE: Final = (0, 6)
-_OTHER_CLIENTS: Final = "/*"  # follows the name of an older node, in the entry that stands for its uncalled clients
 _TIMEOUT_S_MIN: Final = 1e-6  # a call with a past deadline raises its own error
 Call: TypeAlias = Callable[[str, float], Awaitable[Any]]  # takes `TARGET@NODE` and the timeout, and returns the reply
 Report: TypeAlias = Callable[[str, Any], Awaitable[None]]  # takes an instance's name, and its reply or error
@@ -111,14 +110,10 @@ class FanOut:
                 self._called.add(client or instance.node)
                 self._start(self._call_one(instance, client))
 
-    def _hides_clients(self, instance: Instance) -> bool:
-        """Return whether clients may serve an instance, and its node is too old to list them."""
-        member = self._kernel.view().members.get(instance.node)
-        return not instance.methods and member is not None and version_key(member.version) < _LISTS_CLIENTS_SINCE
-
     async def _clients_of(self, instance: Instance) -> list[str]:
         kernel = self._kernel
-        if instance.methods or instance.node not in kernel.view().members or self._hides_clients(instance):
+        member = kernel.view().members.get(instance.node)
+        if instance.methods or member is None or version_key(member.version) < _LISTS_CLIENTS_SINCE:
             return []
         try:
             return await kernel.client_lists.get().fetch(instance.node, self._target, self._match or "", self._left_s())
@@ -130,7 +125,6 @@ class FanOut:
             ) from None
 
     async def _call_one(self, instance: Instance, client: str) -> None:
-        is_incomplete = self._hides_clients(instance)
         try:
             if self._is_leaving(instance):  # its stop would no longer wait for this call
                 raise no_longer_served(f"node {instance.node_name} stops, and does not serve {self._target!r} any more")
@@ -140,12 +134,6 @@ class FanOut:
             await self._settle(instance, client, error)
         else:
             await self._report(client or instance.node_name, result)
-        if is_incomplete and instance.node in self._called:
-            unlisted = VersionMismatch(
-                f"node {instance.node_name} cannot list its clients, so at most one got the call of {self._target}",
-                hint="upgrade that node to 0.6.0 or newer",
-            )
-            await self._report(instance.node_name + _OTHER_CLIENTS, unlisted)
 
     async def _settle(self, instance: Instance, client: str, error: Error) -> None:
         """Report an error. After a refusal by a stop, look again instead, because a client may have moved."""

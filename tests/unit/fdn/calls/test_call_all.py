@@ -135,13 +135,10 @@ async def test_a_moving_client_is_called_once_and_a_stopping_node_has_no_error(i
 
 
 @virtual
-async def test_the_result_says_that_an_older_node_may_have_further_clients(monkeypatch):
+async def test_an_older_node_counts_as_one_instance(monkeypatch):
     monkeypatch.setattr(fan_out, "_LISTS_CLIENTS_SINCE", (99,))
     async with Cluster(2) as cluster, serving(cluster, [0, 0], lambda _: lambda: "done") as (client, _):
-        for caller in (cluster[1], client):
-            results = await caller.call_all("work")
-            assert isinstance(results.pop("n1/*"), fdn.VersionMismatch)
-            assert results == {"n1": "done"}
+        assert await cluster[1].call_all("work") == {"n1": "done"}
         client._core.connection.links["data"].has_call_all = False
         with pytest.raises(fdn.VersionMismatch, match="call_all"):
             await client.call_all("work")
