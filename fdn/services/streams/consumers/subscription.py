@@ -224,7 +224,7 @@ class DurableSubscription(Generic[T]):
         if self._handler is not None:
             raise TypeError(f"the events of {self.pattern!r} go to its handler; subscribe without one to iterate")
         reader = asyncio.current_task()
-        self._end_reading(None, owner)
+        self._end_reading(None, (owner, reader))
         if owner is not None:
             self._readers.add(owner)
         self._fail_without_stream()
@@ -587,15 +587,18 @@ class DurableSubscription(Generic[T]):
         is_shared = not is_helper and (thread is None or thread[1])
         return owner if is_shared or owner.done() else reader
 
-    def _end_reading(self, error: BaseException | None, owner: Reader | None = None, is_helper: bool = False) -> None:
-        """End the caller's event, that of `owner`, and those of finished tasks and threads.
+    def _end_reading(
+        self, error: BaseException | None, own: tuple[Reader | None, ...] = (), is_helper: bool = False
+    ) -> None:
+        """End the caller's event, and those of finished tasks and threads.
 
         Args:
+            own: The tasks and threads that count as the caller. The default is `_caller()`.
             is_helper: Whether the caller has never read, and so can only mean an event that an owner has passed to it.
         """
-        own = (owner, self._caller())
+        own = own or (self._caller(),)
         for reader in tuple(self._reading):
-            holder = self._holder(reader, is_helper)
+            holder = self._holder(reader, is_helper) if self._owners else reader
             if holder is not None and holder.cancelled():
                 self._end_read(reader, "interrupted")
             elif holder is None or holder.done() or holder in own:
