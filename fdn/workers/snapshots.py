@@ -21,13 +21,13 @@ _IMMUTABLE: Final = frozenset((type(None), bool, int, float, str, bytes))
 def snapshot(value: Any) -> Any:
     """Return a value that encodes as `value` does now, whatever happens to `value` later.
 
-    Large read-only and shared memory is not copied. Nor is a value that cannot be sent: its encoding reports that.
+    Large read-only and shared memory is not copied. Nor is a value whose copying fails: it may still be sendable.
     """
     if type(value) in _IMMUTABLE:
         return value
     try:
         return _copy(value)
-    except RecursionError:
+    except Exception:  # a cycle, or a class's own code
         return value
 
 
@@ -36,7 +36,8 @@ def _copy(value: Any) -> Any:
     if kind in _IMMUTABLE:
         return value
     if isinstance(value, dict):
-        return dict(zip(value, _copies(value.values()), strict=True))
+        # The encoder ignores a subclass's methods, such as those of Django's `QueryDict`.
+        return dict(zip(dict.keys(value), _copies(dict.values(value)), strict=True))
     if isinstance(value, list):
         return list(_copies(value))
     if isinstance(value, tuple):

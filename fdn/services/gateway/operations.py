@@ -53,7 +53,7 @@ from fdn.services.tasks.requests import (
 from fdn.services.tasks.value_encoding import pack_arguments, pack_value
 from fdn.system_requests.typed import Request
 from fdn.transports.wire.handshake import Role
-from fdn.values.unset_marks import with_json_mark
+from fdn.values.unset_marks import has_json_mark, with_json_mark
 from fdn.warnings.values import SECRET_IN_ANSWER, TYPE_LOST
 
 if TYPE_CHECKING:
@@ -391,7 +391,8 @@ class GatewayOperations:
             self._kernel.warnings.warn(TYPE_LOST, place, detail)
         if type(value) not in (dict, list, str):
             return value
-        return msgspec.Raw(with_json_mark(pack_value(place, value)))
+        # Interceptors see the value of an encoded payload only if it has the mark, which a very long one cannot show.
+        return msgspec.Raw(packed) if has_json_mark(packed := with_json_mark(pack_value(place, value))) else value
 
     async def _convert_body(self, section: str, name: str, body: Any) -> Any:
         """Convert a request's body to message form, by the signature of `name`."""

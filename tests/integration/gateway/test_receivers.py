@@ -131,6 +131,11 @@ def test_a_second_subscriber_does_not_change_an_events_bytes(gateway, repeats):
     assert event in sent
 
 
+def test_an_interceptor_sees_a_value_that_is_too_long_for_the_mark(gateway):
+    assert gateway.ask("POST /v1/events/long", text := "a" * 65_536)[0] == 202
+    assert text in sent
+
+
 def test_a_clients_model_gets_its_bytes_from_the_gateway_and_takes_other_text_as_it_is(gateway):
     def measure(files: list[File], extra: File) -> list[int]:
         return [len(it.data) for it in (*files, extra)]

@@ -28,6 +28,16 @@ class Model(pydantic.BaseModel):
     unset: int = 0
 
 
+class LastValues(dict):
+    def values(self):
+        return [it[-1] for it in super().values()]
+
+
+class Tags(set):
+    def __init__(self, first, second):
+        super().__init__((first, second))
+
+
 Pair = collections.namedtuple("Pair", "value other")
 
 
@@ -37,6 +47,7 @@ Pair = collections.namedtuple("Pair", "value other")
         lambda it: it,
         lambda it: [*range(200), (it,)],
         lambda it: collections.defaultdict(list, key=it),
+        lambda it: LastValues(key=[1, it]),
         lambda it: Pair(it, 1),
         lambda it: Model(value=[it]),
         Record,
@@ -58,3 +69,7 @@ def test_a_large_constant_array_and_a_cycle_are_not_copied():
     cycle.append(cycle)
     assert snapshot([constant])[0] is constant
     assert snapshot(cycle) is cycle
+
+
+def test_a_value_that_can_be_sent_but_not_copied_stays_as_it_is():
+    assert encode(snapshot(Tags(1, 2))) == encode({1, 2})

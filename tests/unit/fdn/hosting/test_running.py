@@ -1,5 +1,6 @@
 import asyncio
 import fcntl
+import logging
 import os
 import signal
 import subprocess
@@ -70,6 +71,14 @@ def test_the_first_signal_drains(number: int) -> None:
 def test_a_leave_request_ends_the_process() -> None:
     node = FakeNode()
     assert run(node, on_ready=lambda _: asyncio.get_running_loop().create_task(node.stop())) == 0
+
+
+@pytest.mark.parametrize("is_deliberate", [True, False])
+def test_a_logger_stays_disabled_unless_all_loggers_are(is_deliberate: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(logger := logging.getLogger("fdn.running"), "disabled", True)
+    monkeypatch.setattr(logging.getLogger("concurrent.futures"), "disabled", not is_deliberate)
+    run(FakeNode(), on_ready=lambda node: asyncio.get_running_loop().create_task(node.stop()))
+    assert logger.disabled is is_deliberate
 
 
 def test_a_signal_during_the_start_gives_it_up() -> None:
