@@ -103,7 +103,7 @@ class TasksPart(Part):
             takes_retry_arguments=lambda: self.may_use("0.5.0"),
             takes_retry_files=lambda: self.may_use("0.6.0"),
             is_draining=lambda: kernel.node._draining,
-            begins_steps=lambda: not kernel.node._hands_over and kernel.loop.time() < self._steps_end_at,
+            begins_steps=lambda: kernel.loop.time() < self._steps_end_at,
         )
         self._steps_end_at = math.inf
         self._definitions: dict[str, TaskDefinition] = {}
@@ -223,9 +223,10 @@ class TasksPart(Part):
         return sum(runner.held for runner in self._runners.values())
 
     async def drain(self) -> None:
-        # Without a successor, a short workflow may still finish here. Without a disk, no later start continues it.
+        # A short workflow still finishes here, because the other members may lack its code. On the last node without a
+        # disk, a workflow takes the whole drain, because nothing continues it.
         settings = self.kernel.settings
-        if settings.data_dir:
+        if settings.data_dir or self.kernel.node._hands_over:
             self._steps_end_at = min(self._steps_end_at, self.kernel.loop.time() + settings.drain_timeout_s / 2)
         await asyncio.gather(*(runner.drain() for runner in self._runners.values()))
 

@@ -93,8 +93,6 @@ class WorkflowRunner(TaskRunner):
         try:
             return await replay.run(play, lambda: self._is_leaving or self._is_closed, self._host.begins_steps)
         finally:
-            if not self._host.begins_steps():  # otherwise the workflow returns to this node at once
-                self.stop_pulling()
             # Cache the pass, unless the node drains, a step's thread still runs, or the run follows a crash.
             if replay.is_loaded and self._takes_more and run.holding.blocked is None and run.probation is None:
                 self._cache.put(replay, run)

@@ -72,6 +72,23 @@ async def test_an_orderly_stop_repeats_no_short_step(nodes, is_parallel):
     assert effects == [*range(12)]
 
 
+@virtual
+async def test_the_only_node_with_the_code_finishes_a_short_workflow_in_its_drain():
+    app = fdn.App()
+
+    @app.workflow
+    async def mails(flow: fdn.Flow) -> None:
+        for number in range(3):
+            await flow.step(do, number, 0.5)
+
+    async with Cluster(1) as cluster:
+        worker = await cluster.start("worker", app, stateless=True, drain_timeout_s=10)
+        run_id = (await worker.submit(mails)).id
+        await until(lambda: effects)
+        await cluster.stop("worker")
+        assert (effects, (await cluster[0].tasks.get(run_id)).state) == ([0, 1, 2], "succeeded")
+
+
 @pytest.mark.parametrize("undo_s", [2, 40])
 @virtual
 async def test_a_cancellation_lets_a_running_undo_finish(undo_s):
