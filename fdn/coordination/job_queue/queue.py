@@ -14,7 +14,6 @@ import asyncio
 import functools
 import logging
 import math
-import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Final
 
@@ -81,9 +80,6 @@ class Queue(Claimable):
         service = self._claim_service
         closes = service.closes()
         wait = functools.partial(self._wait_for_item, closes)
-        finished: Callable[[], Hold | None] = type(
-            None
-        )  # a weak reference to the last item that this loop has finished
         while service.closes() == closes and (hold := await self._next_item(wait, self._is_retryable)) is not None:
             restore = functools.partial(self._restore, hold._ticket)
             item = hold._loop_item = LoopItem(hold._ticket, self._warn_finished_early, restore)
@@ -98,9 +94,6 @@ class Queue(Claimable):
                     await asyncio.sleep(0)  # lets a task that was just created for the item begin its block
             finally:
                 if item.decide("finished") == "finished":
-                    if finished() is not None:  # the program collects its items, as for a batch
-                        self._warn_finished_early()
-                    finished = weakref.ref(hold)
                     await self._end_for_loop(item, hold._ticket, None)
 
     async def _end_for_loop(self, item: LoopItem, ticket: ClaimTicket, error: BaseException | None) -> None:

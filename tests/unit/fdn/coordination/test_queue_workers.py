@@ -214,20 +214,19 @@ async def test_an_item_that_fails_in_another_task_is_not_lost(is_client, delay_s
         assert ("item_finished_early" in caplog.text) == bool(delay_s)
 
 
-@pytest.mark.parametrize("collects", [False, True])
 @faces
 @virtual
-async def test_a_loop_warns_if_the_program_collects_finished_items(is_client, collects, caplog):
+async def test_a_program_that_keeps_its_finished_items_gets_no_warning(is_client, caplog):
     async with Cluster(1) as cluster:
-        queue, batch = face(cluster, is_client).queue("jobs"), []
+        queue, done = face(cluster, is_client).queue("jobs"), []
         for value in "abcd":
             await queue.put(value)
         async for item in queue:
-            batch.append(item if collects else item.value)
-            if len(batch) == 4:
+            done.append(item)
+            if len(done) == 4:
                 break
         await cluster.advance(1)
-        assert ("item_finished_early" in caplog.text) == collects
+        assert "item_finished_early" not in caplog.text
         assert (await item.release(), await sizes(queue)) == (False, (1, 0)), "the loop has returned its last item"
 
 
