@@ -28,7 +28,7 @@ from fdn.consensus.claims import ClaimKind, ClaimQueue, Item, ResizeSemaphore
 from fdn.consensus.machine import Delete, KeyValue, Machine, Operation, Put, Txn
 from fdn.consensus.machine.commands import RefillQueue, SkipRevisions
 from fdn.coordination.key_value.expiry import with_expiry
-from fdn.coordination.key_value.kv_validation import EXPIRY_PREFIX
+from fdn.coordination.key_value.kv_validation import EXPIRY_PREFIX, is_shown
 from fdn.coordination.key_value.metadata_store import MetadataStore
 from fdn.coordination.key_value.paging import pages
 from fdn.coordination.requests.awaiting import execute_operation
@@ -283,7 +283,7 @@ class ConsensusBackup(_StoreWriter):
                 entry for entry in record.rows if _is_user_key(entry[0]) and self.run.wants(f"{KEYS}/{entry[0]}")
             ]
             # `kind` is the keys' expiry time, or empty for permanent keys.
-            self._unverified.update((key, float(record.kind or math.inf)) for key, _ in entries)
+            self._unverified.update((key, float(record.kind or math.inf)) for key, _ in entries if is_shown(key, ""))
             if not record.kind:
                 await self._put(entries)
             elif (left_s := float(record.kind) - (now := self.kernel.wall())) > 0:

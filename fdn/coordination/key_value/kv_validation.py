@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 __all__ = (
     "EXPIRY_PREFIX",
+    "LATCH_COUNT_SUFFIX",
     "Storable",
     "cas_condition",
     "condition_maps",
@@ -26,6 +27,7 @@ __all__ = (
     "warn_of_ignored_fields",
 )
 
+LATCH_COUNT_SUFFIX: Final = "/fdn.count"  # follows a latch's key: the record of the first countdown's count
 # The attributes that mark a msgspec Struct, a dataclass and a pydantic model.
 _TYPED: Final = ("__struct_fields__", "__dataclass_fields__", "model_dump_json")
 _PROPERTIES: Final = ("value", "created", "modified", "version")  # indexed by the values of `fdn.Property`
@@ -81,7 +83,12 @@ def ttl_seconds(ttl: Duration | None) -> float | None:
 
 
 def is_shown(key: str, prefix: str) -> bool:
-    """Return whether a listing or watch of `prefix` shows `key`. Expiry records show only under their own prefix."""
+    """Return whether a listing or watch of `prefix` shows `key`.
+
+    Expiry records show only under their own prefix, and a latch's stored count only under its own key.
+    """
+    if key.endswith(LATCH_COUNT_SUFFIX) and key.startswith("fdn.latch/"):
+        return key == prefix
     return not key.startswith(EXPIRY_PREFIX) or prefix.startswith(EXPIRY_PREFIX)
 
 

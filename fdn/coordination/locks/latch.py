@@ -22,6 +22,7 @@ from typing import Any, Final
 
 from fdn.consensus.machine import ABSENT, Add, Compare, Delete, Get, Operator, Property, Put
 from fdn.coordination.key_value.kv import Kv
+from fdn.coordination.key_value.kv_validation import LATCH_COUNT_SUFFIX
 from fdn.errors import BadRequest, Denied, Error
 from fdn.system_requests.handle import Handle
 from fdn.values.durations import Duration
@@ -45,7 +46,7 @@ class Latch(Handle):
         self._key = f"fdn.latch/{name}"
         # A receipt is a key that deduplicates one countdown. Receipts exist only while the latch is closed.
         self._receipts = f"{self._key}/fdn.counted/"
-        self._count_key = f"{self._key}/fdn.count"
+        self._count_key = self._key + LATCH_COUNT_SUFFIX
         self._count = count
         # the latch's key, by the receipt of a failed countdown
         self._failed: dict[str, str] = kv._port.cached_handle(Latch, lambda _: {})

@@ -42,7 +42,23 @@ async def test_a_repeated_countdown_counts_once(face) -> None:
                 await cluster.advance(2)
                 assert await caller.latch("ready", 3).count_down() == 2 - earlier
                 assert await caller.latch("ready", 3).count_down() == 1 - earlier
-        assert [it.key for it in await server.kv.list("fdn.latch/")] == ["fdn.latch/ready", "fdn.latch/ready/fdn.count"]
+        assert [it.key for it in await server.kv.list("fdn.latch/")] == ["fdn.latch/ready"]
+
+
+@virtual
+async def test_a_watch_shows_no_stored_count_and_a_reset_deletes_it() -> None:
+    async with Cluster(1) as cluster:
+        kv, latch = cluster[0].kv, cluster[0].latch("ready", 1)
+        since = (await kv.list("")).revision + 1
+        await latch.count_down()
+        assert len(await kv.list("fdn.latch/ready/fdn.count")) == 1
+        await latch.reset()
+        assert not await kv.list("fdn.latch/ready/fdn.count")
+        await kv.put("end", "")
+        async for change in kv.watch("", prefix=True, since=since):
+            assert not change.key.endswith("/fdn.count")
+            if change.key == "end":
+                break
 
 
 @virtual

@@ -58,6 +58,16 @@ async def test_sweeps_and_expiries_during_a_slow_restore_remove_only_what_has_ex
         assert await node.kv.get("brief") is None
 
 
+@virtual
+async def test_a_restore_does_not_miss_the_hidden_count_of_a_latch():
+    async with Cluster(1, expect=1) as old:
+        await old[0].latch("ready", 2).count_down()
+        blocks = await backed_up(old[0])
+    async with Cluster(1, expect=1, seed=1) as new:
+        assert await restored(new[0], blocks) == []
+        assert await new[0].latch("ready", 2).count_down() == 0
+
+
 def lose_one_write(monkeypatch, is_lost):
     ask_log, lost = LogsBackup.request_log, []
 
