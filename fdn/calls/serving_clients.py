@@ -145,6 +145,8 @@ class ServingClients:
         self._end_session = end_session
         self._loop = asyncio.get_running_loop()
         self.waiters: collections.deque[asyncio.Future[None]] = collections.deque()
+        self._turn = asyncio.Lock()  # held by the oldest job that has not chosen a client yet
+        self._behind_turn = 0  # the number of jobs that wait for that lock
         self._pings: dict[ServingClient, asyncio.Task[None]] = {}
         self._casts_awaiting_ping = 0
         self._first_queued: dict[ServingClient, asyncio.Future[None]] = {}  # wakes each client's oldest queued job
@@ -153,7 +155,7 @@ class ServingClients:
     @property
     def waiting(self) -> int:
         """The number of tasks that wait for a client with capacity."""
-        return sum(not waiter.done() for waiter in self.waiters)
+        return self._behind_turn + sum(not waiter.done() for waiter in self.waiters)
 
     @property
     def is_draining(self) -> bool:
@@ -272,6 +274,8 @@ class ServingClients:
             # The client gets no such header, because it may forward its headers to other services.
             set_scope(nested(scope, headers={name: it for name, it in headers.items() if name != NAMED_CLIENT}))
             named = headers[NAMED_CLIENT]
+        if provider is None and self.select(job.envelope.meta, named) is None:
+            provider = await self._acquire_in_turn()
         # Each pass gives its provider back, so the next pass chooses again.
         while provider is not None or self.providers:
             if (selected := self.select(job.envelope.meta, named)) is not None:
@@ -327,6 +331,20 @@ class ServingClients:
         else:
             job.receipt.give_back()
         return None, None
+
+    async def _acquire_in_turn(self) -> ServingClient | None:
+        """Wait for `acquire`, behind the older jobs. Return None if no client is left."""
+        self._behind_turn += 1
+        try:
+            await self._turn.acquire()
+        finally:
+            self._behind_turn -= 1
+        try:
+            while (provider := self.acquire()) is None and self.providers:
+                await self._wait_capacity()
+            return provider
+        finally:
+            self._turn.release()
 
     async def _send_in_turn(
         self, job: Job, provider: ServingClient, named: str

@@ -57,6 +57,30 @@ async def test_a_drain_finishes_the_flushed_casts_that_wait_at_their_senders_nod
         assert seen == list(range(count))
 
 
+@pytest.mark.parametrize("is_observed", [False, True])
+@virtual
+async def test_casts_that_wait_for_a_clients_window_keep_their_order(is_observed):
+    app = fdn.App("index", observers=[fdn.Observer()] if is_observed else [])
+    limits = {
+        "data": DataSettings(client_window_bytes=65536, credit_messages=256),
+        "calls": CallSettings(client_service_calls_max=8),
+    }
+    async with Cluster(2, app=app, **limits) as cluster:
+        seen, sender = [], cluster.client("n2")
+
+        async def handle(payload):
+            await asyncio.sleep(0.01)
+            seen.append(payload[0])
+
+        await cluster.client("n1").serve("index", handle, concurrency=1)
+        await sender.ping()
+        for first in range(0, 60, 10):
+            await sender.cast_many("index", [[first + number, bytes(4000)] for number in range(10)])
+            await sender.flush()
+        await cluster.advance(3)
+        assert seen == list(range(60))
+
+
 @virtual
 async def test_a_call_that_timed_out_at_a_paused_client_does_not_begin():
     async with Cluster(1) as cluster:
