@@ -80,8 +80,6 @@ def connected(invocation: Invocation, *, reconnect: bool = False) -> Iterator["C
             continue
         # The share applied only to connecting. Requests get the whole timeout.
         client.timeout = invocation.timeout_s
-        # A command either works without the list of problems, or prints the denial as its error.
-        client._core.notices.optional_targets.add("fdn.alerts.problems")
         with client:
             warn_of_old_members(functools.partial(versioned_members, client))
             try:

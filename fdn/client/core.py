@@ -634,7 +634,8 @@ class Core(CoreJobs, ConnectionListener):
         channel, pending = link.name, self._calls.get(received.id)
         if received.kind == Kind.ERROR:
             if isinstance(error := from_wire(received.body), Denied):
-                if pending is None or pending.target not in self.notices.optional_targets:
+                # Commands ask for the problems on the side, and work without them.
+                if pending is None or pending.target != "fdn.alerts.problems":
                     self.notices.warn_once(f"denied by the node: {error.message}")
             elif pending is not None and channel == "data":  # also for streams, which the client does not retry
                 self.failover.on_failed(error, pending.target, now)

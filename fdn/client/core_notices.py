@@ -32,7 +32,6 @@ class CoreNotices:
     Attributes:
         drops: Counts and logs the casts and events that the client has lost.
         due_at: The time at which the core must call `flush`; 0 while no count waits.
-        optional_targets: The calls whose denial is not logged, because their caller handles it.
         ticked_at: The time of the core's last `tick`, which stands in for a clock.
     """
 
@@ -40,7 +39,6 @@ class CoreNotices:
         self._emit = emit
         self._warnings: set[str] = set()  # the texts that `warn_once` has logged
         self._unread: dict[str, int] = {}  # by pattern, the unlogged events that iterators have left unread
-        self.optional_targets: set[str] = set()
         self.ticked_at = 0.0
         self.due_at = 0.0
         self.drops = DropLog(self.warn, self._flush_after)
