@@ -250,4 +250,6 @@ def decode_error(body: Body) -> Error:
     try:
         return from_wire(decode(body))
     except BadRequest as unreadable:
-        return unreadable
+        # The fault is the peer's. A traceback would blame this process in the log, and its frames hold the body.
+        unreadable.__cause__ = unreadable.__context__ = None
+        return unreadable.with_traceback(None)
