@@ -88,10 +88,11 @@ def run_node(
 
 def _enable_own_loggers() -> None:
     """Undo the default of `dictConfig`, which disables each logger that an app's import finds. Levels still apply."""
+    loggers = dict(logging.root.manager.loggerDict)
     # `dictConfig` disables this logger of the standard library too. A program that silences fdn itself does not.
-    if not logging.getLogger("concurrent.futures").disabled:
+    if not getattr(loggers.get("concurrent.futures"), "disabled", False):
         return
-    for name, logger in list(logging.root.manager.loggerDict.items()):
+    for name, logger in loggers.items():
         if isinstance(logger, logging.Logger) and name.partition(".")[0] in LIBRARY_LOGGERS:
             logger.disabled = False
 
