@@ -80,6 +80,7 @@ async def test_a_node_replies_to_every_declared_request():
         of_prefix = {"task": {"id": "1"}, "child": {"after": 0, "count": 1, "child": "c"}, "foresight": {"match": []}}
         of_prefix["backup"] = {"id": "1", "offset": 0, "error": "", "file": "", "manifest": {"id": "1"}, "only": ["x"]}
         of_prefix["actors"] = {"path": [node.id], "passed": "fdn.actors.held", "payload": {}, "timeout_s": 1}
+        of_prefix["gateway"] = {"run": "r", "kind": "lease", "requester": "token", "body": b"{}"}
         for name, kind in (each for requests in TYPED for each in requests.kinds.items()):
             given = fields | of_prefix.get(name.split(".")[1], {})
             payload = {key: given[key] for key in kind.__struct_fields__ if key in given}
