@@ -97,14 +97,25 @@ class HealthChecker:
                         await one.has_run.wait()
 
     def set_checks(self, service: str, checks: Sequence[Check], endpoint: str) -> ServiceCheckStatus:
-        """Set a service's checks, and return its initial status. With checks, it is not ready until they have run."""
-        self.forget(service)
-        running = [_RunningCheck(service, check, endpoint) for check in checks]
+        """Set a service's checks, and return its status. It is not ready until each new check has run.
+
+        A check that already runs for this endpoint keeps its results, and runs again at once.
+        """
+        former = self._running.pop(service, [])
+        running = []
+        for check in checks:
+            if one := next((it for it in former if (it.check, it.endpoint) == (check, endpoint)), None):
+                former.remove(one)
+                one.woken.set()
+            else:
+                one = _RunningCheck(service, check, endpoint)
+                if self._started:
+                    self._begin(one)
+            running.append(one)
+        for one in former:
+            cancel(one.task)
         if running:
             self._running[service] = running
-        if self._started:
-            for one in running:
-                self._begin(one)
         return _combined_status(running)
 
     def forget(self, service: str) -> None:

@@ -73,9 +73,16 @@ class OwnInstances:
         return former != description
 
     def register(self, offer: Offer, description: ServiceDescription) -> None:
-        """Register an external service, or replace its registration."""
+        """Register an external service, or replace its registration. An unchanged endpoint keeps its condition."""
+        if self.is_external(offer.name) and self.endpoint_of(offer.name) == description.endpoint:
+            self.redescribe(description)
+        else:
+            self.describe(description)
         self._external[offer.name] = offer
-        self.describe(description)
+
+    def endpoint_of(self, service: str) -> str:
+        """Return a service's `host:port`, or an empty string."""
+        return self._described.get(service, _PLAIN).endpoint
 
     def deregister(self, service: str) -> None:
         """Remove an external service.

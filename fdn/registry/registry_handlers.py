@@ -83,7 +83,11 @@ def registry_handlers(
             raise BadRequest(
                 "script checks cannot be registered remotely", hint="register the service in the node's own program"
             )
-        await on_user_loop(registry.register, **msgspec.structs.asdict(wanted))
+        await on_user_loop(register_remotely, wanted)
+
+    def register_remotely(wanted: _Registration) -> None:
+        registry.register(**msgspec.structs.asdict(wanted))
+        own_services.registered_remotely.add(wanted.service)
 
     def by_name(do: Callable[[str], None]) -> SystemRequestHandler:
         async def answer(payload: Any) -> None:

@@ -90,7 +90,8 @@ class Registry(Handle):
     ) -> None:
         """Register an external service, such as a database. This node runs its health checks.
 
-        The registration ends with this node. Registering the name again replaces the entry.
+        The registration ends with this node. Registering the name again replaces the entry. If the endpoint is
+        unchanged, the entry keeps its hold and the results of its checks.
 
         Args:
             service: A dotted name that this node does not serve.

@@ -65,3 +65,16 @@ async def test_invalid_registrations_are_refused():
                 await cluster[0].ask("n2", "fdn.node.register", payload)
         with pytest.raises(fdn.BadRequest, match="expected the name of a service"):
             await cluster[0].ask("n2", "fdn.node.hold", 5)
+
+
+@virtual
+async def test_a_stop_names_the_registrations_that_no_program_of_the_node_repeats(caplog):
+    async with Cluster(1) as cluster:
+        node = cluster[0]
+        for service in ("db", "gone", "own"):
+            await node.ask("n1", "fdn.node.register", {"service": service, "endpoint": "10.0.0.5:5432"})
+        node.registry.deregister("gone")
+        node.registry.register("own", endpoint="10.0.0.5:5432")
+    (record,) = [it for it in caplog.records if "fdn service register" in it.getMessage()]
+    assert record.levelname == "WARNING"
+    assert "the external services db (10.0.0.5:5432);" in record.getMessage()

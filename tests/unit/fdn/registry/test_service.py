@@ -219,3 +219,39 @@ async def test_a_node_that_does_not_run_maintains_no_services():
         assert registry.services() == {}
     with pytest.raises(fdn.Error, match="this node is new"):
         _ = fdn.Node().registry
+
+
+@pytest.mark.parametrize(("endpoint", "is_ready"), [("10.0.0.5:5432", False), ("10.0.0.6:5432", True)])
+@virtual
+async def test_a_hold_outlasts_a_repeated_registration_of_its_endpoint(endpoint, is_ready):
+    async with Cluster(1) as cluster:
+        registry = cluster[0].registry
+        registry.register("db", endpoint="10.0.0.5:5432")
+        registry.hold("db")
+        registry.register("db", endpoint=endpoint, version="2")
+        await cluster.advance(2)
+        assert [(it.version, it.ready) for it in registry.instances("db")] == [("2", is_ready)]
+        registry.resume("db")
+        await until(lambda: registry.instances("db")[0].ready)
+
+
+@pytest.mark.parametrize(("endpoint", "is_ready"), [("10.0.0.5:5432", True), ("10.0.0.6:5432", False)])
+@virtual
+async def test_a_repeated_registration_keeps_the_results_of_its_endpoints_checks(endpoint, is_ready):
+    runs = []
+
+    async def slow() -> None:
+        runs.append(1)
+        await asyncio.sleep(1)
+
+    async with Cluster(1) as cluster:
+        registry = cluster[0].registry
+        registry.register("db", endpoint="10.0.0.5:5432", checks=[slow])
+        await cluster.advance(2)
+        registry.register("db", endpoint=endpoint, version="2", checks=[slow])
+        await cluster.advance(0.5)
+        assert [(it.version, it.ready) for it in registry.instances("db")] == [("2", is_ready)]
+        assert len(runs) == 2
+        registry.register("db", endpoint=endpoint)
+        await cluster.advance(20)
+        assert len(runs) == 2
