@@ -10,7 +10,7 @@ from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, note
-from fdn.errors import BadRequest, Error, NotFound
+from fdn.errors import BadRequest, Denied, Error, NotFound
 
 __all__ = ("HEALTH_COMMANDS",)
 
@@ -76,12 +76,19 @@ def register(
     """Register the external service NAME at a node, which announces it and runs its health checks.
 
     The registration lasts until you deregister it or the node stops. `tcp:` and `http:/PATH` check the service's
-    endpoint.
+    endpoint. A node has one endpoint for each NAME, so another endpoint replaces the former one.
     """
     pairs = {label: value for label, _, value in (label.partition("=") for label in labels)}
     with node_client(invocation, node) as client:
+        node, endpoint = client.node["name"], registration["endpoint"]
+        former = _registered_instance(client, name)
         send_request(client, "fdn.node.register", {"service": name, "labels": pairs, **registration})
-        invocation.emit({"service": name, "node": client.node["name"]}, *_INSTANCE_COLUMNS)
+        invocation.emit({"service": name, "node": node}, *_INSTANCE_COLUMNS)
+        if former and former["endpoint"] != endpoint:
+            note(f"note: {endpoint} replaces {former['endpoint']}; to keep both, register one at another --node")
+        elif _is_drained(former) and _is_drained(_registered_instance(client, name)):
+            note(f"note: {name} stays drained until `fdn service drain {name}@{node} --undo`")
+        note(f"note: the registration ends when {node} stops; repeat this command after each start of {node}")
 
 
 @examples("fdn service deregister db", "fdn service deregister db@n2")
@@ -123,6 +130,21 @@ def _request_at_instance(invocation: Invocation, name: str, request: str) -> Non
     with node_client(invocation, node or nodes.pop()) as client:
         send_request(client, request, service)
         invocation.emit({"service": service, "node": client.node["name"]}, *_INSTANCE_COLUMNS)
+
+
+def _registered_instance(client: Any, service: str) -> dict[str, Any]:
+    """Return the connected node's external instance of a service; empty if it has none, or if the key may not read."""
+    try:
+        rows = send_request(client, "fdn.node.services")
+    except Denied:
+        return {}
+    wanted = (service, client.node["name"], True)
+    return next((row for row in rows if (row["service"], row["node"], row.get("external")) == wanted), {})
+
+
+def _is_drained(instance: dict[str, Any]) -> bool:
+    """Return whether an operator holds the instance. Every other cause of unreadiness has a note."""
+    return bool(instance) and not instance["ready"] and not instance["note"]
 
 
 def _checks(client: Any, member: dict[str, Any]) -> list[dict[str, Any]]:

@@ -46,6 +46,23 @@ def test_health_names_a_node_that_does_not_reply(serving: FakeCluster, capsys: p
     assert "n2 does not report its checks: nobody is there" in err
 
 
+@pytest.mark.parametrize(
+    ("former", "notes"),
+    [
+        ({"endpoint": "h:1"}, []),
+        ({"endpoint": "h:2", "node": "n2"}, []),
+        ({"endpoint": "h:2"}, ["h:1 replaces h:2"]),
+        ({"endpoint": "h:1", "ready": False}, ["drain db@n1 --undo"]),
+        ({"endpoint": "h:1", "ready": False, "note": "tcp: not checked yet"}, []),
+    ],
+)
+def test_register_names_its_lifetime_a_replaced_endpoint_and_a_drain(serving, capsys, former, notes):
+    serving.answers["fdn.node.services"] = lambda me, payload: [row("db", "n1", external=True) | former]
+    assert run(["service", "register", "db", "--endpoint", "h:1"]) == 0
+    lines = capsys.readouterr().err.splitlines()
+    assert all(words in line for words, line in zip([*notes, "ends when n1 stops"], lines, strict=True))
+
+
 def test_register(serving: FakeCluster) -> None:
     words = ["--endpoint", "10.0.0.5:5432", "--label", "role=primary", "--label", "ssd", "--check", "tcp:"]
     assert run(["service", "register", "db", *words, "--node", "n2"]) == 0
