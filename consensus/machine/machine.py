@@ -158,6 +158,11 @@ class Machine:
         return self._sessions
 
     @property
+    def limits(self) -> MachineLimits:
+        """The limits, which are equal on every member."""
+        return self._limits
+
+    @property
     def size(self) -> int:
         """Bytes of keys and values."""
         return self._store.size

@@ -71,7 +71,15 @@ class ConsensusPart(Part):
     def problems(self) -> Iterable[Problem]:
         consensus = self.kernel.consensus  # with permissions, a reader of problems may not be allowed to list keys
         losses = self._member.incidents.problems(consensus.identity.name, shows_keys=consensus.restrict is None)
-        return [*losses, *self._claim_problems()]
+        return [*losses, *self._capacity_problems(), *self._claim_problems()]
+
+    def _capacity_problems(self) -> Iterable[Problem]:
+        group = self._member.group
+        if group is None or group.known_leader != self._member.me:
+            return ()
+        from fdn.coordination.raft_group.capacity import capacity_problems  # here, because only a leader needs it
+
+        return capacity_problems(group.machine)
 
     def _claim_problems(self) -> Iterable[Problem]:
         group, kernel = self._member.group, self.kernel

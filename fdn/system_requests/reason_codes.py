@@ -9,6 +9,7 @@ the same words, so the messages in `_OLD_WORDING` must stay as long as those cli
     too_large         The reply exceeds one message. Any requested change was applied.
     transferring      The Raft leader is transferring its leadership.
     fenced, conflict  Consensus has refused the fencing token of a hold, or the options of a claim.
+    store_full        The key-value store has no room. Voters replicate this message, so its wording never changes.
     lost              A hold has ended before its release.
 
 This module is not public API.
@@ -28,6 +29,7 @@ _OLD_WORDING: Final = {
     "unknown_field": r"^\S+ has the unknown field `|unknown field `ttl_s`"
     r"|^payload does not fit: Object contains unknown field `parameters`$",
     "too_large": r"^too much for one answer|frame_bytes_max leaves",
+    "store_full": r"^\d+ bytes are held, and \d+ more exceed ",
     "transferring": r"leadership is being handed over",
 }
 

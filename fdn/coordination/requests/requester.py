@@ -639,7 +639,10 @@ def error_of(failure: Failure) -> Error:
                 maybe_carried_out=True,
             )
         case FailureCode.TOO_MUCH | FailureCode.MALFORMED:
-            return BadRequest(failure.message)
+            error = BadRequest(failure.message)
+            if reason_of(error) == "store_full":
+                error.hint = "the key-value store is full: delete keys, and keep large data in a blob or a stream"
+            return error
         case FailureCode.FENCED | FailureCode.CONFLICT:
             return Conflict(failure.message, reason=failure.code.value)
         case FailureCode.ANSWERED:

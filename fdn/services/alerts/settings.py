@@ -35,6 +35,7 @@ KINDS: Final = (
     *("restart_storm", "tree_failed", "child_without_node"),
     *("actor_mailbox_full", "actor_state_full", "actor_state_unreadable", "actor_node_full", "actor_alarm_failing"),
     *("actor_state_inexact", "actor_state_undeclared"),
+    "consensus_full",
     *("queue_backlog", "queue_failed_items", "lock_held", "timer_failing", "events_dropped", "subscription_failing"),
 )
 
