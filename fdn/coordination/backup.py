@@ -10,8 +10,9 @@ record.
 A restore calls these hooks of `PartBackup`:
 
 - `conflicts` names existing keys and filled queues that the restore selects.
-- `prepare` skips the revisions ahead, and deletes the existing keys that the restore selects.
+- `prepare` skips the revisions ahead, and lists the existing keys that the restore selects.
 - `restore` writes one record. It leaves out expired keys, and only remembers the authorised keys.
+- `prune` deletes the listed keys that no record has replaced. So a running program never misses a key of the backup.
 - `verify` reads the restored keys back.
 - `commit` applies the authorised keys.
 """
@@ -32,10 +33,11 @@ from fdn.coordination.key_value.kv_validation import EXPIRY_PREFIX, is_shown
 from fdn.coordination.key_value.metadata_store import MetadataStore
 from fdn.coordination.key_value.paging import pages
 from fdn.coordination.requests.awaiting import execute_operation
-from fdn.errors import Conflict, NoQuorum, NotFound
+from fdn.errors import BadRequest, Conflict, NoQuorum, NotFound
 from fdn.keys.authorized import Authorized
 from fdn.keys.request_permissions import owners_of
 from fdn.runtime.parts.backup_hooks import KEYS, BackupRecord, BackupRow, BackupRun, PartBackup, lost_in_restore, paged
+from fdn.system_requests.reason_codes import reason_of
 from fdn.values.text import first_names
 
 __all__ = ("ConsensusBackup", "MetadataBackup", "store_of")
@@ -187,6 +189,7 @@ class ConsensusBackup(_StoreWriter):
         self._refilled: dict[str, int] = {}  # the number of each queue's last restored item
         # The text of the saved authorised keys, which `commit` applies.
         self._authorized = ""
+        self._outdated: set[str] = set()  # the selected keys of this cluster that no record has replaced yet
         # restored keys that are not verified yet, with their expiry; every voter holds these keys too
         self._unverified: dict[str, float] = {}
 
@@ -273,8 +276,7 @@ class ConsensusBackup(_StoreWriter):
             await self._execute([SkipRevisions(self.run.floor)])
         if KEYS in names:
             async for keys in self._existing_keys():
-                groups = paged(((key, None) for key in keys), _OPERATIONS_MAX)
-                await self._execute(Txn(then=tuple(Delete(key) for key, _ in group)) for group in groups)
+                self._outdated.update(keys)
 
     async def restore(self, record: BackupRecord) -> None:
         kind, _, name = record.name.partition("/")
@@ -284,10 +286,14 @@ class ConsensusBackup(_StoreWriter):
             ]
             # `kind` is the keys' expiry time, or empty for permanent keys.
             self._unverified.update((key, float(record.kind or math.inf)) for key, _ in entries if is_shown(key, ""))
-            if not record.kind:
-                await self._put(entries)
-            elif (left_s := float(record.kind) - (now := self.kernel.wall())) > 0:
-                await self._execute(with_expiry(Txn(then=(Put(key, it or b""),)), left_s, now) for key, it in entries)
+            try:
+                await self._replace(entries, float(record.kind or math.inf))
+            except BadRequest as error:
+                if reason_of(error) != "store_full" or not self._outdated:
+                    raise
+                self.run.notes.append("the store had no room for both states, so its keys were missing for a moment")
+                await self.prune()
+                await self._replace(entries, float(record.kind or math.inf))
         elif kind == "queues":
             if items := tuple(_decode_item(item or b"") for _, item in record.rows):
                 await self._execute([RefillQueue(name, self._refilled.get(name, 0), items)])
@@ -298,6 +304,27 @@ class ConsensusBackup(_StoreWriter):
             self._authorized = b"".join(text or b"" for _, text in record.rows).decode()
         else:
             await super().restore(record)
+
+    async def _replace(self, entries: list[BackupRow], expires_at: float) -> None:
+        """Write keys, unless they have expired. An existing key is deleted and created in one transaction."""
+
+        def txn(group: list[BackupRow]) -> Txn:
+            # A sequence continues from the revision that has created its key, so a plain `Put` would repeat numbers.
+            deletions = [Delete(key) for key, _ in group if key in self._outdated]
+            return Txn(then=(*deletions, *(Put(key, value or b"") for key, value in group)))
+
+        if (left_s := expires_at - (now := self.kernel.wall())) <= 0:
+            return
+        if math.isinf(left_s):
+            await self._execute(map(txn, paged(entries, _OPERATIONS_MAX // 2 if self._outdated else _OPERATIONS_MAX)))
+        else:
+            await self._execute(with_expiry(txn([entry]), left_s, now) for entry in entries)
+        self._outdated.difference_update(key for key, _ in entries)
+
+    async def prune(self) -> None:
+        groups = paged(((key, None) for key in sorted(self._outdated)), _OPERATIONS_MAX)
+        await self._execute(Txn(then=tuple(Delete(key) for key, _ in group)) for group in groups)
+        self._outdated.clear()
 
     async def verify(self) -> AsyncGenerator[None, None]:
         async for page in pages(self._get, "", min(self._unverified, default="")):

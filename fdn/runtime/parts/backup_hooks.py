@@ -194,6 +194,9 @@ class PartBackup:
         """Store a record durably. Records come in the order of the backup."""
         raise NotFound(f"part {self.part} cannot restore {record.name[:100]!r}", hint="upgrade fdn")
 
+    async def prune(self) -> None:
+        """Remove the present data that `prepare` has left in service, and that no record has replaced."""
+
     async def verify(self) -> AsyncGenerator[None, None]:
         """Read the restored data back, and yield after each chunk. Raise `lost_in_restore` if some is missing."""
         # The empty loop makes this default an async generator, as in `copy` and `export`.

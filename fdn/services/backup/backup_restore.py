@@ -140,6 +140,8 @@ class BackupRestore:
             raise Corrupt("the file has changed during the restore", hint="run the restore again")
         await self._write_record("")
         hooks = [hook for hook in self.run.hooks() if hook.part in self._names]
+        for hook in hooks:
+            await hook.prune()
         await self._verify(hooks)
         for hook in reversed(hooks):  # the permissions come last, because they may restrict this node
             await hook.commit()

@@ -6,7 +6,9 @@ import msgspec
 import pytest
 
 import fdn
+from fdn.consensus.machine.limits import MachineLimits
 from fdn.coordination import backup as keys
+from fdn.coordination.raft_group import raft_driver
 from fdn.services.backup import backup_restore, requests
 from fdn.services.backup.file_format import RecordParser
 from fdn.services.log.backup import LogsBackup
@@ -79,7 +81,7 @@ def lose_one_write(monkeypatch, is_lost):
     monkeypatch.setattr(LogsBackup, "request_log", lossy)
 
 
-async def lose_keys(self, rows):
+async def lose_keys(self, rows, expires_at):
     pass
 
 
@@ -89,7 +91,7 @@ LOSSES = {
         patch, lambda verb, body: verb == "fill" and body[1]
     ),
     "rows of tasks/bill": lambda patch: lose_one_write(patch, lambda verb, body: verb == "write"),
-    "keys user/0, user/1": lambda patch: patch.setattr(keys._StoreWriter, "_put", lose_keys),
+    "user/0, user/1": lambda patch: patch.setattr(keys.ConsensusBackup, "_replace", lose_keys),
 }
 
 
@@ -160,3 +162,54 @@ async def test_a_restore_that_is_too_large_to_read_back_in_time_reports_it(monke
         (note,) = await restored(new[0], blocks)
         assert "only a part" in note
         assert await events_of(new[0]) == events
+
+
+@virtual
+async def test_a_replacing_restore_never_hides_a_key_that_the_backup_holds():
+    async with Cluster(1, expect=1) as cluster:
+        node = cluster[0]
+        for number in range(200):
+            await node.kv.put(f"user/{number}", "ann")
+        await node.kv.put("brief", "1", ttl=600)
+        await node.kv.put("expired", "1", ttl=1)
+        blocks = await backed_up(node)
+        await cluster.advance(2)
+        for key in ("user/1", "expired", "later"):
+            await node.kv.put(key, "bob")
+        await node.sequence("ids").next()
+        blocks_with_ids = await backed_up(node)
+        changes = []
+
+        async def follow():
+            async for change in node.kv.watch(""):
+                changes.append(change)  # noqa: PERF401
+
+        following = asyncio.create_task(follow())
+        await cluster.advance(1)
+        assert await restored(node, blocks, only=["kv"], replace=True) == []
+        await cluster.advance(1)
+        following.cancel()
+        assert sorted(it.key for it in changes if it.now is None and not it.key.startswith("fdn.")) == [
+            "expired",
+            "later",
+        ]
+        assert (await node.kv.get("user/1")).value == b"ann"
+        for _ in range(2):  # the second restore finds the sequence's key
+            drawn = await node.sequence("ids").next()
+            await cluster.advance(1)
+            await restored(node, blocks_with_ids, only=["kv"], replace=True)
+            assert await node.sequence("ids").next() > drawn + 100
+
+
+@virtual
+async def test_a_replacing_restore_makes_room_in_a_full_store(monkeypatch):
+    monkeypatch.setattr(raft_driver, "MachineLimits", lambda: MachineLimits(bytes_max=100_000))
+    async with Cluster(1, expect=1) as cluster:
+        node = cluster[0]
+        await node.kv.put("wanted", bytes(60_000))
+        blocks = await backed_up(node)
+        await node.kv.delete("wanted")
+        await node.kv.put("junk", bytes(60_000))
+        (note,) = await restored(node, blocks, only=["kv"], replace=True)
+        assert "no room" in note
+        assert [it.key for it in await node.kv.list("") if not it.key.startswith("fdn")] == ["wanted"]
