@@ -15,6 +15,7 @@ from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import note
 from fdn.errors import Error
+from fdn.runtime.parts.backup_hooks import KEYS
 from fdn.services.backup.backup_restore import selected
 from fdn.services.backup.commands import backup_io
 from fdn.services.backup.file_format import BackupReader
@@ -54,7 +55,7 @@ def command(
     `fdn backup verify FILE` lists the names for --only.
     """
     name = "-" if file == "-" else str(Path(file).expanduser().absolute())
-    patterns = sorted({it.strip().removesuffix("/") for text in only for it in text.split(",") if it.strip()})
+    patterns = sorted({_pattern(it.strip()) for text in only for it in text.split(",") if it.strip()})
     if only and not patterns:
         raise click.UsageError("--only is empty; name an item, such as streams/orders")
     began_at, shown = time.monotonic(), "standard input" if file == "-" else file
@@ -77,6 +78,14 @@ def command(
     state = f"the state of {backup_io.format_utc(manifest.at)}"
     sentence = f"would restore {state}; nothing has changed" if dry_run else f"restored {state} in {seconds:.1f} s"
     backup_io.report(invocation, manifest, items, sentence, file=name, dry_run=dry_run, seconds=seconds)
+
+
+def _pattern(name: str) -> str:
+    """Return the pattern for a value of `--only`. `kv/prices/` selects that folder without the key `prices`."""
+    folder = name.removesuffix("/")
+    if name.endswith("/") and folder.startswith(f"{KEYS}/"):
+        return f"{folder.replace('[', '[[]')}/*"  # a glob, which nodes of every release understand
+    return folder
 
 
 @contextlib.contextmanager

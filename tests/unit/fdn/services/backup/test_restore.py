@@ -10,9 +10,10 @@ import pytest
 
 import fdn
 from fdn.parts import PARTS, resolve
-from fdn.runtime.parts.backup_hooks import PartBackup
+from fdn.runtime.parts.backup_hooks import PartBackup, is_named
 from fdn.services.backup import requests
 from fdn.services.backup.backup_schedule import BackupSchedule
+from fdn.services.backup.commands.restore_command import _pattern
 from fdn.services.backup.file_format import RecordParser
 from fdn.testing import Cluster, until, virtual
 
@@ -451,3 +452,17 @@ async def test_a_restore_by_name_reports_the_awaited_children_that_it_omits():
         (note,) = await restored(cluster[0], blocks, only=["tasks/parent"], replace=True)
         assert "add --only tasks/pack" in note
         assert not await restored(cluster[0], blocks, only=["tasks/pa*"], replace=True)
+
+
+@pytest.mark.parametrize(
+    ("only", "wanted"),
+    [
+        ("kv/prices", ["kv/prices", "kv/prices/a/b"]),
+        ("kv/prices/", ["kv/prices/a/b"]),
+        ("kv/a[1]/", ["kv/a[1]/b"]),
+        ("streams/orders/", ["streams/orders"]),
+    ],
+)
+def test_a_final_slash_selects_a_folder_without_the_key_of_its_name(only, wanted):
+    names = ["kv/prices", "kv/prices/a/b", "kv/prices2", "kv/a[1]/b", "kv/a1/b", "streams/orders"]
+    assert [name for name in names if is_named(name, _pattern(only))] == wanted
