@@ -1,5 +1,6 @@
 """`fdn kv`: reads, writes and watches the cluster's key-value store from a shell."""
 
+import functools
 import json
 import re
 from collections.abc import Mapping
@@ -13,10 +14,11 @@ from fdn.cli.examples import examples
 from fdn.cli.input_files import read_stdin, text_of
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column, Output, Printer, note, printable, write_raw
+from fdn.cli.watch_loop import retry_read
 from fdn.coordination.key_value.kv_validation import ttl_seconds, warn_of_ignored_fields
 from fdn.coordination.key_value.paging import pages
 from fdn.coordination.key_value.watch_cursor import revision_of, with_cursor
-from fdn.errors import BadRequest, Conflict, NotFound, Unreachable
+from fdn.errors import BadRequest, Conflict, NotFound
 from fdn.system_requests.reason_codes import reason_of
 
 __all__ = ("command", "value_fields", "write_value")
@@ -164,18 +166,15 @@ def ls(invocation: Invocation, /, prefix: str, consistency: str) -> None:
 @click.argument("prefix", default="")
 @click.pass_obj
 def watch(invocation: Invocation, /, prefix: str, since: int) -> None:
-    """Print each change of keys that begin with PREFIX, until Ctrl-C."""
+    """Print each change of keys that begin with PREFIX, until Ctrl-C. The watch continues after an outage."""
     with connected(invocation, reconnect=True) as client:
         # no wait at first: the first reply pins the start revision for a failover
         request = {"key": prefix, "since": since, "wait_s": 0.0}
         while True:
             try:
-                changes = with_cursor(since, send_request(client, "fdn.kv.watch", request))
-            except Unreachable as lost:
-                if not lost.facts.get("maybe_carried_out"):
-                    raise  # no node is left to fail over to
-                note(f"note: {lost.message}; looking for another node")
-                continue
+                changes = with_cursor(
+                    since, retry_read(functools.partial(send_request, client, "fdn.kv.watch", request))
+                )
             except BadRequest as error:
                 if "skip" in request or reason_of(error) != "too_large":
                     raise

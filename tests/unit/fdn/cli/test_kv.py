@@ -4,7 +4,7 @@ from typing import Any
 import pytest
 
 from fdn.cli.root import run
-from fdn.errors import Unreachable
+from fdn.errors import Denied, NoQuorum, Unreachable
 from tests.unit.fdn.cli.fakes import FakeCluster
 
 ROW = {"key": "color", "value": b"red", "created": 3, "modified": 5, "version": 2, "session": 0}
@@ -55,7 +55,9 @@ def test_a_transaction_has_to_be_one(capsys: pytest.CaptureFixture[str]) -> None
     assert "not a JSON object" in capsys.readouterr().err
 
 
-def test_a_watch_goes_on_at_another_node(store: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_watch_outlasts_an_outage(store, capsys, monkeypatch):
+    monkeypatch.setattr("fdn.cli.watch_loop.sleep", lambda seconds: None)
+
     def changed(revision: int, value: bytes | None) -> dict[str, Any]:
         now = None if value is None else ROW | {"value": value}
         change = {"revision": revision, "key": "color", "now": now}
@@ -63,18 +65,19 @@ def test_a_watch_goes_on_at_another_node(store: FakeCluster, capsys: pytest.Capt
 
     since: list[int] = []
     lost = Unreachable("the node was lost", maybe_carried_out=True)
-    answers = [changed(5, b"red\x1b[2J"), lost, changed(6, None), Unreachable("no node answers")]
+    outage = [lost, Unreachable("no node answers"), NoQuorum("no leader")]
+    answers = [changed(5, b"red\x1b[2J"), *outage, changed(6, None), Denied("the key is revoked")]
 
     def answer(me: Any, asked: dict[str, Any]) -> Any:
         since.append(asked["since"])
         following = answers.pop(0)
-        if isinstance(following, Unreachable):
+        if isinstance(following, Exception):
             raise following
         return following
 
     store.answers["fdn.kv.watch"] = answer
-    assert run(["kv", "watch"]) == 3
+    assert run(["kv", "watch"]) == Denied.code
     out, err = capsys.readouterr()
     assert out == "5  color  red\ufffd[2J\n6  color  (deleted)\n"
-    assert "looking for another node" in err
-    assert since == [0, 6, 6, 7]
+    assert "no node answers; trying again" in err
+    assert since == [0, 6, 6, 6, 6, 7]
