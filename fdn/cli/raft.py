@@ -13,7 +13,8 @@ from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, cluster_options, output_options
 from fdn.cli.output import Column, note
-from fdn.errors import Conflict
+from fdn.cli.watch_loop import retry_conflicts
+from fdn.errors import Conflict, Error, NotFound
 
 __all__ = ("command",)
 
@@ -241,5 +242,16 @@ def _digest(client: Any, replica: dict[str, Any]) -> dict[str, Any]:
 def _change_membership(client: Any, **what: str) -> dict[str, Any]:
     """Commit a change of the Raft membership, and return the names of the resulting voters and learners."""
     names = {member["node"]: member["name"] for member in members_of(client)}
-    after = send_request(client, "fdn.raft.change", what)
+    conflicts: list[Error] = []
+    try:
+        # The autopilot reacts to `fdn.raft.aside` too, and Raft runs one change at a time.
+        after = retry_conflicts(lambda: send_request(client, "fdn.raft.change", what), client.timeout, conflicts.append)
+    except NotFound:
+        if not conflicts:
+            raise
+        replicas = send_request(client, "fdn.raft.peers")  # the other change has removed the member
+        after = {
+            "voters": [it["node"] for it in replicas if it["role"] != "learner"],
+            "learners": [it["node"] for it in replicas if it["role"] == "learner"],
+        }
     return {key: [names.get(node, node) for node in after[key]] for key in ("voters", "learners")}

@@ -1,5 +1,6 @@
-"""Polling loops for commands that run until Ctrl-C: `--watch` tables with failover, and retried reads."""
+"""Polling loops for commands: `--watch` tables with failover, and retried requests."""
 
+import math
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -10,10 +11,10 @@ import click
 
 from fdn.cli.options import Invocation
 from fdn.cli.output import Column, Output, Printer, note, printable
-from fdn.errors import UNANSWERED, Error
+from fdn.errors import UNANSWERED, Conflict, Error
 from fdn.system_requests.retry import RetryClock, with_retries
 
-__all__ = ("retry_read", "watch_option", "watch_rows")
+__all__ = ("retry_conflicts", "retry_read", "watch_option", "watch_rows")
 
 _INTERVAL_S: Final = 0.5
 _CLEAR: Final = "\x1b[2J\x1b[H"
@@ -35,21 +36,39 @@ class _ThreadClock(RetryClock):
         sleep(seconds)  # noqa: ASYNC251
 
 
+def retry_conflicts(change: Callable[[], _T], limit_s: float, on_retry: Callable[[Error], object]) -> _T:
+    """Call `change` again while it raises `Conflict`, for at most `limit_s`."""
+    return _retried(change, (Conflict,), _INTERVAL_S, on_retry, limit_s)
+
+
 def retry_read(read: Callable[[], _T], *also: type[Error]) -> _T:
     """Call `read` until it succeeds, and print a note for each failure.
 
     Errors for a missing reply are retried, and so are the error types in `also`. Other errors propagate.
     """
-    from fdn.sync.blocking import at_once
-
-    async def attempt() -> _T:
-        return read()
 
     def on_retry(error: Error) -> None:
         note(printable(f"note: {error.message}; trying again"))
 
-    retried: tuple[type[Error], ...] = (*UNANSWERED, *also)
-    work = with_retries(attempt, 1.0, when=lambda it: isinstance(it, retried), on_retry=on_retry, clock=_ThreadClock())
+    return _retried(read, (*UNANSWERED, *also), 1.0, on_retry)
+
+
+def _retried(
+    call: Callable[[], _T],
+    errors: tuple[type[Error], ...],
+    delay_s: float,
+    on_retry: Callable[[Error], object],
+    limit_s: float = math.inf,
+) -> _T:
+    from fdn.sync.blocking import at_once
+
+    async def attempt() -> _T:
+        return call()
+
+    clock = _ThreadClock()
+    work = with_retries(
+        attempt, delay_s, when=lambda it: isinstance(it, errors), limit_s=limit_s, on_retry=on_retry, clock=clock
+    )
     result: _T = at_once(work)
     return result
 

@@ -4,6 +4,7 @@ from unittest import mock
 
 import pytest
 
+import fdn
 from fdn.cli import raft as raft_commands
 from fdn.cli.root import run
 from tests.unit.fdn.cli.fakes import FakeCluster
@@ -97,3 +98,16 @@ def test_recovery_needs_a_log_and_no_dry_run(tmp_path, has_log, flag, code, runs
         fakes["SurvivingLogs"].return_value.__enter__.return_value = remains
         assert run(["raft", "recover", str(tmp_path), flag]) == code
     assert fakes["recover_from"].call_count == runs
+
+
+@pytest.mark.parametrize("words", [["add-voter", "n2"], ["remove", "n2", "--yes"]])
+def test_a_change_waits_for_the_same_change_of_the_autopilot(group, monkeypatch, capsys, words):
+    monkeypatch.setattr("fdn.cli.watch_loop.sleep", lambda seconds: None)
+    nodes = [it["node"] for it in group.members[:2]]
+    is_added = words[0] == "add-voter"
+    outcome = {"voters": nodes, "learners": []} if is_added else fdn.NotFound("it does not hold the log")
+    group.answers["fdn.raft.aside"] = lambda me, payload: None
+    group.answers["fdn.raft.change"] = mock.Mock(side_effect=[fdn.Conflict("another change is under way"), outcome])
+    group.answers["fdn.raft.peers"] = lambda me, payload: [{"node": nodes[0], "role": "leader"}]
+    assert run(["raft", *words, "--json"]) == 0
+    assert json.loads(capsys.readouterr().out) == {"voters": ["n1", "n2"] if is_added else ["n1"], "learners": []}
