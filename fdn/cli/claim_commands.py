@@ -175,6 +175,7 @@ def _list_claims(invocation: Invocation, kind: str, name: str | None) -> None:
             "name": wait_queue["name"],
             # A holder has a positive fencing token. A waiter has 0, and a delayed claim a negative one.
             "state": "held" if claim["token"] > 0 else "delayed" if claim["token"] < 0 else "waiting",
+            **({"size": wait_queue["size"]} if kind == "semaphore" else {}),
             **claim,
             "value": claim["value"].decode(errors="replace"),
             "age_s": max(0.0, now_ms - claim["asked_ms"]) / 1000,
@@ -182,7 +183,12 @@ def _list_claims(invocation: Invocation, kind: str, name: str | None) -> None:
         for wait_queue in wait_queues
         for claim in (*wait_queue["holders"], *wait_queue["waiting"])
     ]
-    invocation.emit(rows, *_HOLDERS)
+    invocation.emit(rows, *_HOLDERS, *([Column("size")] if kind == "semaphore" else []))
+    for wait_queue in wait_queues:
+        # Only a resize keeps a semaphore without claims in the list.
+        if kind == "semaphore" and not (wait_queue["held"] or wait_queue["waits"]):
+            size = wait_queue["size"]
+            note(printable(f"note: {wait_queue['name']} is unused, and a resize has set its permits to {size}"))
     # `held` and `waits` are the full counts; the lists may be truncated.
     total = sum(wait_queue["held"] + wait_queue["waits"] for wait_queue in wait_queues)
     if total > len(rows):

@@ -11,6 +11,7 @@ import abc
 import contextlib
 import contextvars
 import functools
+import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, Self
 
@@ -289,6 +290,9 @@ class ClaimService(abc.ABC):
                 why = f"the queue is empty, {queue.waits - 1} others wait"
             case _:
                 why = f"{holders or 'nobody'} has it, {queue.waits - 1} others wait"
+                if spec.kind == "semaphore" and queue.size != spec.size:
+                    why += f"; a resize has set its permits to {queue.size} in place of {spec.size}"
+                    hint = f"undo that with `fdn semaphore resize {shlex.quote(spec.name)} 0`, or {hint}"
                 waiters = {queue.owners.get(claim.session) for claim in queue.waiting}
                 if spec.kind != "barrier" and any(queue.owners.get(it.session, "") in waiters for it in queue.holders):
                     hint = f"the holder also waits: do not nest a hold, which is not reentrant; else {hint}"
