@@ -136,3 +136,13 @@ async def test_only_the_start_gets_the_error_that_ends_it():
                 await node.start()
             with pytest.raises(fdn.Unreachable, match="node n1 does not start: no disk"):
                 await node.asked
+
+
+@pytest.mark.parametrize(("settings", "advice"), [({}, "keep its data_dir"), ({"data_dir": ""}, "it has no data_dir")])
+@virtual
+async def test_the_advice_for_a_risky_stop_fits_the_nodes_storage(settings, advice, caplog):
+    caplog.set_level("INFO")
+    async with Cluster(1, expect=1, **settings) as cluster:
+        await cluster[0].kv.put("a", "1")
+        await cluster.stop(0)
+    assert f"the last copy of the consensus log; {advice}" in caplog.text
