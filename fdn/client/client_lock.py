@@ -11,14 +11,19 @@ A lock object shows the token and state of one `Acquisition`, but several tasks 
 
 - If the current acquisition has never had a ticket, and is not in use, the attempt takes it.
 - If it has ended, a clone replaces it in this object.
-- If it is still waiting or holding, a clone goes into a new lock object, which a `with` block then yields. `acquire`
-  returns no object, so this object adopts the clone once that holds the lock.
+- If it is still waiting or holding, a clone goes into a new lock object, which a `with` block then yields.
+
+A task or thread sees its own acquisition through the shared object until the release, even after the lease is lost.
+So a stale holder neither writes under the next holder's token, nor releases that hold. Any other caller sees the
+latest acquisition, because a program may acquire on one thread, and release on another.
 """
 
+import contextvars
 import functools
 import math
+import weakref
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 from fdn.client.claim_service import ClientClaimService
 from fdn.client.client_operations import Steps
@@ -44,6 +49,16 @@ class _Fence(NamedTuple):
     kind: str
     name: str
     token: int
+
+
+class _Holder:
+    """A task or thread that has acquired a lock. Its child tasks inherit it, until they acquire a lock themselves."""
+
+    def __init__(self, runner: object) -> None:
+        self.runner = runner
+
+
+_holder_var: Final = contextvars.ContextVar[_Holder | None]("fdn_lock_holder", default=None)
 
 
 class Acquisition(ClientClaimService):
@@ -125,7 +140,8 @@ class BaseClaim:
     """The state and logic that the locks of `fdn.Client` and `fdn.sync.Client` share."""
 
     def __init__(self, acquisition: Acquisition, timeout: Duration | None) -> None:
-        self._acquisition = acquisition
+        self._latest = acquisition
+        self._by_holder = weakref.WeakKeyDictionary[_Holder, Acquisition]()
         self._timeout = to_seconds("timeout", timeout)
         self._is_preacquired = False  # whether `try_acquire` has already taken the lock for the next `with` block
         # The acquisition of each open `with` block, because several tasks or threads may share this object.
@@ -171,38 +187,64 @@ class BaseClaim:
         """The send time of the last confirmed renewal, in seconds since this machine started."""
         return self._acquisition.ticket.lease.lease.sent_at if self._acquisition.ticket else 0.0
 
-    def _reserve(self) -> Self:
-        """Return this object for one acquisition, or a copy if another acquisition uses it."""
-        is_busy = self._acquisition.in_use
+    @property
+    def _acquisition(self) -> Acquisition:
+        """The unreleased acquisition of the calling task or thread, or else the latest one."""
+        own = None if (holder := _holder_var.get()) is None else self._by_holder.get(holder)
+        return own if own is not None and own.in_use else self._latest
+
+    def _adopt(self, acquisition: Acquisition, *, has_own_object: bool) -> None:
+        """Show a granted acquisition to the calling task or thread.
+
+        Args:
+            has_own_object: Whether the caller gets an object for this hold. The hold then hides no open outer hold.
+        """
+        runner, holder = acquisition.port.client._sender_id(), _holder_var.get()
+        if holder is None or holder.runner != runner:
+            _holder_var.set(holder := _Holder(runner))
+        outer = self._by_holder.get(holder)
+        if not has_own_object or outer is None or outer.ticket is None or outer.ticket.state is LeaseState.EXPIRED:
+            self._by_holder[holder] = acquisition
+        if not has_own_object:
+            self._latest = acquisition
+
+    def _reserve(self) -> tuple[Self, Acquisition]:
+        """Return an unused acquisition, and its object: this one, or a copy if another acquisition uses this one."""
+        is_busy = self._latest.in_use
         # An acquisition that has had a ticket is not reused.
-        acquisition = self._acquisition.clone() if is_busy or self._acquisition.ticket else self._acquisition
+        acquisition = self._latest.clone() if is_busy or self._latest.ticket else self._latest
         acquisition.in_use = True
         if is_busy:
-            return type(self)(acquisition, self._timeout)
-        self._acquisition, self._is_preacquired = acquisition, False
-        return self
+            return type(self)(acquisition, self._timeout), acquisition
+        self._latest, self._is_preacquired = acquisition, False
+        return self, acquisition
 
     async def _acquire(self, timeout: Duration | None) -> bool:
         limit = self._timeout if timeout is None else to_seconds("timeout", timeout)
-        acquisition = self._reserve()._acquisition
+        _, acquisition = self._reserve()
         if got := await acquisition.acquire(limit):
-            self._acquisition = acquisition
+            self._adopt(acquisition, has_own_object=False)
         return got
 
     async def _try_acquire(self) -> Self | None:
         # The result is a separate object, so that only its next `with` block skips the acquisition.
-        claim = type(self)(self._reserve()._acquisition, self._timeout)
-        claim._is_preacquired = await claim._acquisition.acquire(None, waits=False)
-        return claim if claim._is_preacquired else None
+        _, acquisition = self._reserve()
+        if not await acquisition.acquire(None, waits=False):
+            return None
+        self._adopt(acquisition, has_own_object=True)
+        claim = type(self)(acquisition, self._timeout)
+        claim._is_preacquired = True
+        return claim
 
     async def _enter(self, place: BlockPlace) -> Self:
         """Acquire the lock for a `with` block, and remember which acquisition belongs to that block."""
-        claim = self
-        if not (self._is_preacquired and self._acquisition.in_use):
-            claim = self._reserve()
-            await claim._acquisition.acquire(self._timeout)
+        claim, acquisition = self, self._latest
+        if not (self._is_preacquired and acquisition.in_use):
+            claim, acquisition = self._reserve()
+            if await acquisition.acquire(self._timeout):
+                self._adopt(acquisition, has_own_object=True)
         self._is_preacquired = False
-        self._blocks.add(place, claim._acquisition)
+        self._blocks.add(place, acquisition)
         return claim
 
     async def _exit(self, place: BlockPlace, error: BaseException | None) -> None:
@@ -236,6 +278,7 @@ class ClientClaim(BaseClaim):
     """A lock of `fdn.Client`: `async with client.lock("nightly-job") as lock`.
 
     A background task renews the lease. `fdn.Lock` describes the guarantees. This object is both the lock and its hold.
+    Tasks may share it: each sees and releases its own hold, and a task without one uses the latest hold.
     """
 
     async def __aenter__(self) -> "ClientClaim":

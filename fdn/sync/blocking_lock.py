@@ -5,7 +5,7 @@ import threading
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, cast
 
-from fdn.client.client_lock import BaseClaim
+from fdn.client.client_lock import Acquisition, BaseClaim
 from fdn.coordination.locks.with_blocks import block_place
 from fdn.scopes.interruptions import start_daemon
 from fdn.sync.blocking import at_once
@@ -23,6 +23,7 @@ class ClientClaim(BaseClaim):
     """A lock of `fdn.sync.Client`: `with client.lock("nightly-job") as lock`.
 
     A thread renews the lease. `fdn.Lock` describes the guarantees. This object is both the lock and its hold.
+    Threads may share it: each sees and releases its own hold, and a thread without one uses the latest hold.
     """
 
     def __enter__(self) -> "ClientClaim":
@@ -74,6 +75,6 @@ class ClientClaim(BaseClaim):
         else:
             self.release(done=False)
 
-    def _reserve(self) -> Self:
+    def _reserve(self) -> tuple[Self, Acquisition]:
         with _reserving:
             return super()._reserve()

@@ -107,3 +107,54 @@ def test_an_interrupted_blocking_caller_keeps_no_permit(agreeing, moment):
         pass
     with semaphore.try_acquire():
         pass
+
+
+@pytest.mark.parametrize("method", ["acquire", "try_acquire", "__aenter__"])
+@virtual
+async def test_a_stale_holder_of_a_shared_lock_object_does_not_act_under_the_next_hold(method):
+    async with Cluster(1) as cluster, cluster.client() as client:
+        lock, is_held, may_end = client.lock("job"), asyncio.Event(), asyncio.Event()
+
+        async def next_holder():
+            await getattr(lock, method)()
+            is_held.set()
+            await may_end.wait()
+            await client.kv.put("report", "new", guard=lock)
+            return await lock.release()
+
+        await lock.acquire()
+        session = lock._acquisition.ticket.lease.session
+        await client.call("fdn.session.close", {"session": session}, channel="coordination")
+        assert await lock.wait_lost(20)
+        successor = asyncio.create_task(next_holder())
+        await is_held.wait()
+        assert lock.state == "expired"
+        with pytest.raises(fdn.Conflict):  # a child task works under its parent's hold
+            await asyncio.create_task(client.kv.put("report", "stale", guard=lock))
+        assert not await lock.release()
+        may_end.set()
+        assert await successor
+
+
+@virtual
+async def test_a_task_without_a_hold_uses_the_latest_hold_of_a_lock_object():
+    async with Cluster(1) as cluster, cluster.client() as client:
+        lock = client.lock("job")
+        await lock.acquire()
+        assert await asyncio.create_task(lock.release())
+        await asyncio.create_task(lock.acquire())
+        await client.kv.put("report", "new", guard=lock)
+        assert await lock.release()
+
+
+def test_threads_that_share_a_lock_object_guard_with_their_own_holds():
+    with fdn.sync.Node() as node, fdn.sync.Client(node.endpoint, timeout=60) as client:
+        lock = client.lock("job")
+
+        def write(_):
+            with lock as hold:
+                client.kv.put("report", "new", guard=lock)
+                return lock.token == hold.token
+
+        with concurrent.futures.ThreadPoolExecutor(3) as pool:
+            assert all(pool.map(write, range(9)))
