@@ -398,7 +398,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
     def once(
         self,
         name: str,
-        work: Callable[[], Awaitable[bytes | str] | bytes | str],
+        work: Callable[[], Awaitable[bytes | str | None] | bytes | str | None],
         *,
         ttl: Duration | None = None,
         timeout: Duration = 60.0,

@@ -399,7 +399,7 @@ class Node(BlockingNodeVerbs):
         options: dict[str, Any] = {"ordered": ordered, "return_exceptions": return_exceptions, "progress": progress}
         return MapRun(self._node, function, items, **options).blocking_results(self._do)
 
-    def once(self, name: str, work: Callable[[], bytes | str], **options: Unpack[_OnceOptions]) -> bytes:
+    def once(self, name: str, work: Callable[[], bytes | str | None], **options: Unpack[_OnceOptions]) -> bytes:
         """Blocking form of `fdn.Node.once`. `work` is a plain function, and runs on a worker thread."""
         from contextvars import copy_context
 

@@ -53,14 +53,15 @@ class NodeCoordinationMethods(SharedCoordinationMethods, Assembly):
     async def once(
         self,
         name: str,
-        work: Callable[[], Awaitable[bytes | str]],
+        work: Callable[[], Awaitable[bytes | str | None]],
         *,
         ttl: Duration | None = None,
         timeout: Duration = 60.0,
     ) -> bytes:
         """Run `work` once in the cluster, under a lock, and return its result to every caller.
 
-        The key `fdn.once/NAME` stores the result. If `work` raises or its node dies, the next caller runs it again.
+        The key `fdn.once/NAME` stores the result, and None as `b""`. If `work` raises or its node dies, the next
+        caller runs it again.
 
         Raises:
             DeadlineExceeded: Another caller's run did not finish within `timeout`.

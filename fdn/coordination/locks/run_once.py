@@ -9,7 +9,7 @@ from fdn.values.raw_values import bytes_of
 __all__ = ("once",)
 
 
-async def once(kv: Kv, lock: Lock, name: str, work: Callable[[], Awaitable[bytes | str]]) -> bytes:
+async def once(kv: Kv, lock: Lock, name: str, work: Callable[[], Awaitable[bytes | str | None]]) -> bytes:
     """Return the result of the first successful run of `work`. It is kept under `fdn.once/NAME` in the store.
 
     If `work` raises, or its node dies, the next caller runs it. So `work` must be safe to run again after a partial
@@ -32,7 +32,8 @@ async def once(kv: Kv, lock: Lock, name: str, work: Callable[[], Awaitable[bytes
         async with await lock.acquire() as held:
             entry = await kv.get(key)
             if entry is None:
-                result = bytes_of(await work(), "return bytes or a string from the work")
+                returned = await work()
+                result = b"" if returned is None else bytes_of(returned, "return bytes or a string from the work")
                 await kv.put(key, result, guard=held)
                 return result
     return entry.value

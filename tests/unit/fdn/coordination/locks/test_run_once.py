@@ -25,3 +25,15 @@ async def test_one_does_it_for_all() -> None:
             await ask(0)
         assert await asyncio.gather(*(ask(number % 2) for number in range(6))) == [b"ready"] * 6
         assert done == 2
+
+
+@virtual
+async def test_work_without_a_result_runs_once() -> None:
+    async with Cluster(1) as cluster, cluster.client() as client:
+        runs = []
+
+        async def work() -> None:
+            runs.append(1)
+
+        assert [await it.once("tables", work) for it in (client, cluster[0])] == [b"", b""]
+        assert runs == [1]
