@@ -295,7 +295,7 @@ class ClaimService(abc.ABC):
                     hint = f"undo that with `fdn semaphore resize {shlex.quote(spec.name)} 0`, or {hint}"
                 waiters = {queue.owners.get(claim.session) for claim in queue.waiting}
                 if spec.kind != "barrier" and any(queue.owners.get(it.session, "") in waiters for it in queue.holders):
-                    hint = f"the holder also waits: do not nest a hold, which is not reentrant; else {hint}"
+                    hint = f"{hint}; if one task or thread has acquired it twice, note that a hold is not reentrant"
         return DeadlineExceeded(
             f"{spec} was not acquired in time: {why}",
             hint=hint,

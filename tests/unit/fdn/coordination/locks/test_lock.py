@@ -173,3 +173,10 @@ async def test_leaving_the_block_reports_a_lost_lock_without_a_majority_too() ->
 
         with pytest.raises(Conflict, match="was lost"):
             await too_slow()
+
+
+@virtual
+async def test_a_timeout_does_not_claim_that_another_client_of_the_process_is_a_nested_hold() -> None:
+    async with Cluster(1) as cluster, cluster.client() as holder, cluster.client() as waiter, holder.lock("job"):
+        with pytest.raises(DeadlineExceeded, match=r"if one task or thread"):
+            await waiter.lock("job").acquire(0.3)
