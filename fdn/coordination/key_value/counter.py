@@ -1,6 +1,7 @@
 """Cluster-wide counters and sequences."""
 
 import asyncio
+import os
 from typing import Final
 
 from fdn.consensus.machine import Add, KeyValue
@@ -55,6 +56,7 @@ class Sequence(Handle):
         self._counter = Counter(kv, name)
         self._block = block
         self._left = iter(range(0))
+        self._pid = 0  # the process that has reserved `_left`; a forked child must not repeat those numbers
         self._taking = asyncio.Lock()  # concurrent callers draw from the same new block
 
     def __repr__(self) -> str:
@@ -66,10 +68,11 @@ class Sequence(Handle):
             return await self._reserve()
         async with self._taking:
             # Take the next number of the block, if one is left.
-            for number in self._left:
+            for number in self._left if self._pid == os.getpid() else ():
                 return number
             last = await self._reserve()
             self._left = iter(range(last - self._block + 1, last + 1))
+            self._pid = os.getpid()
             return next(self._left)
 
     async def _reserve(self) -> int:

@@ -1,10 +1,12 @@
 """`client.config(Shop)`: a section of the live configuration on a client, whose `now` follows the cluster."""
 
 import logging
+import os
 import threading
 from collections.abc import Awaitable
 from typing import Any, Final, TypeVar
 
+from fdn.client.client_methods import CoordinationDriver
 from fdn.client.client_operations import resolved
 from fdn.client.port import ClientPort
 from fdn.errors import Error, NotFound
@@ -40,9 +42,13 @@ class _ClientConfig(ClusterConfig[_C]):
         self._fetched: tuple[float, _C] | None = None  # the client's clock, and the snapshot
         self._is_watching = False
         self._starting = threading.Lock()
+        self._pid = os.getpid()
+        self._fork_locks: dict[int, threading.Lock] = {}  # by process id
 
     @property
     def now(self) -> _C:  # type: ignore[override]
+        if self._pid != os.getpid():
+            self._follow_after_fork()
         if self._fetched is None or not self._is_watching:
             return self._start_watch()
         return self._fetched[1]
@@ -64,6 +70,26 @@ class _ClientConfig(ClusterConfig[_C]):
             _log.info("cannot reread %s; the watch will deliver the change: %s", self._schema.name, error)
         return self._fetched
 
+    def _follow_after_fork(self) -> None:
+        """In a forked child, continue the parent's watch with a blocking client of this process."""
+        pid = os.getpid()
+        # A new lock, because a thread of the parent may have held the inherited one.
+        with self._fork_locks.setdefault(pid, threading.Lock()):
+            if self._pid == pid:
+                return
+            self._starting = threading.Lock()
+            if self._fetched is not None and not self._client._in_memory:
+                self._client = self._blocking_client()
+                self._spawn = self._client._port.spawn
+                self._watch_port = _RetryingConfigPort(self._client)
+                try:
+                    self._fetched = self._client._clock(), self._fetch_with(self._client)
+                except Error as error:
+                    _log.warning("%s keeps its values from before the fork for now: %s", self._schema.name, error)
+                self._is_watching = True
+                self._spawn(self._run_watch)
+            self._pid = pid
+
     def _start_watch(self) -> _C:
         """Return the first snapshot, and start the background watch unless another thread has started it."""
         with self._starting:
@@ -82,15 +108,22 @@ class _ClientConfig(ClusterConfig[_C]):
         if known is not None and (client._clock() - known[0] < _FRESH_S or (client._in_memory and not client._BLOCKS)):
             return known[1]
         if client._BLOCKS:
-            return run_at_once(self.get)
+            return self._fetch_with(client)
         if client._in_memory:
             raise Error(
                 f"this client has not fetched the section {self._schema.name}, and cannot block an in-memory cluster",
                 hint="call `await client.config(...).get()` once before reading `now`",
             )
+        with self._blocking_client() as blocking:
+            return self._fetch_with(blocking)
+
+    def _blocking_client(self) -> Client:
+        client = self._client
         seeds = dict.fromkeys((client.endpoint, *client._seeds))
-        with Client(*seeds, cluster=client.cluster, timeout=client.timeout, key_file=client.key_file) as blocking:
-            return run_at_once(ClusterConfig[_C](self._schema, blocking._port).get)
+        return Client(*seeds, cluster=client.cluster, timeout=client.timeout, key_file=client.key_file)
+
+    def _fetch_with(self, blocking: CoordinationDriver[Any]) -> _C:
+        return run_at_once(ClusterConfig[_C](self._schema, blocking._port).get)
 
     async def _run_watch(self) -> None:
         try:

@@ -176,3 +176,61 @@ def test_each_relative_path_of_the_settings_becomes_absolute(tmp_path, monkeypat
     assert paths == [os.path.join(os.getcwd(), it) for it in ("data", "spool", "backups")]
     assert (given.data_dir, found.key_file) == ("data", "")
     assert with_absolute_paths(found) is found
+
+
+DRAWS_AFTER_A_FORK = """
+import warnings, fdn.sync
+warnings.simplefilter("ignore", DeprecationWarning)  # of a fork beside threads
+with fdn.sync.Node() as node, fdn.sync.Client(node.endpoint, timeout=60) as client:
+    numbers = client.sequence("invoice")
+    numbers.next()
+    if not os.fork():
+        try:
+            print(numbers.next(), flush=True)
+        except fdn.Error as error:
+            print("fork" in error.message, flush=True)
+        os._exit(0)
+    os.wait()
+    print(numbers.next())
+"""
+
+
+def test_a_forked_child_draws_no_number_from_its_parents_block():
+    assert run(DRAWS_AFTER_A_FORK) == "True\n2\n"
+
+
+READS_CONFIG_AFTER_A_FORK = """
+import asyncio, logging, time, warnings, fdn.sync
+logging.disable(logging.WARNING)  # of each override
+warnings.simplefilter("ignore", DeprecationWarning)  # of a fork beside threads
+class Shop(fdn.Config):
+    size: int = 1
+def in_child(config):
+    if not os.fork():
+        with fdn.sync.Client(endpoint, timeout=60) as writer:
+            size = writer.config(Shop).get().size + 1
+            writer.config(Shop).override(size=size)
+            print(config.now.size == size, end=" ")
+            writer.config(Shop).override(size=size + 1)
+            ends_at = time.monotonic() + 20
+            while config.now.size == size and time.monotonic() < ends_at:
+                writer.ping()
+        print(config.now.size == size + 1, flush=True)
+        os._exit(0)
+    os.wait()
+async def main():
+    async with fdn.Client(endpoint, timeout=60) as client:
+        client.config(Shop).now
+        in_child(client.config(Shop))
+with fdn.sync.Node(parts={"config": {"check_timeout_s": 60}}) as node:
+    node.config(Shop)
+    endpoint = node.endpoint
+    with fdn.sync.Client(endpoint, timeout=60) as client:
+        client.config(Shop).now
+        in_child(client.config(Shop))
+    asyncio.run(main())
+"""
+
+
+def test_a_clients_configuration_follows_the_cluster_in_a_forked_child():
+    assert run(READS_CONFIG_AFTER_A_FORK) == "True True\n" * 2
