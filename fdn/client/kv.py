@@ -105,11 +105,13 @@ class ClientKv(KvMethods[ClientRow, RowList[ClientRow], ClientChange, ClientTxnR
     async def _next_revision(self, key: str, prefix: bool) -> int:
         return int((await self._read({"key": key, "prefix": prefix, "limit": 1}, None))["revision"]) + 1
 
-    async def _poll(self, key: str, prefix: bool, since: int, wait_s: float, skip: int | None = None) -> AttributeDict:
-        wanted = {"key": key, "prefix": prefix, "since": revision_of(since), "wait_s": wait_s}
+    async def _poll(
+        self, key: str, prefix: bool, since: int, wait_s: float | None, skip: int | None = None
+    ) -> AttributeDict:
+        wanted = {"key": key, "prefix": prefix, "since": revision_of(since), "wait_s": wait_s or 0.0}
         if skip is not None:
             wanted["skip"] = skip
-        timeout_s = max(wait_s * (1 + _REPLY_MARGIN), _POLL_S_MIN)
+        timeout_s = self._port.timeout_s if wait_s is None else max(wait_s * (1 + _REPLY_MARGIN), _POLL_S_MIN)
         found = with_cursor(
             since, await self._finish(call_with_retries(self._port, "fdn.kv.watch", wanted, timeout_s, retry=0))
         )

@@ -19,6 +19,7 @@ from fdn.errors import Error
 from fdn.scopes.interruptions import cannot_wait
 from fdn.system_requests.api_variants import add_lazily
 from fdn.system_requests.handle import Handle
+from fdn.system_requests.watch_iterator import WatchIterator
 
 __all__ = (
     "Blocking",
@@ -85,7 +86,10 @@ def call_blocking(run: Run, function: Callable[..., Any], /, *arguments: Any, **
     """Call and await a function through `run`, and return the blocking form of its result."""
 
     async def there() -> Any:
-        return await resolved(function(*arguments, **options))
+        result = await resolved(function(*arguments, **options))
+        if isinstance(result, WatchIterator):
+            await result.wait_started()
+        return result
 
     return blocking_form(run, run(there))
 
@@ -273,6 +277,6 @@ def _items(run: Run, items: AsyncIterator[Any]) -> Iterator[Any]:
             yield blocking_form(run, item)
     finally:
         # A generator that has ended needs no close, and may have ended because its node has stopped.
-        has_ended = item is _END and isinstance(items, AsyncGeneratorType)
+        has_ended = item is _END and isinstance(items, AsyncGeneratorType | WatchIterator)
         if not has_ended and (close := getattr(items, "aclose", None)) is not None:
             run(close)

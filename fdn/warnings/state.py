@@ -23,6 +23,7 @@ __all__ = (
     "TXN_IGNORES_FIELD",
     "UPDATE_DROPS_EXPIRY",
     "UPDATE_DROPS_FIELDS",
+    "WATCH_STARTS_LATE",
     "report_reused_id",
 )
 
@@ -78,6 +79,12 @@ DELETION_ALWAYS_TRUE: Final = WarningKind(
     harm="A program tests the result of a client's `kv.delete` for truth, and nothing was deleted. "
     "That result is a revision, so it is always true.",
     remedy="test the result's .count",
+)
+WATCH_STARTS_LATE: Final = WarningKind(
+    id="watch_starts_late",
+    harm="A program reads a `kv.watch` without `since` so late that the store has discarded the changes since the "
+    "call. The watch starts at the first read instead.",
+    remedy="call watch right before the loop, or pass since= to get Compacted",
 )
 UPDATE_DROPS_FIELDS: Final = WarningKind(
     id="update_drops_fields",

@@ -14,7 +14,7 @@ import asyncio
 import functools
 import logging
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from typing import Any, Final
 
 from fdn.consensus.claims import PushItem
@@ -32,6 +32,7 @@ from fdn.coordination.locks.claims import ClaimService, Hold
 from fdn.coordination.locks.lease import LeaseState
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Denied, Error, NoQuorum, NotFound
 from fdn.system_requests.retry import with_retries
+from fdn.system_requests.watch_iterator import WatchIterator
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.exception_reports import printable
 from fdn.values.raw_values import bytes_of
@@ -71,12 +72,15 @@ class Queue(Claimable):
         super().__init__(claim_service, name, **options)
         self._tries = valid_tries(tries)  # 0 is no limit
 
-    async def __aiter__(self) -> AsyncIterator[Hold]:
+    def __aiter__(self) -> AsyncIterator[Hold]:
         """Yield each item, and wait through idle times and outages. The iteration ends when the node drains.
 
         An item belongs to its `async with` block, which may run in another task or thread. If no block has begun,
         asking for the next item finishes an unreleased item, and `break` or an exception returns it to the queue.
         """
+        return WatchIterator(self._items, self._claim_service.port.is_closed)
+
+    async def _items(self) -> AsyncGenerator[Hold, None]:
         service = self._claim_service
         closes = service.closes()
         wait = functools.partial(self._wait_for_item, closes)

@@ -129,9 +129,13 @@ class Kv(KvMethods[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
             if idle is not None:
                 idle.woken.cancel()
 
-    async def _poll(self, key: str, prefix: bool, since: int, wait_s: float, skip: int | None = None) -> KeyWatchReply:
+    async def _poll(
+        self, key: str, prefix: bool, since: int, wait_s: float | None, skip: int | None = None
+    ) -> KeyWatchReply:
         self._check()
-        return await self._request_changes(KeyWatchRequest(key, prefix, since, wait_s if since else 0.0, skip=skip))
+        return await self._request_changes(
+            KeyWatchRequest(key, prefix, since, wait_s if since and wait_s else 0.0, skip=skip)
+        )
 
     async def _request_changes(self, wanted: KeyWatchRequest) -> KeyWatchReply:
         body = _encode(msgspec.structs.replace(wanted, since=revision_of(wanted.since)))

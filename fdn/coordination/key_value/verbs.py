@@ -15,12 +15,12 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mappi
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar, cast, overload
 
 from fdn.coordination.key_value.ephemeral import OwnEphemeralKeys, report_permanence
+from fdn.coordination.key_value.key_watch import KeyWatch, StartingWatches
 from fdn.coordination.key_value.kv_validation import (
     Storable,
     cas_condition,
     condition_maps,
     encode_value,
-    is_shown,
     operation_maps,
     warn_of_ignored_fields,
 )
@@ -80,6 +80,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
         self._port = port
         # The keys that this handle has written as ephemeral, so that it notices a write that would make one permanent.
         self._ephemeral_keys = OwnEphemeralKeys()
+        self._starting_watches = StartingWatches()
 
     def __repr__(self) -> str:
         return f"<key-value store timeout={self._port.timeout_s:g}s>"
@@ -126,7 +127,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
             timeout: The time limit. None uses `calls.timeout_s`, or the client's timeout.
         """
         decode = None if returns is None else _decoder(returns, self._port.warnings.warn)
-        entries = (await self._read({"key": valid_text("the key", key)}, timeout, consistency, max_age))["rows"]
+        entries = (await self._ordered_read({"key": valid_text("the key", key)}, timeout, consistency, max_age))["rows"]
         if not entries:
             return None
         return entries[0] if decode is None else decode(key, entries[0].value)
@@ -190,7 +191,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
             timeout: The time limit for each page.
         """
         decode = None if returns is None else _decoder(returns, self._port.warnings.warn)
-        read = functools.partial(self._read, timeout=timeout, consistency=consistency, max_age=max_age)
+        read = functools.partial(self._ordered_read, timeout=timeout, consistency=consistency, max_age=max_age)
         found = [page async for page in pages(read, prefix, start, limit)]
         entries = [entry for page in found for entry in page["rows"]]
         listing = ValueDict({it.key: decode(it.key, it.value) for it in entries}) if decode else self._LISTING(entries)
@@ -227,7 +228,8 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
             self._ephemeral_keys.note(valid_text("the key", key))
         try:
             data = encode_value(value, lambda: self._port.warnings)
-            result = await self._put(valid_text("the key", key), data, bool(ephemeral), ttl, guard, timeout)
+            put = self._put(valid_text("the key", key), data, bool(ephemeral), ttl, guard, timeout)
+            result = await self._starting_watches.before(put, is_write=True)
         except BadRequest as error:
             result = _oversized_result(error)
         return int(result.revision)
@@ -309,7 +311,8 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
         """
         deletion = {"op": "delete", "key": valid_text("the key", key), "prefix": prefix}
         try:
-            result: Any = await self._commit({"then": [deletion]}, None, guard, timeout)
+            commit = self._commit({"then": [deletion]}, None, guard, timeout)
+            result: Any = await self._starting_watches.before(commit, is_write=True)
         except BadRequest as error:
             result = _oversized_result(error)
         self._ephemeral_keys.pop(key, None)
@@ -399,7 +402,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
                 await self._check_permanence(step["key"], "fdn.Add", timeout)
         result: Any = None
         try:
-            result = await self._commit(steps, ttl, guard, timeout)
+            result = await self._starting_watches.before(self._commit(steps, ttl, guard, timeout), is_write=True)
         finally:  # a write that has raised may still take effect; after a result, only its branch has run
             for step in steps["then" if result is None or result.succeeded else "otherwise"]:
                 if step.get("ephemeral"):
@@ -408,35 +411,22 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
                     self._ephemeral_keys.pop(step["key"], None)
         return cast("Result", result)
 
-    async def watch(self, key: str = "", *, prefix: bool = True, since: int = 0) -> AsyncGenerator[Change, None]:
+    def watch(self, key: str = "", *, prefix: bool = True, since: int = 0) -> AsyncGenerator[Change, None]:
         """Iterate over the changes of a key or prefix.
 
-        All watchers see the changes in one order, without gaps or duplicates. The watch survives node failures.
+        All watchers see the changes in one order, without gaps or duplicates. The watch survives node failures,
+        and a cancelled read, such as a timeout of `asyncio.wait_for`.
 
         Args:
             key: The key or prefix.
             prefix: Pass False to watch only `key` itself.
             since: The first revision to report, usually the `revision` of a listing plus 1. With 0, the watch starts at
-                the first read.
+                this call.
 
         Raises:
             Compacted: The store has discarded the changes at `since`.
         """
-        valid_text("the key", key)
-        since = since or await self._next_revision(key, prefix)  # a retried poll must start at the same revision
-        while (found := await self._port.unless_closed(self._next_revisions(key, prefix, since))) is not None:
-            if found.compacted:
-                raise Compacted(
-                    f"changes from revision {since} on are not kept any more",
-                    hint=f"call kv.list, and watch with since=listing.revision + 1; {found.compacted} is the oldest",
-                    oldest=found.compacted,
-                )
-            for change in found.changes:
-                if is_shown(change.key, key):
-                    yield change
-            since = found.next
-            if self._port.is_closed():  # another poll would reopen the client
-                raise Error("this client was closed during a watch", hint="end the watch before closing the client")
+        return KeyWatch(self, key, prefix, since)
 
     async def wait(
         self, key: str, wanted: Callable[[Row | None], bool], *, timeout: Duration | None = None
@@ -464,7 +454,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
                     entries: list[Row | None] = [change.now for change in found.changes]
                     since = 0 if found.compacted else found.next
                 else:
-                    page = await self._read({"key": key}, left_s)
+                    page = await self._ordered_read({"key": key}, left_s)
                     entries = page["rows"] or [None]
                     since = page["revision"] + 1
             except TimeoutError:
@@ -491,6 +481,13 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
 
     def _timeout(self, timeout: Duration | None) -> float:
         return self._port.timeout_s if timeout is None else to_seconds("timeout", timeout)
+
+    def _ordered_read(
+        self, wanted: dict[str, Any], timeout: Duration | None, consistency: str = "linearizable", max_age: Any = None
+    ) -> Awaitable[dict[str, Any]]:
+        """Read, so that every earlier `watch` call reports all changes after this read."""
+        read = self._read(wanted, timeout, consistency, max_age)
+        return read if consistency == "local" else self._starting_watches.before(read, is_write=False)
 
     def _put(self, key: str, value: bytes, ephemeral: bool, *options: Any) -> Awaitable[Any]:
         """Commit one write, with the `options` of `_commit`."""
@@ -542,8 +539,11 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
         """Execute a transaction at most once. `steps` holds the maps of `when`, `then` and `otherwise`."""
 
     @abc.abstractmethod
-    async def _poll(self, key: str, prefix: bool, since: int, wait_s: float, skip: int | None = None) -> Any:
-        """Wait for changes. The reply has the attributes `changes`, `next` and `compacted`, and `skip` for a page."""
+    async def _poll(self, key: str, prefix: bool, since: int, wait_s: float | None, skip: int | None = None) -> Any:
+        """Wait for changes, unless `wait_s` is None.
+
+        The reply has the attributes `changes`, `next` and `compacted`, and `skip` for a page.
+        """
 
     @abc.abstractmethod
     async def _next_revision(self, key: str, prefix: bool) -> int:

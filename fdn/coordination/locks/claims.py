@@ -12,13 +12,14 @@ import contextlib
 import contextvars
 import functools
 import shlex
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from fdn.coordination.locks.claim_ticket import ClaimSpec, ClaimTicket, lost_hold_error
 from fdn.coordination.locks.lease import LeaseState
 from fdn.errors import BadRequest, DeadlineExceeded, Error, NoQuorum
 from fdn.system_requests.handle import Handle
+from fdn.system_requests.watch_iterator import WatchIterator
 from fdn.values.raw_values import bytes_of
 
 if TYPE_CHECKING:
@@ -94,22 +95,27 @@ class Hold(Handle):
 
         return Guard(ClaimKind(self._ticket.spec.kind), self.name, self.token)
 
-    async def states(self) -> AsyncIterator[LeaseState]:
+    def states(self) -> AsyncIterator[LeaseState]:
         """Yield the current state and each change, up to `expired`.
 
         `expired` precedes the next holder's acquisition, unless an operator forces the release or this process is
         paused.
         """
-        reported = None
-        with self._ticket.watched() as sleep:
-            while reported is not LeaseState.EXPIRED:
-                if self.state is not reported:
-                    reported = self.state
-                    yield reported
-                else:
-                    # Sleep until the lease's state changes by the passing of time. The claim's end interrupts the
-                    # sleep.
-                    await sleep(self._ticket.lease.next_change_s() or 0.0)
+        reported: LeaseState | None = None
+
+        async def changes() -> AsyncGenerator[LeaseState, None]:
+            nonlocal reported
+            with self._ticket.watched() as sleep:
+                while reported is not LeaseState.EXPIRED:
+                    if self.state is not reported:
+                        reported = self.state
+                        yield reported
+                    else:
+                        # Sleep until the lease's state changes by the passing of time. The claim's end interrupts the
+                        # sleep.
+                        await sleep(self._ticket.lease.next_change_s() or 0.0)
+
+        return WatchIterator(changes)
 
     async def wait_lost(self) -> None:
         """Wait until the hold is lost or released."""

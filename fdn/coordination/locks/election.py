@@ -1,12 +1,13 @@
 """Leader elections: one candidate leads, and any node can look it up."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 
 import msgspec
 
 from fdn.coordination.locks.claimable import Claimable
 from fdn.coordination.requests.messages import LineShown
 from fdn.scopes.context import DEADLINE_S_MAX
+from fdn.system_requests.watch_iterator import WatchIterator
 
 __all__ = ("Election", "Leader")
 
@@ -53,14 +54,19 @@ class Election(Claimable):
         """Return the current leader from a linearizable read, or None."""
         return _leader_of(await self.look())
 
-    async def observe(self) -> AsyncIterator[Leader | None]:
+    def observe(self) -> AsyncIterator[Leader | None]:
         """Yield the current leader or None, and each change. A short leadership may be skipped."""
         reported: Leader | object | None = self
-        async for queue in self._claim_service.watch(self._spec):
-            leader = _leader_of(queue)
-            if leader != reported:
-                reported = leader
-                yield leader
+
+        async def leaders() -> AsyncGenerator[Leader | None, None]:
+            nonlocal reported
+            async for queue in self._claim_service.watch(self._spec):
+                leader = _leader_of(queue)
+                if leader != reported:
+                    reported = leader
+                    yield leader
+
+        return WatchIterator(leaders, self._claim_service.port.is_closed)
 
 
 def _leader_of(queue: LineShown | None) -> Leader | None:

@@ -1,6 +1,6 @@
 """`node.problems` and `client.problems`: read and follow the cluster's list of problems."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Final
 
 from fdn.services.alerts.requests import (
@@ -9,6 +9,7 @@ from fdn.services.alerts.requests import (
 from fdn.system_requests.handle import Handle
 from fdn.system_requests.retry import with_retries
 from fdn.system_requests.typed import Port
+from fdn.system_requests.watch_iterator import WatchIterator
 from fdn.values.durations import Duration, to_seconds
 from fdn.warnings.problems import ProblemList
 
@@ -29,7 +30,7 @@ class ProblemReader(Handle):
         wait_s = min(_WAIT_MAX_S, 0.8 * self._port.node_timeout_s(to_seconds("timeout", timeout)))
         return await self._port.send_request(ListProblems(wait_s), timeout)
 
-    async def watch(self, *, interval: Duration = 1.0) -> AsyncIterator[ProblemList]:
+    def watch(self, *, interval: Duration = 1.0) -> AsyncIterator[ProblemList]:
         """Yield the list now, and again whenever a problem begins, ends, or changes its level, cause or alert.
 
         A change of a problem's figures alone yields nothing. A slow reader gets the latest list, and misses the lists
@@ -38,15 +39,21 @@ class ProblemReader(Handle):
         Raises:
             Unreachable: The node has stopped, or five requests in a row have failed.
         """
-        interval_s, known = to_seconds("interval", interval, required=True), None
-        found = await self._port.unless_closed(self.ls())
-        while found is not None:
-            fingerprint = {(it.id, it.level, it.under, it.alert, it.acked_by, it.silenced) for it in found}
-            if fingerprint != known:
-                known = fingerprint
-                yield found
-            await self._port.sleep(interval_s)
-            if self._port.is_closed():  # another request would reopen the client
-                return
-            listing = with_retries(self.ls, interval_s, tries_max=_FAILURES_MAX, is_read=True, clock=self._port)
-            found = await self._port.unless_closed(listing)
+        known: object = None
+
+        async def lists() -> AsyncGenerator[ProblemList, None]:
+            nonlocal known
+            interval_s = to_seconds("interval", interval, required=True)
+            found = await self._port.unless_closed(self.ls())
+            while found is not None:
+                fingerprint = {(it.id, it.level, it.under, it.alert, it.acked_by, it.silenced) for it in found}
+                if fingerprint != known:
+                    known = fingerprint
+                    yield found
+                await self._port.sleep(interval_s)
+                if self._port.is_closed():  # another request would reopen the client
+                    return
+                listing = with_retries(self.ls, interval_s, tries_max=_FAILURES_MAX, is_read=True, clock=self._port)
+                found = await self._port.unless_closed(listing)
+
+        return WatchIterator(lists, self._port.is_closed)

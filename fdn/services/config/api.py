@@ -8,7 +8,7 @@ take a harmful release back. The *mirror* is the shared memory through which wor
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Collection, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping
 from typing import Any, Generic, TypeVar, cast
 
 from fdn.errors import BadRequest, ConfigError, Error
@@ -32,6 +32,7 @@ from fdn.services.config.schema import ConfigSchema, plain
 from fdn.services.config.worker_mirror import WorkerMirror
 from fdn.system_requests.handle import Handle
 from fdn.system_requests.typed import A, Port
+from fdn.system_requests.watch_iterator import WatchIterator
 from fdn.values.durations import Duration, to_seconds
 
 __all__ = ("ClusterConfig", "ConfigRelease", "LiveConfig")
@@ -66,20 +67,28 @@ class ClusterConfig(Handle, Generic[_C]):
         snapshot: _C = self._schema.build(_values(reply))
         return snapshot
 
-    async def watch(self) -> AsyncIterator[_C]:
+    def watch(self) -> AsyncIterator[_C]:
         """Yield the current snapshot, then the newest snapshot after each change. The watch survives node failures."""
-        reply, last = await self._port.unless_closed(self._send_request(GetConfig(self._schema.name))), None
-        while reply is not None:
-            # Masked secrets all look equal, so a secret is compared by the time at which it was set.
-            seen = [(row["value"], row["secret"] and row["at"]) for row in reply["values"]]
-            # A node that has not met its cluster (`cut_off`) knows only the defaults, which must not replace real
-            # values.
-            if seen != last and not (last and reply.get("cut_off")):
-                last = seen
-                yield self._schema.build(_values(reply))
-            # a long poll: the node holds the request while its values still match `token`
-            poll = self._send_request(GetConfig(self._schema.name, after=reply["token"]), self._watch_port)
-            reply = await self._port.unless_closed(poll)
+        last: list[Any] | None = None
+
+        async def snapshots() -> AsyncGenerator[_C, None]:
+            nonlocal last
+            reply = await self._port.unless_closed(
+                self._send_request(GetConfig(self._schema.name), self._watch_port if last else None)
+            )
+            while reply is not None:
+                # Masked secrets all look equal, so a secret is compared by the time at which it was set.
+                seen = [(row["value"], row["secret"] and row["at"]) for row in reply["values"]]
+                # A node that has not met its cluster (`cut_off`) knows only the defaults, which must not replace real
+                # values.
+                if seen != last and not (last and reply.get("cut_off")):
+                    last = seen
+                    yield self._schema.build(_values(reply))
+                # a long poll: the node holds the request while its values still match `token`
+                poll = self._send_request(GetConfig(self._schema.name, after=reply["token"]), self._watch_port)
+                reply = await self._port.unless_closed(poll)
+
+        return WatchIterator(snapshots, self._port.is_closed)
 
     async def set(
         self,
@@ -222,18 +231,24 @@ class LiveConfig(ClusterConfig[_C]):
         """Return `now`."""
         return self.now
 
-    async def watch(self) -> AsyncIterator[_C]:
+    def watch(self) -> AsyncIterator[_C]:
         """Yield the current snapshot, then the newest snapshot after each change, until the node stops."""
-        changed, last = asyncio.Event(), None
-        self._watchers[changed] = asyncio.get_running_loop()
-        try:
-            while not self._is_closed:
-                if self.now is not last:
-                    yield (last := self.now)
-                await changed.wait()
-                changed.clear()
-        finally:
-            del self._watchers[changed]
+        last: _C | None = None
+
+        async def snapshots() -> AsyncGenerator[_C, None]:
+            nonlocal last
+            changed = asyncio.Event()
+            self._watchers[changed] = asyncio.get_running_loop()
+            try:
+                while not self._is_closed:
+                    if self.now is not last:
+                        yield (last := self.now)
+                    await changed.wait()
+                    changed.clear()
+            finally:
+                del self._watchers[changed]
+
+        return WatchIterator(snapshots)
 
     # -- called by the node
 

@@ -1,6 +1,6 @@
 """The user's API for supervision: `spawn`, `children`, and the descriptions `fdn.Child` and `fdn.Supervisor`."""
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Final, TypedDict, TypeVarTuple, Unpack, get_args, overload
 
 import msgspec
@@ -26,6 +26,7 @@ from fdn.services.supervision.requests import (
 )
 from fdn.system_requests.handle import Handle
 from fdn.system_requests.typed import A, Port, Request, plain
+from fdn.system_requests.watch_iterator import WatchIterator
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import random_bytes
 from fdn.values.unset_marks import without_marks
@@ -175,7 +176,7 @@ class ChildTree(Handle):
             raise Overloaded(f"the list lacks room for {listed.omitted} children", hint="ask for one tree, or split it")
         return listed.children
 
-    async def monitor(self, after: int = 0) -> AsyncIterator[ChildDeath]:
+    def monitor(self, after: int = 0) -> AsyncIterator[ChildDeath]:
         """Yield each death once and in order, until the tree has ended.
 
         Args:
@@ -194,15 +195,19 @@ class ChildTree(Handle):
             except DeadlineExceeded:  # the trees have no leader now; deaths are stored, so none is missed
                 return DeathPage()
 
-        while True:
-            page = await self._port.poll(
-                read, wait_s=_WAIT_S, outage_s=_OUTAGE_S, when=lambda it: isinstance(it, UNANSWERED)
-            )
-            for death in page.deaths:
-                after = death.number
-                yield death
-            if page.is_last:
-                return
+        async def deaths() -> AsyncGenerator[ChildDeath, None]:
+            nonlocal after
+            while True:
+                page = await self._port.poll(
+                    read, wait_s=_WAIT_S, outage_s=_OUTAGE_S, when=lambda it: isinstance(it, UNANSWERED)
+                )
+                for death in page.deaths:
+                    after = death.number
+                    yield death
+                if page.is_last:
+                    return
+
+        return WatchIterator(deaths, self._port.is_closed)
 
     async def scale(self, child: str, count: int) -> None:
         """Set the number of a child's copies. The copies with the highest numbers stop, and the others keep running.
