@@ -6,6 +6,7 @@ only when all members know it.
 """
 
 import enum
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
@@ -368,7 +369,7 @@ class TruncatedEntries(tuple[KeyValue, ...]):
         return cut
 
 
-class TxnResult(Subscriptable, frozen=True, array_like=True, tag="TxnResult/1"):
+class TxnResult(Subscriptable, frozen=True, array_like=True, dict=True, tag="TxnResult/1"):
     """The result of a transaction.
 
     Attributes:
@@ -391,6 +392,15 @@ class TxnResult(Subscriptable, frozen=True, array_like=True, tag="TxnResult/1"):
     def count(self) -> int:
         """The number of rows that all operations matched together."""
         return sum(self.totals)
+
+    def __bool__(self) -> bool:
+        if not self.succeeded and (report := vars(self).get("on_truth_test")) is not None:
+            report()
+        return True
+
+    def _report_truth_test(self, report: Callable[[], None]) -> None:
+        """Call `report` whenever a program tests this failed result for truth. A copy does not."""
+        vars(self)["on_truth_test"] = report
 
 
 Result = TxnResult | Claim | Failure | int | None

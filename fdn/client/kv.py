@@ -52,11 +52,23 @@ class ClientChange(AttributeDict):
 class ClientTxnResult(AttributeDict):
     """A client's result of a transaction: a dict with the fields of `fdn.TxnResult`, which are also attributes."""
 
-    __slots__ = ()
+    __slots__ = ("_on_truth_test",)
     succeeded: bool  # whether all conditions held
     rows: list[list[ClientRow]]  # the entries of each operation
     count: int  # the number of keys that the operations found
     revision: int  # the store's revision after the transaction
+
+    def __bool__(self) -> bool:
+        if (report := getattr(self, "_on_truth_test", None)) is not None:
+            report()
+        return len(self) > 0
+
+    def __getstate__(self) -> None:
+        """Leave the callback out of copies and pickles."""
+
+    def _report_truth_test(self, report: Callable[[], None]) -> None:
+        """Call `report` whenever a program tests this failed result for truth."""
+        self._on_truth_test = report
 
 
 class ClientKv(KvMethods[ClientRow, RowList[ClientRow], ClientChange, ClientTxnResult]):

@@ -141,7 +141,7 @@ class SharedCoordinationMethods:
         return Counter(self._store, name)
 
     def sequence(self, name: str, *, block: int = 100) -> Sequence:
-        """Return a generator of unique numbers. It draws from `counter(name)`.
+        """Return a generator of unique numbers. It draws from `counter(name)`, so count under another name.
 
         Args:
             name: The cluster-wide name.

@@ -9,6 +9,7 @@ if TYPE_CHECKING:
     from fdn.warnings.log import WarningLog
 
 __all__ = (
+    "COUNTER_SHARES_SEQUENCE",
     "DEAD_LETTER_WITHOUT_PAYLOAD",
     "DELETION_ALWAYS_TRUE",
     "EPHEMERAL_KEY_MADE_PERMANENT",
@@ -20,6 +21,7 @@ __all__ = (
     "MAP_IGNORES_OPTIONS",
     "OUTBOX_NAME_SHARED",
     "STREAM_OPTION_REPLACED",
+    "TXN_ALWAYS_TRUE",
     "TXN_IGNORES_FIELD",
     "UPDATE_DROPS_EXPIRY",
     "UPDATE_DROPS_FIELDS",
@@ -79,6 +81,17 @@ DELETION_ALWAYS_TRUE: Final = WarningKind(
     harm="A program tests the result of a client's `kv.delete` for truth, and nothing was deleted. "
     "That result is a revision, so it is always true.",
     remedy="test the result's .count",
+)
+TXN_ALWAYS_TRUE: Final = WarningKind(
+    id="txn_always_true",
+    harm="A program tests the result of `kv.txn` for truth, and a condition has failed. That result is always true.",
+    remedy="test the result's .succeeded",
+)
+COUNTER_SHARES_SEQUENCE: Final = WarningKind(
+    id="counter_shares_sequence",
+    harm="A sequence draws from the counter of its name. That counter's value includes the reserved numbers, and a "
+    "subtraction makes the sequence repeat numbers. An addition is noticed only in a node or client that has drawn.",
+    remedy="give the counter another name",
 )
 WATCH_STARTS_LATE: Final = WarningKind(
     id="watch_starts_late",

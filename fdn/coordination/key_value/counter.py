@@ -9,10 +9,12 @@ from fdn.coordination.key_value.kv import Kv
 from fdn.errors import BadRequest
 from fdn.system_requests.handle import Handle
 from fdn.values.durations import Duration
+from fdn.warnings.state import COUNTER_SHARES_SEQUENCE
 
 __all__ = ("RESTORED_MIN", "Counter", "Sequence")
 
 RESTORED_MIN: Final = 2**50  # only a restore makes revisions this large
+_SEQUENCES_MAX: Final = 4096  # the sequences whose last block one node or client remembers
 
 
 class Counter(Handle):
@@ -24,14 +26,21 @@ class Counter(Handle):
 
     def __init__(self, kv: Kv, name: str) -> None:
         self._kv = kv
+        self._name = name
         self._key = f"fdn.counter/{name}"
+        # The row after the last reservation of each sequence of this node or client, by key.
+        self._reserved: dict[str, KeyValue] = kv._port.cached_handle(Sequence, lambda _: {})
 
     def __repr__(self) -> str:
         return f"<counter {self._key!r}>"
 
     async def add(self, amount: int = 1, *, timeout: Duration | None = None) -> int:
         """Add `amount`, and return the new value. A counter starts at 0."""
-        return int((await self._increment(amount, timeout)).value)
+        entry = await self._increment(amount, timeout)
+        if (reserved := self._reserved.get(self._key)) is not None and reserved.created == entry.created:
+            detail = "its value includes the numbers of the sequence of this name"
+            self._kv._port.warnings.warn(COUNTER_SHARES_SEQUENCE, f"counter {self._name}", detail)
+        return int(entry.value)
 
     async def _increment(self, amount: int, timeout: Duration | None = None) -> KeyValue:
         return (await self._kv.txn(then=[Add(self._key, amount)], timeout=timeout)).rows[0][0]
@@ -78,4 +87,19 @@ class Sequence(Handle):
     async def _reserve(self) -> int:
         """Return the last number of a new block. A key that was created after a restore counts from its revision."""
         entry = await self._counter._increment(self._block)
+        self._note_reservation(entry)
         return int(entry.value) + (entry.created if entry.created >= RESTORED_MIN else 0)
+
+    def _note_reservation(self, entry: KeyValue) -> None:
+        """Remember a reservation, and warn if a subtraction has made its block overlap an earlier one."""
+        counter = self._counter
+        earlier = counter._reserved.get(counter._key)
+        is_later = earlier is not None and earlier.created == entry.created and earlier.modified < entry.modified
+        # Each earlier write but a seeding one has added at least 1. A process that has never drawn can check that too.
+        drawn = max(entry.version - 2, int(earlier.value) if earlier is not None and is_later else 0)
+        if 0 <= int(entry.value) - self._block < drawn:
+            detail = "it repeats numbers, because the counter of this name was lowered"
+            counter._kv._port.warnings.warn(COUNTER_SHARES_SEQUENCE, f"sequence {counter._name}", detail)
+        if len(counter._reserved) >= _SEQUENCES_MAX:
+            counter._reserved.clear()
+        counter._reserved[counter._key] = entry

@@ -11,6 +11,7 @@ import abc
 import contextlib
 import functools
 import math
+import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar, cast, overload
 
@@ -32,7 +33,7 @@ from fdn.system_requests.reason_codes import reason_of
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.raw_values import valid_text
 from fdn.values.tables import AttributeDict
-from fdn.warnings.state import EPHEMERAL_KEY_MADE_PERMANENT
+from fdn.warnings.state import EPHEMERAL_KEY_MADE_PERMANENT, TXN_ALWAYS_TRUE
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -409,6 +410,8 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
                     self._ephemeral_keys.note(step.get("key", ""))
                 elif result is not None and step["op"] != "get":
                     self._ephemeral_keys.pop(step["key"], None)
+        if not result.succeeded:
+            result._report_truth_test(functools.partial(_warn_of_truth_test, weakref.ref(self._port)))
         return cast("Result", result)
 
     def watch(self, key: str = "", *, prefix: bool = True, since: int = 0) -> AsyncGenerator[Change, None]:
@@ -486,7 +489,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
         self, wanted: dict[str, Any], timeout: Duration | None, consistency: str = "linearizable", max_age: Any = None
     ) -> Awaitable[dict[str, Any]]:
         """Read, so that every earlier `watch` call reports all changes after this read."""
-        read = self._read(wanted, timeout, consistency, max_age)
+        read = self._read(wanted, timeout=timeout, consistency=consistency, max_age=max_age)
         return read if consistency == "local" else self._starting_watches.before(read, is_write=False)
 
     def _put(self, key: str, value: bytes, ephemeral: bool, *options: Any) -> Awaitable[Any]:
@@ -548,6 +551,14 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
     @abc.abstractmethod
     async def _next_revision(self, key: str, prefix: bool) -> int:
         """Return the revision at which a watch without `since` starts."""
+
+
+def _warn_of_truth_test(reference: "weakref.ref[Port]") -> None:
+    from fdn.runtime.diagnostics.call_site import call_site
+
+    if (port := reference()) is not None:  # a kept result must not keep its client open
+        place = call_site().replace("__bool__", "tested")
+        port.warnings.warn(TXN_ALWAYS_TRUE, f"kv.txn{place}", "the result is true, but a condition has failed")
 
 
 def _oversized_result(error: BadRequest) -> Any:

@@ -127,3 +127,16 @@ async def test_results_in_an_actors_state_are_no_loss():
         await cluster[0].actor(Janitor, "7").sweep()
         await cluster.advance(5)
         assert "actor_state_inexact" not in {it.kind for it in await cluster[0].problems.ls()}
+
+
+@faces
+@virtual
+async def test_testing_a_failed_transaction_for_truth_warns(is_client, caplog):
+    async with Cluster(1) as cluster:
+        kv = (cluster.client() if is_client else cluster[0]).kv
+        assert await kv.txn([{"key": "k", "version": 0}], [fdn.Put("k", b"")])
+        failed = await kv.txn([{"key": "k", "version": 0}], [fdn.Put("k", b"")])
+        assert pickle.loads(pickle.dumps(failed)) == copy.deepcopy(failed) == failed  # noqa: S301
+        assert "txn_always_true" not in caplog.text
+        assert failed
+        assert "txn_always_true" in caplog.text
