@@ -953,7 +953,7 @@ class BlockingNodeVerbs:
     ) -> BlockingSemaphore:
         """Return a cluster-wide semaphore for `async with`."""
     def sequence(self, name: str, *, block: int = ...) -> BlockingSequence:
-        """Return a generator of unique numbers. It draws from `counter(name)`."""
+        """Return a generator of unique numbers. It draws from `counter(name)`, so count under another name."""
     def shared_array(self, shape: int | tuple[int, ...], dtype: Any = ...) -> numpy.ndarray[Any, Any]:
         """Allocate an uninitialised numpy array in a `shared_buffer`."""
     def shared_buffer(self, size: int) -> memoryview:
@@ -1210,7 +1210,7 @@ class BlockingClientVerbs:
     def once(
         self,
         name: str,
-        work: Callable[[], Awaitable[bytes | str] | bytes | str],
+        work: Callable[[], Awaitable[bytes | str | None] | bytes | str | None],
         *,
         ttl: Duration | None = ...,
         timeout: Duration = ...,
@@ -1259,7 +1259,7 @@ class BlockingClientVerbs:
     ) -> BlockingSemaphore:
         """Return a cluster-wide semaphore for `async with`."""
     def sequence(self, name: str, *, block: int = ...) -> BlockingSequence:
-        """Return a generator of unique numbers. It draws from `counter(name)`."""
+        """Return a generator of unique numbers. It draws from `counter(name)`, so count under another name."""
     @overload
     def spawn(
         self, child: Supervisor | Child | str, /, *args: Any, **options: Unpack[_SpawnOptions]

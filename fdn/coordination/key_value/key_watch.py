@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 
     from fdn.coordination.key_value.verbs import KvMethods
 
-__all__ = ("KeyWatch", "StartingWatches")
+__all__ = ("KeyChangeIterator", "StartingWatches")
 
 _T = TypeVar("_T")
 _FRESH_S: Final = 0.1  # the first read raises an error of the start up to this age, and tries again after an older one
 
 
-class KeyWatch(WatchIterator[_T]):
+class KeyChangeIterator(WatchIterator[_T]):
     """The result of `kv.watch`."""
 
     def __init__(self, kv: "KvMethods[Any, Any, _T, Any]", key: str, prefix: bool, since: int) -> None:
@@ -159,13 +159,7 @@ class _Position:
     async def _after_compaction(self, oldest: int) -> int:
         """Return the current revision for a watch that has reported nothing and has named no revision. Else raise."""
         if not self._is_implicit:
-            from fdn.coordination.key_value.verbs import Compacted  # that module imports this one
-
-            raise Compacted(
-                f"changes from revision {self._since} on are not kept any more",
-                hint=f"call kv.list, and watch with since=listing.revision + 1; {oldest} is the oldest",
-                oldest=oldest,
-            )
+            raise self._kv._compacted_error(self._since, oldest)
         detail = "the store has discarded the changes between the call and the first read"
         self._port.warnings.warn(WATCH_STARTS_LATE, "kv.watch", detail)
         return await self._kv._next_revision(self._key, self._prefix)

@@ -16,7 +16,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mappi
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar, cast, overload
 
 from fdn.coordination.key_value.ephemeral import OwnEphemeralKeys, report_permanence
-from fdn.coordination.key_value.key_watch import KeyWatch, StartingWatches
+from fdn.coordination.key_value.key_watch import KeyChangeIterator, StartingWatches
 from fdn.coordination.key_value.kv_validation import (
     Storable,
     cas_condition,
@@ -429,7 +429,7 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
         Raises:
             Compacted: The store has discarded the changes at `since`.
         """
-        return KeyWatch(self, key, prefix, since)
+        return KeyChangeIterator(self, key, prefix, since)
 
     async def wait(
         self, key: str, wanted: Callable[[Row | None], bool], *, timeout: Duration | None = None
@@ -484,6 +484,14 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
 
     def _timeout(self, timeout: Duration | None) -> float:
         return self._port.timeout_s if timeout is None else to_seconds("timeout", timeout)
+
+    @staticmethod
+    def _compacted_error(since: int, oldest: int) -> Compacted:
+        return Compacted(
+            f"changes from revision {since} on are not kept any more",
+            hint=f"call kv.list, and watch with since=listing.revision + 1; {oldest} is the oldest",
+            oldest=oldest,
+        )
 
     def _ordered_read(
         self, wanted: dict[str, Any], timeout: Duration | None, consistency: str = "linearizable", max_age: Any = None
