@@ -20,7 +20,7 @@ is the node that evaluates the alerts and sends the notifications.
 import fnmatch
 import hashlib
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec
@@ -30,7 +30,17 @@ from fdn.errors import NotFound, Overloaded
 from fdn.services.alerts.settings import BUILTIN, AlertSettings
 from fdn.warnings.problems import Problem
 
-__all__ = ("Alert", "AlertEvent", "AlertFinding", "AlertLedger", "AlertSilence", "finding", "finding_of", "root_of")
+__all__ = (
+    "Alert",
+    "AlertEvent",
+    "AlertFinding",
+    "AlertLedger",
+    "AlertSilence",
+    "absent_nodes_of",
+    "finding",
+    "finding_of",
+    "root_of",
+)
 
 _Time = Annotated[float, msgspec.Meta(ge=0, le=1e11)]
 _TEXT_BYTES_MAX: Final = 300
@@ -40,7 +50,19 @@ _NUMBERS_MAX: Final = 12
 # how long to wait for a pending cause to fire, or for a dependant to recover after its cause
 _CAUSE_WAIT_S: Final = 20.0
 _FRESH_S: Final = 5.0  # how long an error or a slow call counts as fresh evidence
-_REFRESHED_FIELDS: Final = ("severity", "text", "reason", "look", "numbers", "sources", "builtin", "labels")
+_REFRESHED_FIELDS: Final = (
+    "severity",
+    "text",
+    "reason",
+    "look",
+    "numbers",
+    "sources",
+    "builtin",
+    "labels",
+    "absent_nodes",
+)
+# The problems that any stopped node causes, although the cluster still works.
+_REDUCED_REDUNDANCY: Final = ("consensus:margin", "stream_copies:", "partition_copies:")
 _RESOLVED_TEXTS: Final = {
     "node_gone": "node {} is no longer gone",
     "service_gone": "service {} has a working instance again",
@@ -60,6 +82,7 @@ class Alert(msgspec.Struct, frozen=True):
         told_by: The name of the node that sends the notification.
         perhaps_twice: Whether the notification may be a duplicate.
         returned_at: When the condition last came back while the alert was waiting to resolve.
+        absent_nodes: For an alert about reduced redundancy, the names of the nodes that are missing.
     """
 
     id: str
@@ -84,6 +107,7 @@ class Alert(msgspec.Struct, frozen=True):
     builtin: bool = False
     labels: dict[str, str] = {}
     returned_at: _Time = 0.0
+    absent_nodes: tuple[str, ...] = ()
 
     @property
     def is_rule(self) -> bool:
@@ -94,6 +118,12 @@ class Alert(msgspec.Struct, frozen=True):
         """Return whether a pattern with `*` matches this alert's id, name, subject, node or service."""
         names = self.id, self.name, self.subject, self.node, self.service
         return any(name and fnmatch.fnmatchcase(name, pattern.replace("[", "[[]")) for name in names)
+
+    def is_silenced_by(self, patterns: Collection[str]) -> bool:
+        """Return whether a pattern matches this alert, or the patterns together match all its `absent_nodes`."""
+        if any(map(self.matches, patterns)):
+            return True
+        return bool(self.absent_nodes) and all(Alert(name).is_silenced_by(patterns) for name in self.absent_nodes)
 
 
 class AlertFinding(NamedTuple):
@@ -148,8 +178,17 @@ def finding_of(problem: Problem, hold_s: float) -> AlertFinding:
         causes=problem.causes,
     )
     finite = [(_sanitized(name), value) for name, value in problem.numbers.items() if math.isfinite(value)]
-    alert = replace(found.alert, numbers=dict(finite[:_NUMBERS_MAX]), builtin=True)
+    alert = replace(
+        found.alert, numbers=dict(finite[:_NUMBERS_MAX]), builtin=True, absent_nodes=absent_nodes_of(problem)
+    )
     return found._replace(alert=alert, is_fresh=problem.evidence_age_s <= _FRESH_S)
+
+
+def absent_nodes_of(problem: Problem) -> tuple[str, ...]:
+    """Return the names of the missing nodes if the problem is reduced redundancy. An outage has none."""
+    if not problem.id.startswith(_REDUCED_REDUNDANCY):
+        return ()
+    return tuple(it.removeprefix("node_gone:") for it in problem.causes if it.startswith("node_gone:"))
 
 
 class AlertSilence(msgspec.Struct, frozen=True):
@@ -256,8 +295,8 @@ class AlertLedger(msgspec.Struct):
         return sorted((each for each in self.alerts.values() if each.state != "closed"), key=order)
 
     def is_silenced(self, alert: Alert, now: float) -> bool:
-        """Return whether an active silence matches the alert."""
-        return any(now < each.until and alert.matches(each.match) for each in self.silences.values())
+        """Return whether the active silences cover the alert."""
+        return alert.is_silenced_by([each.match for each in self.silences.values() if now < each.until])
 
     # -- evaluation
 

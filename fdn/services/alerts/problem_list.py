@@ -6,7 +6,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from fdn.services.alerts.alert_ledger import Alert, AlertSilence, root_of
+from fdn.services.alerts.alert_ledger import Alert, AlertSilence, absent_nodes_of, root_of
 from fdn.warnings.problems import Problem
 
 __all__ = ("AlertListReply", "build_list", "group_under_hot_keys", "merge_reports")
@@ -85,12 +85,19 @@ def build_list(problems: Iterable[Problem], reply: AlertListReply, now: float = 
         if problem.id not in reply.closed:
             alert = alerts.get(problem.id)
             # a stand-in that silences are matched against, since the problem may have no alert
-            named = Alert(problem.id, problem.kind, problem.subject, node=problem.node, service=problem.service)
+            named = Alert(
+                problem.id,
+                problem.kind,
+                problem.subject,
+                node=problem.node,
+                service=problem.service,
+                absent_nodes=absent_nodes_of(problem),
+            )
             marks = {"alert": alert.state, "acked_by": alert.acked_by} if alert else {}
             since = problem.since
             if alert and not alert.absent_since:  # an alert stays open through a gap, after which the cause may differ
                 since = min(since, alert.returned_at or alert.since)
-            silenced = any(named.matches(each.match) for each in reply.silences)
+            silenced = named.is_silenced_by([each.match for each in reply.silences])
             found[problem.id] = replace(problem, since=since, silenced=silenced, **marks)
     roots = _roots(found)
 

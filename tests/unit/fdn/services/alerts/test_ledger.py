@@ -2,7 +2,8 @@ import msgspec
 import pytest
 
 from fdn.errors import Overloaded
-from fdn.services.alerts.alert_ledger import AlertLedger, AlertSilence
+from fdn.services.alerts.alert_ledger import AlertLedger, AlertSilence, finding_of
+from fdn.warnings.problems import Problem
 from tests.unit.fdn.services.alerts.watching import firing, found, update
 
 
@@ -105,3 +106,15 @@ def test_an_untold_alert_that_returns_waits_for_its_new_cause():
         "firing a",
         "firing c",
     ]
+
+
+@pytest.mark.parametrize(
+    ("kind", "silenced", "is_told"),
+    [("stream_copies", "a b", False), ("stream_copies", "a", True), ("stream_majority", "a b", True)],
+)
+def test_silences_of_nodes_cover_only_the_redundancy_that_those_nodes_take_away(kind, silenced, is_told):
+    ledger = AlertLedger()
+    for name in silenced.split():
+        ledger.silence(AlertSilence(name, 900), 90, 2)
+    problem = Problem(kind=kind, subject="orders", sentence="", causes=("node_gone:a", "node_gone:b"))
+    assert bool(due(update(ledger, 100, finding_of(problem, 0)))) == is_told

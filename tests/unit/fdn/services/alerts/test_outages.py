@@ -51,3 +51,23 @@ async def test_a_withdrawn_service_is_gone_only_if_it_is_called_and_stays_gone_u
         await cluster.advance(5)
         assert hook.told() == hook.told("closed") == ["service_gone:needed"]
         assert await states(node) == {}
+
+
+@pytest.mark.parametrize("is_killed", [True, False])
+@virtual
+async def test_a_silenced_node_raises_no_notification_about_the_redundancy_that_it_takes_away(is_killed):
+    async with watched(3) as (cluster, hook):
+        node = cluster[0]
+        await node.streams.create("orders", "orders.>")
+        await cluster.advance(3)
+        await ask(node, "silence", match="n3", for_s=70)
+        if is_killed:
+            cluster.kill("n3")
+        else:
+            await cluster["n3"].stop()
+        await cluster.advance(60)
+        silenced = {it.id: it.silenced for it in await node.problems.ls()}
+        assert silenced.keys() >= {"consensus:margin", "stream_copies:orders"}
+        assert (all(silenced.values()), hook.told()) == (True, [])
+        await cluster.advance(15)
+        assert ("node_gone:n3" if is_killed else "consensus:margin") in hook.told()
