@@ -17,7 +17,7 @@ import collections
 import functools
 import logging
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
 from msgspec.structs import replace
@@ -27,6 +27,7 @@ from fdn.services.alerts.ledger_store import LedgerStore
 from fdn.services.alerts.outputs import RESEND_S, AlertOutputs, OutputBusy, make_test_event, message_of
 from fdn.services.alerts.settings import AlertSettings
 from fdn.transports.offload import OnDemandExecutor
+from fdn.warnings.problems import Problem
 
 __all__ = ("AlertDelivery",)
 
@@ -34,6 +35,7 @@ _log = logging.getLogger("fdn.alerts")
 _THREADS: Final = OnDemandExecutor("alert-output", 16, daemon=True)
 _BACKOFF_MARGIN_S: Final = 0.05  # a request at the very end of `Retry-After` may still be refused
 _FAILURES_MAX: Final = 3  # consecutive failures after which an output is skipped until the next evaluation
+_FAILING_S: Final = 30.0  # an output whose sends have all failed for this time is a problem
 
 
 class AlertDelivery:
@@ -53,6 +55,8 @@ class AlertDelivery:
         self._resend_at: dict[str, float] = {}
         self._backoff_until: dict[str, float] = {}  # by output, on the loop's clock
         self._failures: dict[str, collections.Counter[str]] = {}  # failed attempts, by output and alert id
+        # By output: the loop times of the first and the last failure since its last success.
+        self._failing: dict[str, tuple[float, float]] = {}
         self.errors = dict.fromkeys(("log", *self._outputs.senders), "")
 
     async def deliver(self, run_id: str, save: Callable[[], Awaitable[object]]) -> None:
@@ -76,6 +80,18 @@ class AlertDelivery:
             comment = f"not delivered to {', '.join(name for name in self.errors if name not in event.told)}"
             _log.error("the notification of %s was %s within alerts.retry_s", event.alert.id, comment)
             history[event.id] = replace(event, due=False, comment=comment)
+
+    def problems(self) -> Iterator[Problem]:
+        """Yield `output_failing` for each output that keeps failing. Its alert reaches the other outputs."""
+        for name, (first_at, last_at) in self._failing.items():
+            if last_at - first_at >= _FAILING_S:
+                yield Problem(
+                    kind="output_failing",
+                    subject=name,
+                    sentence=f"The alert output {name} accepts no notification",
+                    reason=self.errors[name],
+                    look="fdn alerts test",
+                )
 
     def next_wait_s(self, wait_s: float) -> float:
         """Return `wait_s`, or less if an output's backoff ends earlier."""
@@ -153,8 +169,11 @@ class AlertDelivery:
             if (text := str(error) or "timed out") != self.errors[name] and not is_known:
                 _log.error("the alert output %s failed: %s", name, text, extra={"output": name})
             self.errors[name] = text
+            first_at, _ = self._failing.get(name, (now(), 0.0))
+            self._failing[name] = first_at, now()
             return error
         self.errors[name] = ""
+        self._failing.pop(name, None)
         return None
 
     def _mark_delivered(self, event: AlertEvent, name: str) -> None:

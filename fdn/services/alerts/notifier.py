@@ -22,6 +22,7 @@ import contextvars
 import functools
 import logging
 import math
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from fdn.errors import Conflict, Error
@@ -33,6 +34,7 @@ from fdn.services.alerts.ledger_store import LedgerStore
 from fdn.services.alerts.notification_delivery import AlertDelivery
 from fdn.services.alerts.roles import NotifierRole, succession
 from fdn.services.alerts.settings import AlertSettings
+from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -108,6 +110,12 @@ class Notifier:
                 pass
         await stop_task(self._task)
         self._set_matching(wanted=False)
+
+    def problems(self) -> Iterator[Problem]:
+        """Yield the rules that cannot run, and the failing outputs while this node sends the notifications."""
+        yield from self.evaluator.refused
+        if self.role in (NotifierRole.HOLDER, NotifierRole.ALONE):
+            yield from self.delivery.problems()
 
     def on_view(self, view: View) -> None:
         """Start a round early if a member has joined or gone, or another node's role or revision has changed."""

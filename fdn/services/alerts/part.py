@@ -67,7 +67,7 @@ class AlertsPart(Part):
             self._notifier.begin()
 
     def problems(self) -> Iterable[Problem]:
-        return () if self._notifier is None else self._notifier.evaluator.refused
+        return () if self._notifier is None else self._notifier.problems()
 
     def on_view(self, view: View) -> None:
         if self._notifier is not None:

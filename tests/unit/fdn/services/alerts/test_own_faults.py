@@ -1,0 +1,22 @@
+"""Alerting reports what would keep a notification from its receiver."""
+
+from fdn.testing import virtual
+from tests.unit.fdn.services.alerts.watching import ask, watched
+from tools.soaks.webhook import receiving
+
+
+@virtual
+async def test_an_output_that_keeps_failing_is_a_problem_that_the_other_outputs_get():
+    with receiving() as manager:
+        async with watched(1, rules=["deep: depth > 5"], alertmanager=manager.url) as (cluster, hook):
+            node, hook.status = cluster[0], 404
+            await ask(node, "test")
+            await cluster.advance(40)
+            assert not await node.problems.ls()
+            node.metrics.gauge("depth").set(9)
+            await cluster.advance(40)
+            assert "404" in {it.id: it.reason for it in await node.problems.ls()}["output_failing:webhook"]
+            assert "output_failing" in str(manager.requests)
+            hook.status = 200
+            await cluster.advance(5)
+            assert [it.kind for it in await node.problems.ls()] == ["deep"]
