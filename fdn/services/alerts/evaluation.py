@@ -22,6 +22,7 @@ from fdn.services.alerts.problem_collector import ProblemCollector
 from fdn.services.alerts.requests import HEALING_ACTION
 from fdn.services.alerts.rules import MetricRule, load_rules
 from fdn.services.alerts.settings import KINDS, AlertSettings
+from fdn.services.alerts.settings_drift import settings_digests
 from fdn.services.metrics.part import MetricsPart
 from fdn.warnings.problems import Problem
 
@@ -43,6 +44,7 @@ class AlertEvaluator:
 
     Attributes:
         problems: The rules and patterns that the last evaluation could not apply, each with the reason.
+        digests: A digest of each setting that the candidates for notifier must share.
 
     Raises:
         ConfigError: A rule or a pattern is invalid.
@@ -56,6 +58,7 @@ class AlertEvaluator:
         self.refused: list[Problem] = []  # one for each configured rule that is too ambiguous to run
         self._rules, patterns = load_rules(settings, self._on_ambiguous)
         self.patterns = [PatternAlerts(entry, pattern, settings) for entry, pattern in patterns]
+        self.digests = settings_digests(settings, (it.entry for it in self._rules), (it for it, _ in patterns))
         self._queries = asyncio.Semaphore(_QUERIES_MAX)
         # The latest result of each rule and pattern, by name.
         self._results: dict[str, _RuleResult] = {}

@@ -10,6 +10,8 @@ import contextlib
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from msgspec.structs import replace
+
 from fdn.errors import DeadlineExceeded, Unreachable
 from fdn.runtime.control.request_dispatch import dispatch, responds_to
 from fdn.runtime.membership.view import View
@@ -87,7 +89,10 @@ class AlertsPart(Part):
 
     @responds_to(ReadVitals)
     async def _read_vitals(self, query: ReadVitals) -> Any:
-        return await self._reporter.report(frozenset(query.services), frozenset(query.witnesses))
+        vitals = await self._reporter.report(frozenset(query.services), frozenset(query.witnesses))
+        if self._notifier is None or not self._settings.may_notify:
+            return vitals
+        return replace(vitals, alert_settings=self._notifier.evaluator.digests)
 
     @responds_to(ListProblems)
     async def _list_problems(self, query: ListProblems) -> ProblemList:

@@ -34,6 +34,7 @@ from fdn.services.alerts.requests import (
 )
 from fdn.services.alerts.roles import succession
 from fdn.services.alerts.settings import AlertSettings
+from fdn.services.alerts.settings_drift import differing_settings
 from fdn.services.alerts.symptoms import symptoms
 from fdn.services.alerts.vitals import Vitals
 from fdn.warnings.problems import Problem, ProblemList
@@ -168,7 +169,9 @@ class ProblemCollector:
             ]
             self._last_replies = held | fresh
             vitals = {name: replace(each, age_s=now - at) for name, (at, each) in self._last_replies.items()}
-            found = merge_reports([*symptoms(vitals, self._settings, kernel.wall(), just_lost), *reported])
+            found = merge_reports(
+                [*symptoms(vitals, self._settings, kernel.wall(), just_lost), *reported, *differing_settings(vitals)]
+            )
             return vitals, group_under_hot_keys(without_control_groups(found), actors)
 
         actors = {name for name, found in self.instances().items() if any("actor" in it.capabilities for it in found)}

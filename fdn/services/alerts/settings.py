@@ -32,7 +32,7 @@ KINDS: Final = (
     *("model_load_failed", "model_load_slow", "model_run_slow", "model_fallback"),
     *("node_frozen", "config_drift", "healing_stopped", "healing_action", "worker_start_failed"),
     *("gateway_tokens", "backup_failed", "backup_old", "restore_unfinished"),
-    *("output_failing",),
+    *("output_failing", "alert_settings_differ"),
     *("restart_storm", "tree_failed", "child_without_node"),
     *("actor_mailbox_full", "actor_state_full", "actor_state_unreadable", "actor_node_full", "actor_alarm_failing"),
     *("actor_state_inexact", "actor_state_undeclared"),

@@ -105,6 +105,7 @@ class Vitals(msgspec.Struct, omit_defaults=True):
         work: The work that has wedged the member's event loop, if it is known.
         dead_workers: From a witness only: the ids of the dead members that were stateless.
         dead_visitors: From a witness only: the ids of the dead members that were visitors without a vote.
+        alert_settings: From a member that may notify: a digest of each setting of `alerts`, by name.
         age_s: Set by the requester: how long it has been reusing this reply for lack of a newer one.
     """
 
@@ -122,6 +123,7 @@ class Vitals(msgspec.Struct, omit_defaults=True):
     age_s: _Amount = 0.0
     dead_workers: list[str] = []
     dead_visitors: list[str] = []
+    alert_settings: dict[str, str] = {}
 
 
 def callee_problem_ids(
