@@ -2,7 +2,7 @@
 
 Every node with `backup.dir` runs the schedule. They coordinate through the metadata record `fdn.backup/last`: a node
 claims a due backup by compare-and-set, and then writes heartbeats into the record. Another node takes over when the
-heartbeats stop.
+heartbeats stop. A node that finds its own claim after a restart records the failure at once.
 
 The record (`LastBackup`) is in the first of these states that applies, which gives the time of the next attempt:
 
@@ -54,6 +54,7 @@ _SILENT_S: Final = 60.0  # a running backup without a heartbeat for this time co
 _AHEAD_S: Final = 60.0  # a stored time further in the future comes from a wrong clock
 _RETRY_S: Final = 60.0
 _YIELD_S: Final = 5.0  # other nodes wait this long, so that the last successful node goes first
+_STOPPED: Final = "the node has stopped during the backup"
 _STATUS_COMMAND: Final = "fdn backup status"
 
 
@@ -103,7 +104,7 @@ class BackupSchedule:
             yield Problem(
                 kind="backup_failed",
                 sentence=f"The scheduled backup on {last.tried_by} has failed",
-                reason=last.error or "the node has stopped during the backup",
+                reason=last.error or _STOPPED,
                 look=_STATUS_COMMAND,
             )
         # the age counts from the last run that found no data, the last backup, or the schedule's start
@@ -180,13 +181,18 @@ class BackupSchedule:
             await update_last(self._record, lambda it: _clamped(it, now))
             self.last = (await self._record.read(_TIMEOUT_S))[0] or LastBackup()
             return 0.0
-        if last.due and (not self._settings.dir or now < self._next_at(last)):
+        # `_attempt` ends within a step, so a claim in this node's name is left from an attempt that was interrupted
+        is_interrupted = last.is_running and last.tried_by == self._name
+        if last.due and not is_interrupted and (not self._settings.dir or now < self._next_at(last)):
             return self._next_at(last) - now if self._settings.dir else _POLL_S
         stored, revision = await self._record.read(_TIMEOUT_S)
         # act only if the cached record is current; otherwise reload it and check again at once
         if (stored or LastBackup()) == last:
             if not last.due:
                 await self._record.replace(replace(last, due=now), revision, {}, _TIMEOUT_S)
+            elif is_interrupted:
+                failed = replace(last, is_running=False, error=_STOPPED, was_empty=False)
+                await self._record.replace(failed, revision, {}, _TIMEOUT_S)
             else:
                 has_failed_so_far = last.tried_by and not (last.at or last.was_empty)
                 due = last.due if has_failed_so_far else now  # the age counts from `due` until the first success

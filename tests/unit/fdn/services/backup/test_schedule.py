@@ -1,0 +1,34 @@
+"""What a schedule of backups does when its node, its directory or its cluster's data is lost."""
+
+import asyncio
+
+from fdn.services.backup import requests
+from fdn.services.backup.backup_schedule import BackupSchedule
+from fdn.testing import Cluster, until, virtual
+from tests.unit.fdn.services.backup.test_restore import ask, problem_ids
+
+
+def every_20_s(folder):
+    return {"backup": {"dir": str(folder), "every_s": 20}}
+
+
+@virtual
+async def test_a_node_that_was_killed_in_a_backup_reports_the_failure_at_its_start(tmp_path, monkeypatch):
+    hanging = []
+
+    async def hang(schedule, *arguments):
+        hanging.append(schedule)
+        await asyncio.Future()
+
+    async with Cluster(1, data_dir=str(tmp_path / "data"), parts=every_20_s(tmp_path / "backups")) as cluster:
+        await cluster[0].kv.put("limit", "10")
+        with monkeypatch.context() as patch:
+            patch.setattr(BackupSchedule, "_write", hang)
+            await until(lambda: hanging, "a backup begins", 30)
+        cluster.kill("n1")
+        node = await cluster.start("n1")
+        await asyncio.sleep(5)
+        assert "backup_failed" in await problem_ids(node)
+        assert not (await ask(node, requests.ReadBackupStatus())).last.is_running
+        await asyncio.sleep(25)
+        assert "backup_failed" not in await problem_ids(node)
