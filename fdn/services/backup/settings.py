@@ -1,5 +1,7 @@
 """The `backup` section of the settings."""
 
+import re
+
 from fdn._dataclass import dataclass
 from fdn.errors import ConfigError
 from fdn.settings.fields import Seconds, duration, within
@@ -8,6 +10,7 @@ from fdn.settings.path_checks import folder_fault
 __all__ = ("BackupSettings",)
 
 _YEAR_S = 366 * 86_400.0
+_SCHEME = re.compile(r"(?:^|/)([a-z][a-z0-9+.-]+:)/", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -50,6 +53,14 @@ class BackupSettings:
         from fdn.services.backup.file_format import passphrase_fault
 
         return {
-            "backup.dir": self.dir and folder_fault(self.dir),
+            "backup.dir": self.dir and (_url_fault(self.dir) or folder_fault(self.dir)),
             "backup.passphrase_file": self.dir and self.passphrase_file and passphrase_fault(self.passphrase_file),
         }
+
+
+def _url_fault(folder: str) -> str:
+    """Return why a URL is no place for backups; empty for a path."""
+    # The node has made the path absolute, which turns `s3://bucket` into `/working/directory/s3:/bucket`.
+    if (scheme := _SCHEME.search(str(folder))) is None:
+        return ""
+    return f'it is a URL, so backups go to the local folder "{scheme[1]}"; name a mounted directory instead'

@@ -32,3 +32,11 @@ async def test_a_node_that_was_killed_in_a_backup_reports_the_failure_at_its_sta
         assert not (await ask(node, requests.ReadBackupStatus())).last.is_running
         await asyncio.sleep(25)
         assert "backup_failed" not in await problem_ids(node)
+
+
+@virtual
+async def test_a_url_as_the_directory_is_a_problem(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    async with Cluster(1, parts=every_20_s("s3://bucket/fdn")) as cluster:
+        [problem] = await cluster[0].problems.ls()
+        assert (problem.id, "is a URL" in problem.reason) == ("setting_unusable:backup.dir@n1", True)
