@@ -31,7 +31,7 @@ KINDS: Final = (
     *("outbox_backlog", "outbox_refused", "outbox_unreadable", "outbox_without_relay"),
     *("model_load_failed", "model_load_slow", "model_run_slow", "model_fallback"),
     *("node_frozen", "config_drift", "healing_stopped", "healing_action", "worker_start_failed"),
-    *("gateway_tokens", "backup_failed", "backup_old", "restore_unfinished"),
+    *("gateway_tokens", "backup_failed", "backup_old", "backup_dir_vanished", "restore_unfinished"),
     *("output_failing", "alert_settings_differ"),
     *("restart_storm", "tree_failed", "child_without_node"),
     *("actor_mailbox_full", "actor_state_full", "actor_state_unreadable", "actor_node_full", "actor_alarm_failing"),

@@ -19,6 +19,7 @@ import asyncio
 import contextlib
 import datetime
 import logging
+import os
 import re
 import sys
 from collections.abc import Awaitable, Callable, Iterator
@@ -34,7 +35,7 @@ from fdn.runtime.parts.trends import rough_duration
 from fdn.scopes.background import done_within, start_task
 from fdn.services.backup.backup_export import BackupExport
 from fdn.services.backup.file_format import AtomicFile, BackupWriter, read_passphrase
-from fdn.services.backup.requests import LastBackup, ScheduleInfo
+from fdn.services.backup.requests import BackupTarget, LastBackup, ScheduleInfo
 from fdn.services.backup.settings import BackupSettings
 from fdn.transports.offload import offload
 from fdn.warnings.problems import Problem
@@ -86,6 +87,8 @@ class BackupSchedule:
         self._changed = asyncio.Event()
         # wall time at which the running backup last wrote a block, or began
         self._progress_at = 0.0
+        # an earlier backup that has vanished with its directory, until that file returns
+        self._vanished: BackupTarget | None = None
         self.last: LastBackup | None = None
 
     def on_record(self, last: LastBackup | None) -> None:
@@ -94,7 +97,16 @@ class BackupSchedule:
         self._changed.set()
 
     def problems(self) -> Iterator[Problem]:
-        """Report a failed attempt, and a last backup that is too old."""
+        """Report a vanished directory, a failed attempt, and a last backup that is too old."""
+        if self._vanished is not None:
+            yield Problem(
+                kind="backup_dir_vanished",
+                subject=self._name,
+                sentence=f"The backup directory of {self._name} has vanished, so new backups may go to another disk",
+                reason=f"{self._vanished.file} is gone; mount its disk again, or close this alert if that was intended",
+                look=_STATUS_COMMAND,
+                node=self._name,
+            )
         last, now = self.last, self._kernel.wall()
         # `due` is 0 until a node's `_step` has started the schedule
         if last is None or not last.due:
@@ -143,6 +155,8 @@ class BackupSchedule:
         """Run the schedule until cancelled, and make each backup that this node claims."""
         while True:
             self._changed.clear()
+            if self._vanished is not None and await offload(os.path.exists, self._vanished.file):
+                self._vanished = None
             wait_s = _POLL_S
             try:
                 if self.last is not None:
@@ -198,17 +212,17 @@ class BackupSchedule:
                 due = last.due if has_failed_so_far else now  # the age counts from `due` until the first success
                 claim = replace(last, due=due, tried_at=now, tried_by=self._name, is_running=True, is_due=False)
                 if await self._record.replace(claim, revision, {}, _TIMEOUT_S):
-                    await self._attempt(now)
+                    await self._attempt(now, last)
         self.last = (await self._record.read(_TIMEOUT_S))[0] or LastBackup()
         return 0.0
 
-    async def _attempt(self, due: float) -> None:
-        """Make a claimed backup, and store its outcome."""
+    async def _attempt(self, due: float, last: LastBackup) -> None:
+        """Make a claimed backup, and store its outcome. `last` is the record before the claim."""
         self._progress_at = self._kernel.wall()
         heartbeats = start_task(self._send_heartbeats(), name="fdn-backup")
         outcome: dict[str, Any]
         try:
-            outcome = await self._write()
+            outcome = await self._write(last)
         except (Error, OSError) as error:
             reason = error.message if isinstance(error, Error) else f"{self._settings.dir}: {error.strerror or error}"
             _log.error("the scheduled backup has failed: %s", reason)
@@ -226,7 +240,7 @@ class BackupSchedule:
             with contextlib.suppress(Error):
                 await update_last(self._record, lambda it: replace(it, tried_at=self._kernel.wall()))
 
-    async def _write(self) -> dict[str, Any]:
+    async def _write(self, last: LastBackup) -> dict[str, Any]:
         """Write a backup unless the cluster is empty, and return the changed fields of `LastBackup`."""
         kernel, settings = self._kernel, self._settings
         folder, prefix = await offload(_absolute, settings.dir), f"{kernel.settings.cluster}-"
@@ -234,6 +248,7 @@ class BackupSchedule:
         moment = datetime.datetime.fromtimestamp(kernel.wall(), datetime.UTC)
         path = folder / f"{prefix}{moment:%Y%m%dT%H%M%S}Z.fdn"
         passphrase = await offload(read_passphrase, settings.passphrase_file) if settings.passphrase_file else b""
+        await self._check_target(last.target, folder)
         # keeps all backups: this call only creates the folder, and deletes partial files
         await offload(_prune, folder, prefix, sys.maxsize)
         async with contextlib.AsyncExitStack() as stack:
@@ -256,7 +271,16 @@ class BackupSchedule:
         await offload(_prune, folder, prefix, settings.keep, path)
         kernel.journal.write("backup", "backup", f"a scheduled backup was written to {path}")
         written = {"at": export.manifest.at, "node": self._name, "file": str(path), "size": writer.size}
-        return written | {"holds": export.entry_counts(), "was_empty": False}
+        target = BackupTarget(self._name, str(path), await offload(_mount_point, folder))
+        return written | {"holds": export.entry_counts(), "was_empty": False, "target": target}
+
+    async def _check_target(self, target: BackupTarget | None, folder: Path) -> None:
+        """Note if this node's last backup has vanished with `folder`. Any backup is better than none, so go on."""
+        if self._vanished or target is None or target.node != self._name or Path(target.file).parent != folder:
+            return
+        if await offload(_has_vanished, target):
+            _log.warning("the backup directory has vanished, so new backups may go to another disk: %s", folder)
+            self._vanished = target
 
 
 def _clamped(last: LastBackup, now: float) -> LastBackup:
@@ -269,6 +293,17 @@ def _clamped(last: LastBackup, now: float) -> LastBackup:
 
 def _absolute(folder: str) -> Path:
     return Path(folder).expanduser().absolute()
+
+
+def _mount_point(folder: Path) -> str:
+    real = folder.resolve()
+    return str(next(filter(os.path.ismount, (real, *real.parents)), real.anchor))
+
+
+def _has_vanished(target: BackupTarget) -> bool:
+    """Return whether a backup is gone with its folder or its mount. A script may move the files alone."""
+    has_place = os.path.isdir(os.path.dirname(target.file)) and os.path.ismount(target.mount)
+    return not has_place and not os.path.exists(target.file)
 
 
 def _prune(folder: Path, prefix: str, keep: int, newest: Path | None = None) -> None:

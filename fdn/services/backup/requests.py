@@ -13,6 +13,7 @@ __all__ = (
     "BackupManifest",
     "BackupMemberRequest",
     "BackupStatus",
+    "BackupTarget",
     "BeginBackup",
     "BeginRestore",
     "EndBackup",
@@ -66,6 +67,19 @@ class BackupManifest(msgspec.Struct):
     notes: list[str] = []
 
 
+class BackupTarget(msgspec.Struct, frozen=True):
+    """Where a scheduled backup was written.
+
+    Attributes:
+        node: The name of the node that wrote the file.
+        mount: The mount point of the file's file system.
+    """
+
+    node: str
+    file: str
+    mount: str
+
+
 class LastBackup(msgspec.Struct, frozen=True):
     """The metadata record `fdn.backup/last`: the last backup, and the state of the schedule.
 
@@ -82,6 +96,7 @@ class LastBackup(msgspec.Struct, frozen=True):
         holds: The number of entries in the last complete backup, by kind of item, such as `kv`; None if unknown.
         was_empty: Whether the last scheduled attempt has found no data, and has written no file.
         is_due: Whether a restore has ended since the last scheduled attempt began, which makes a backup due.
+        target: Where the last complete scheduled backup was written; None if unknown.
     """
 
     at: float = 0.0
@@ -96,6 +111,7 @@ class LastBackup(msgspec.Struct, frozen=True):
     holds: dict[str, int] | None = None
     was_empty: bool = False
     is_due: bool = False
+    target: BackupTarget | None = None
 
 
 class UnfinishedRestore(msgspec.Struct, frozen=True):

@@ -310,6 +310,7 @@ async def test_one_node_makes_each_scheduled_backup_old_files_go_and_failures_ar
             "setting_unusable:backup.dir@n1",
         }
         folder.unlink()
+        (tmp_path / "moved").rename(folder)
         await asyncio.sleep(30)
         assert await problem_ids(cluster[0]) == {}
 
@@ -319,7 +320,7 @@ async def test_one_node_makes_each_scheduled_backup_old_files_go_and_failures_ar
 async def test_another_node_repeats_a_backup_whose_node_was_killed(tmp_path, monkeypatch):
     writers = []
 
-    async def hang(schedule):
+    async def hang(schedule, last):
         writers.append(schedule.info().node)
         await asyncio.Future()
 

@@ -1,6 +1,10 @@
 """What a schedule of backups does when its node, its directory or its cluster's data is lost."""
 
 import asyncio
+import os
+import shutil
+
+import pytest
 
 from fdn.services.backup import requests
 from fdn.services.backup.backup_schedule import BackupSchedule
@@ -40,3 +44,28 @@ async def test_a_url_as_the_directory_is_a_problem(tmp_path, monkeypatch):
     async with Cluster(1, parts=every_20_s("s3://bucket/fdn")) as cluster:
         [problem] = await cluster[0].problems.ls()
         assert (problem.id, "is a URL" in problem.reason) == ("setting_unusable:backup.dir@n1", True)
+
+
+@pytest.mark.parametrize("loss", ["folder", "mount", "files"])
+@virtual
+async def test_a_vanished_directory_is_a_problem_until_it_returns(tmp_path, monkeypatch, loss):
+    folder, mounts = tmp_path / "nas", {"/", str(tmp_path / "nas")} if loss != "folder" else {"/"}
+    monkeypatch.setattr(os.path, "ismount", lambda path: str(path) in mounts)
+    async with Cluster(1, parts=every_20_s(folder)) as cluster:
+        await cluster[0].kv.put("limit", "10")
+        await asyncio.sleep(30)
+        folder.rename(tmp_path / "away")
+        if loss != "folder":
+            folder.mkdir()
+        if loss == "mount":
+            mounts.remove(str(folder))
+        await asyncio.sleep(60)
+        # A script may move the files to another place.
+        assert await problem_ids(cluster[0]) == ({} if loss == "files" else {"backup_dir_vanished:n1": "warning"})
+        assert len(list(folder.glob("*.fdn"))) == 3
+        if loss != "files":
+            shutil.rmtree(folder)
+            (tmp_path / "away").rename(folder)
+            mounts.add(str(folder))
+        await asyncio.sleep(30)
+        assert await problem_ids(cluster[0]) == {}
