@@ -17,7 +17,7 @@ from fdn.values.text import first_names
 from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
-    from fdn.events.patterns.sentences import NamedSentence
+    from fdn.events.patterns.pattern_file import NamedSentence
 
 __all__ = ("differing_settings", "settings_digests")
 

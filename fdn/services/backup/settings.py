@@ -63,4 +63,4 @@ def _url_fault(folder: str) -> str:
     # The node has made the path absolute, which turns `s3://bucket` into `/working/directory/s3:/bucket`.
     if (scheme := _SCHEME.search(str(folder))) is None:
         return ""
-    return f'it is a URL, so backups go to the local folder "{scheme[1]}"; name a mounted directory instead'
+    return f'it is a URL, so backups go to the local folder "{scheme[1]}"'

@@ -15,9 +15,7 @@ from tools.soaks.webhook import receiving
 @virtual
 async def test_a_failing_output_is_retried_alone_and_in_order_until_retry_s():
     with receiving() as manager:
-        async with watched(
-            1, rules=["deep: depth > 5"], alertmanager=manager.url, retry_s=20, quiet=["output_failing"]
-        ) as (cluster, hook):
+        async with watched(1, rules=["deep: depth > 5"], alertmanager=manager.url, retry_s=20) as (cluster, hook):
             depth, hook.status = cluster[0].metrics.gauge("depth"), 503
             for value in (9, 0):
                 depth.set(value)

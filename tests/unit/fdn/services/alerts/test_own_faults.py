@@ -8,7 +8,8 @@ from tools.soaks.webhook import receiving
 @virtual
 async def test_an_output_that_keeps_failing_is_a_problem_that_the_other_outputs_get():
     with receiving() as manager:
-        async with watched(1, rules=["deep: depth > 5"], alertmanager=manager.url) as (cluster, hook):
+        settings = {"rules": ["deep: depth > 5"], "alertmanager": manager.url, "builtin": ["output_failing"]}
+        async with watched(1, **settings) as (cluster, hook):
             node, hook.status = cluster[0], 404
             await ask(node, "test")
             await cluster.advance(40)
@@ -33,7 +34,7 @@ async def test_settings_that_differ_between_candidates_are_named(tmp_path):
         assert not await cluster[0].problems.ls()
         await cluster.start("other", parts={"alerts": QUICK | {"rules": ["deep: depth > 6"]}})
         await cluster.advance(5)
-        found = await cluster["bystander"].problems.ls()
+        found = list(await cluster["bystander"].problems.ls())
         assert [it.id for it in found] == ["alert_settings_differ:rules", "alert_settings_differ:webhook"]
         assert "other" in found[0].sentence
         assert not hook.told()
