@@ -160,10 +160,6 @@ class PartBackup:
         """Return whether a record holds users' data. A new cluster writes some records by itself."""
         return record.count > 0
 
-    def is_made_at_start(self, record: BackupRecord) -> bool:
-        """Return whether apps commonly write a record's data at each start, and so also into an emptied cluster."""
-        return False
-
     async def keep_alive(self) -> None:
         """Renew the state that other members keep for this backup.
 

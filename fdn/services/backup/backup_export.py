@@ -41,7 +41,6 @@ class BackupExport:
 
     Attributes:
         has_data: Whether any record so far has held users' data.
-        ignores_start_data: Whether `has_data` leaves out what apps write at each start. Set it before the first read.
         manifest: The backup's description. It is complete once `is_complete` holds.
         item: The name of the item that is being read.
         offset: The number of bytes returned so far.
@@ -51,7 +50,6 @@ class BackupExport:
         self.run = run
         self._check = check
         self.has_data = False
-        self.ignores_start_data = False
         self.manifest = BackupManifest(run.id, run.kernel.settings.cluster, version=__version__, notes=run.notes)
         self.item = ""
         self.offset = 0
@@ -72,7 +70,7 @@ class BackupExport:
             if record.kind == VOID:
                 self._items.pop(record.name, None)
             elif record.name:
-                self.has_data = self.has_data or self._is_data(record)
+                self.has_data = self.has_data or self.run.hook(record.part).is_data(record)
                 item = self._items.setdefault(record.name, BackupItem(record.name, record.part))
                 item.count, item.size, self.item = item.count + record.count, item.size + len(data), record.name
         block = bytes(self._buffer[:BLOCK_BYTES])
@@ -97,10 +95,6 @@ class BackupExport:
     async def close(self) -> None:
         """Abandon the backup, unless it is complete."""
         await self._records.aclose()
-
-    def _is_data(self, record: BackupRecord) -> bool:
-        hook = self.run.hook(record.part)
-        return hook.is_data(record) and not (self.ignores_start_data and hook.is_made_at_start(record))
 
     async def _all_records(self) -> AsyncGenerator[BackupRecord, None]:
         hooks = self.run.hooks()

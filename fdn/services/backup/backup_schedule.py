@@ -251,14 +251,8 @@ class BackupSchedule:
         await self._check_target(last.target, folder)
         # keeps all backups: this call only creates the folder, and deletes partial files
         await offload(_prune, folder, prefix, sys.maxsize)
-        # A cluster that has lost its data has a new id. Its first file would hide the one that the operator needs.
-        is_new = not (last.at or last.is_due)
-        may_await_restore = is_new and await offload(_holds_other_backups, folder, kernel.settings.cluster, prefix)
-        if may_await_restore and not last.was_empty:
-            _log.info("%s holds an earlier cluster's backups, so supervision trees alone make no new one", folder)
         async with contextlib.AsyncExitStack() as stack:
             export = await self._begin()
-            export.ignores_start_data = may_await_restore
             stack.push_async_callback(export.close)
             block = await export.read()
             if export.is_complete and not export.has_data:  # saves an empty cluster the costly key derivation
@@ -310,12 +304,6 @@ def _has_vanished(target: BackupTarget) -> bool:
     """Return whether a backup is gone with its folder or its mount. A script may move the files alone."""
     has_place = os.path.isdir(os.path.dirname(target.file)) and os.path.ismount(target.mount)
     return not has_place and not os.path.exists(target.file)
-
-
-def _holds_other_backups(folder: Path, cluster: str, prefix: str) -> bool:
-    """Return whether the folder holds a scheduled backup of a cluster with this name and another id."""
-    pattern = re.compile(re.escape(cluster) + r"-\w+-\d{8}T\d{6}Z\.fdn")
-    return any(pattern.fullmatch(it.name) and not it.name.startswith(prefix) for it in folder.iterdir())
 
 
 def _prune(folder: Path, prefix: str, keep: int, newest: Path | None = None) -> None:

@@ -164,10 +164,6 @@ class PartitionsBackup(LogsBackup):
     def is_data(self, record: BackupRecord) -> bool:
         return any(value is not None and self._is_counted(key) for key, value in record.rows)
 
-    def is_made_at_start(self, record: BackupRecord) -> bool:
-        tenant = record.rows[0][0].partition("/")[0]  # the rows of a record belong to one item
-        return tenant != OUTBOX and self._tenant(tenant).is_made_at_start(record)
-
     async def keep_alive(self) -> None:
         stale_at = self.kernel.loop.time() - _FOLLOW_S
         rows = [self.logs.catalog.metadata(name) for name, at in self._read_at.items() if at < stale_at]

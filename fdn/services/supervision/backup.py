@@ -2,7 +2,6 @@
 
 import msgspec
 
-from fdn.runtime.parts.backup_hooks import BackupRecord
 from fdn.services.partitions.backup import TenantBackup
 
 __all__ = ("SupervisionBackup",)
@@ -13,9 +12,6 @@ class SupervisionBackup(TenantBackup):
 
     def is_counted(self, key: str) -> bool:
         return key.startswith("t/")
-
-    def is_made_at_start(self, record: BackupRecord) -> bool:
-        return True
 
     def restored(self, key: str, value: bytes) -> bytes:
         if key != "run":

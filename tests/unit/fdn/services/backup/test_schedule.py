@@ -6,11 +6,10 @@ import shutil
 
 import pytest
 
-import fdn
 from fdn.services.backup import requests
 from fdn.services.backup.backup_schedule import BackupSchedule
 from fdn.testing import Cluster, until, virtual
-from tests.unit.fdn.services.backup.test_restore import ask, backed_up, problem_ids, restored
+from tests.unit.fdn.services.backup.test_restore import ask, problem_ids
 
 
 def every_20_s(folder):
@@ -70,28 +69,3 @@ async def test_a_vanished_directory_is_a_problem_until_it_returns(tmp_path, monk
             mounts.add(str(folder))
         await asyncio.sleep(30)
         assert await problem_ids(cluster[0]) == {}
-
-
-@pytest.mark.parametrize("then", ["write", "restore"])
-@virtual
-async def test_the_trees_of_an_emptied_cluster_do_not_make_the_newest_file(tmp_path, then):
-    app = fdn.App()
-
-    @app.child
-    async def worker():
-        await asyncio.Future()
-
-    tree = fdn.Supervisor("tree", fdn.Child("worker"))
-    async with Cluster(1, app=app, parts=every_20_s(tmp_path)) as old:
-        await old[0].spawn(tree)
-        await asyncio.sleep(30)
-        blocks = await backed_up(old[0])
-    files = set(tmp_path.iterdir())
-    assert files
-    async with Cluster(1, app=app, seed=1, parts=every_20_s(tmp_path)) as new:
-        await new[0].spawn(tree)
-        await asyncio.sleep(50)
-        assert set(tmp_path.iterdir()) == files
-        await (new[0].kv.put("limit", "10") if then == "write" else restored(new[0], blocks, replace=True))
-        await asyncio.sleep(50)
-        assert len(set(tmp_path.iterdir()) - files) > 1
