@@ -10,23 +10,23 @@ from typing import Final
 
 from fdn.client.client import Client
 from fdn.errors import Error, is_outage
+from fdn.messages.offers import FULL_GROUP_SUFFIX
 
 __all__ = ("ReceiverCounts", "full_group", "has_capacity")
 
-_FULL: Final = ".zmq-full"
 _GROUP_CHARACTERS_MAX: Final = 100
 _UNSUPPORTED_S: Final = 10.0  # how long the bridge stops polling a node that has refused the request
 
 
 def full_group(group: str) -> str:
     """Return the group in which the full PULLs of a group subscribe."""
-    return group[: _GROUP_CHARACTERS_MAX - len(_FULL)] + _FULL
+    return group[: _GROUP_CHARACTERS_MAX - len(FULL_GROUP_SUFFIX)] + FULL_GROUP_SUFFIX
 
 
 def has_capacity(counts: Mapping[str, int]) -> bool:
     """Return whether each group has a member that is not full."""
     members = {full_group(group): count for group, count in counts.items()}
-    return all(members.get(group, 0) > count for group, count in counts.items() if group.endswith(_FULL))
+    return all(members.get(group, 0) > count for group, count in counts.items() if group.endswith(FULL_GROUP_SUFFIX))
 
 
 class ReceiverCounts:

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from fdn.errors import Error
 from fdn.events.silent_members import Silence
-from fdn.messages.offers import Interest, decode_interests, sections
+from fdn.messages.offers import FULL_GROUP_SUFFIX, Interest, decode_interests, sections
 from fdn.messages.route_directory import BalancingPolicy
 from fdn.messages.subject_matching import PatternTrie, is_pattern
 from fdn.runtime.data.send_options import rank_by
@@ -106,8 +106,8 @@ class VacantGroups:
         self._by_subject: PatternTrie[tuple[str, str]] = PatternTrie()
 
     def on_left(self, pattern: str, group: str) -> None:
-        """Note that a subscription has ended. It has no effect outside a group."""
-        if not group:
+        """Note that a subscription has ended. It has no effect outside a group that awaits events."""
+        if not group or group.endswith(FULL_GROUP_SUFFIX):
             return
         if self._left_at.pop((pattern, group), None) is None:
             self._by_subject.add(pattern, (pattern, group))

@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 __all__ = (
+    "FULL_GROUP_SUFFIX",
     "Beyond",
     "Interest",
     "Offer",
@@ -24,6 +25,7 @@ __all__ = (
 )
 
 
+FULL_GROUP_SUFFIX: Final = ".zmq-full"  # of the queue group in which a bridge only signals back-pressure
 _CUT_PENALTY: Final = 1000  # added to the distance of a route whose link is down, so that it ranks last
 
 

@@ -6,6 +6,7 @@ import logging
 import pytest
 
 import fdn
+from fdn.bridge.receivers import full_group
 from fdn.settings import CallSettings, DataSettings
 from fdn.testing import Cluster, virtual
 from tests.unit.fdn.services.client_workers.test_workers import blocked
@@ -147,6 +148,7 @@ async def test_events_for_a_group_that_has_just_lost_its_last_member_are_logged(
     async with Cluster(2) as cluster:
         worker = cluster.client(node)
         await worker.subscribe("orders.*", recorder([]), queue="workers")
+        await worker.subscribe("orders.*", recorder([]), queue=full_group("workers"))  # a signal, which awaits no event
         await worker.drain()
         await cluster[0].publish("other", delivery="at_least_once")
         await cluster[0].publish("orders.new", delivery="at_least_once")
