@@ -91,8 +91,8 @@ class ClientTicket(ClaimTicket):
         self.is_unseen = exists and not self.token and wanted.party == CONFIRMS_ITEMS
         return exists
 
-    async def poll(self, until: str, wait_s: float) -> bool:
-        limit_s = wait_s + self._client.timeout
+    async def poll(self, until: str, wait_s: float, margin_s: float | None = None) -> bool:
+        limit_s = wait_s + (self._client.timeout if margin_s is None else margin_s)
         return self._update(
             await self._send_request("wait", "read", limit_s, claim=self.number, until=until, wait_s=wait_s)
         )
@@ -261,7 +261,7 @@ class ClientTicket(ClaimTicket):
         A holder uses that time to long-poll for its revocation.
         """
         if self.token:
-            return await self.poll("gone", seconds)
+            return await self.poll("gone", seconds, self.lease.reply_margin_s())
         # Skip the sleep if the claim has been granted meanwhile.
         await self.lease.sleep(seconds, lambda: self.token)
         return True

@@ -174,11 +174,9 @@ class Driver:
         """Create the sockets' manager and the subclass's own state. `__init__` calls this method last."""
 
     def _direct_calls(self, make: "type[Driver]") -> "DirectCalls | None":
-        if not self._is_direct:
-            return None
-        from fdn.client.direct import DirectCalls
-
-        make_client = functools.partial(
+        """Return the direct calls, if the client makes any. Keep its class `make` for `_make_sibling` in any case."""
+        # Creates a further client of the same cluster, with the same key.
+        self._make_sibling = make_client = functools.partial(
             make,
             cluster=self.cluster,
             reconnect=False,
@@ -186,6 +184,10 @@ class Driver:
             strict=False,
             warnings_off=self._warnings_off,
         )
+        if not self._is_direct:
+            return None
+        from fdn.client.direct import DirectCalls
+
         return DirectCalls(self._direct_access(), lambda address: make_client(address)._direct_access())
 
     def _direct_access(self) -> "ClientAccess":

@@ -11,7 +11,9 @@ import os
 import random
 import threading
 import time
+import weakref
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import zmq
 
@@ -19,7 +21,10 @@ from fdn.errors import Error
 from fdn.transports.memory import MemoryListener, find_listener
 from fdn.transports.simulated_connections import Cable, NetworkHost
 
-__all__ = ("MemoryClientSocket", "cluster_wall", "loop_clock", "refuse_loop_thread", "seeded_rand")
+__all__ = ("MemoryClientSocket", "cluster_wall", "loop_clock", "refuse_loop_thread", "seeded_rand", "share_host")
+
+# The id of the client whose simulated machine a helper client runs on, by the helper's id.
+_host_clients: dict[str, str] = {}
 
 
 @dataclasses.dataclass(slots=True)
@@ -55,7 +60,7 @@ class MemoryClientSocket:
         self.is_full = self.closed = False
         self.cable: Cable  # set by a successful `connect`
         self._blocks = blocks
-        self._client = client
+        self._client = _host_clients.get(client, client)
         self._reader, self._writer = os.pipe()
         # One descriptor stands for both the socket's and the monitor's.
         self.descriptors = (self._reader,)
@@ -195,3 +200,9 @@ def refuse_loop_thread(endpoint: str) -> None:
             f"a blocking client cannot wait for {endpoint} on the event loop that runs this node",
             hint="use fdn.Client, or call it in `await asyncio.to_thread(...)`",
         )
+
+
+def share_host(helper: Any, client_id: str) -> None:
+    """Make the simulated faults of a client's machine apply to a helper client too."""
+    _host_clients[helper.id] = client_id
+    weakref.finalize(helper, _host_clients.pop, helper.id, None)

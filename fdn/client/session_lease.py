@@ -12,12 +12,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from fdn.client.client_operations import Steps
+from fdn.client.connection import SILENCE_S
 from fdn.client.port import ClientPort
 from fdn.client.request_limiter import ConsensusRequestLimiter
 from fdn.client.signals import Signal
 from fdn.client.write_sessions import call_with_retries
-from fdn.coordination.locks.lease import HeldLease, Lease
-from fdn.errors import Error, is_outage
+from fdn.coordination.locks.lease import HeldLease, Lease, LeaseState
+from fdn.errors import DeadlineExceeded, Error, is_outage
 from fdn.system_requests.retry import RetryClock, with_retries
 
 if TYPE_CHECKING:
@@ -30,6 +31,9 @@ TTL_S: Final = 15.0
 _RENEWALS: Final = 3  # renewals within one TTL
 _FRESH_FRACTION: Final = 0.1  # a lease younger than this fraction of the renewal interval is not renewed
 _BACKOFF_S: Final = 0.1  # the backoff after a failed renewal; also the shortest timeout of a request
+# A shorter lease may expire before the heartbeats reveal a frozen node, so it is renewed through other nodes too.
+_SHORT_TTL_S: Final = 2.5 * SILENCE_S
+_OVERDUE_FRACTION: Final = 0.1  # of a short TTL: the delay after which the reply to a long poll is overdue
 _CLOSE_RETRIES: Final = 4
 _OPENINGS_MAX: Final = 256  # concurrent requests to open a session; about as many claims and releases follow them
 
@@ -68,6 +72,7 @@ class ClientLease(HeldLease, RetryClock):
 
     _port: ClientPort
     _changed: Signal
+    _has_backup = False  # whether `_renew_elsewhere` runs
 
     @classmethod
     async def open(
@@ -85,6 +90,11 @@ class ClientLease(HeldLease, RetryClock):
         opened._port = port
         opened._changed = Signal() if changed is None else changed
         return opened
+
+    def reply_margin_s(self) -> float:
+        """Return how long the reply to a long poll between two renewals may be late."""
+        timeout_s = self._port.timeout_s
+        return min(timeout_s, _OVERDUE_FRACTION * self.lease.ttl_s) if self._is_short() else timeout_s
 
     def keep_alive(self, is_wanted: Callable[[], bool], wait: Callable[[float], Awaitable[bool]]) -> None:
         """Renew the session in the background, until it is lost or a callback returns False.
@@ -105,10 +115,15 @@ class ClientLease(HeldLease, RetryClock):
                 self.change(lambda lease: lease.renewed(sent_at, self._clock()))
             return is_wanted() and await wait(max(0.0, sent_at + interval_s - self._clock()))
 
+        def on_retry(error: Error) -> None:
+            if isinstance(error, DeadlineExceeded) and not error.node and self._is_short() and not self._has_backup:
+                self._has_backup = True
+                self._port.spawn(lambda: self._renew_elsewhere(is_wanted))
+
         async def run() -> None:
             with contextlib.suppress(Error):
                 # `renew` includes the wait for the next renewal, and returns False to end the loop.
-                while await with_retries(renew, _BACKOFF_S, when=lambda _: is_wanted(), clock=self):
+                while await with_retries(renew, _BACKOFF_S, when=lambda _: is_wanted(), on_retry=on_retry, clock=self):
                     pass
             self.change(Lease.ended)
 
@@ -151,6 +166,34 @@ class ClientLease(HeldLease, RetryClock):
             if is_outage(error) or self._port.is_closed():
                 raise
         return None
+
+    def _is_short(self) -> bool:
+        return self.lease.ttl_s < _SHORT_TTL_S and self._port.reconnects
+
+    async def _renew_elsewhere(self, is_wanted: Callable[[], bool]) -> None:
+        """Renew the session once through another node, unless the client's own node does so first."""
+        from fdn.client.backup_renewals import BackupConnection
+
+        backup = self._port.cached_handle(BackupConnection, BackupConnection)
+        interval_s = self.lease.ttl_s / _RENEWALS
+        overdue = self.lease.sent_at
+
+        def is_needed(_: object = None) -> bool:
+            return is_wanted() and self.state is not LeaseState.EXPIRED and self.lease.sent_at == overdue
+
+        async def renew(port: ClientPort) -> None:
+            sent_at = self._clock()
+            if await send_consensus_request(port, "fdn.session.renew", "idempotent", interval_s, session=self.session):
+                self.change(lambda lease: lease.renewed(sent_at, self._clock()))
+
+        try:
+            with contextlib.suppress(Error):
+                await self.sleep(self.reply_margin_s(), lambda: not is_needed())  # the own node's last chance
+                if is_needed() and (endpoints := backup.others()):
+                    async with backup.opened(endpoints, interval_s) as port:
+                        await with_retries(lambda: renew(port), _BACKOFF_S, when=is_needed, clock=self)
+        finally:
+            self._has_backup = False
 
     def _change_steps(self, function: Callable[[Lease], Lease]) -> Steps[None]:
         self.lease = function(self.lease)

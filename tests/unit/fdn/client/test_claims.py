@@ -7,6 +7,7 @@ import pytest
 import fdn
 from fdn.testing import Cluster, virtual
 from tests.unit.fdn.client.intercepting import intercept
+from tests.unit.fdn.coordination.voters import leader_and, three_voters
 
 
 @virtual
@@ -92,3 +93,30 @@ async def test_observers_and_barriers_poll_only_through_an_older_node(is_old):
         assert await anext(leaders) is None
         inside = [client, cluster[0]]
         await asyncio.gather(meet(client, 0), meet(cluster[0], 2))
+
+
+@pytest.mark.parametrize("role", ["leader", "voter"])
+@virtual
+async def test_a_short_lease_is_renewed_past_a_frozen_node(role):
+    async with three_voters() as cluster:
+        _, node = await leader_and(cluster, role)
+        client = cluster.client(node)
+        locks = [client.lock(f"job-{ttl}", ttl=ttl) for ttl in (3, 5, 7)]
+        for lock in locks:
+            await lock.acquire()
+        await asyncio.sleep(1.5)
+        cluster.pause(node)
+        await asyncio.sleep(20)
+        assert [lock.state for lock in locks] == ["safe"] * 3
+        assert [await lock.release() for lock in locks] == [True] * 3
+        cluster.resume(node)
+
+
+@virtual
+async def test_a_short_lease_of_an_isolated_client_expires():
+    async with three_voters() as cluster:
+        client = cluster.client()
+        lock = client.lock("job", ttl=3)
+        await lock.acquire()
+        cluster.partition([client], cluster.nodes)
+        assert await lock.wait_lost(4)
