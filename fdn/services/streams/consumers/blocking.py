@@ -10,8 +10,8 @@ import queue
 import sys
 import threading
 import weakref
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+from collections.abc import Awaitable, Callable, Iterator
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
 from fdn.client.port import ClientPort
 from fdn.errors import ConfigError, Error
@@ -27,16 +27,17 @@ from fdn.values.durations import NO_LIMIT_S, Duration
 __all__ = ("BlockingDurableSubscription", "subscribe_client", "subscribe_node")
 
 T = TypeVar("T")
+_LEFT_S: Final = 1.0  # how long a thread keeps the event at which it has left its loop, so that it can still fail it
 _local = threading.local()
 
 
 class _ThreadReader:
-    """A thread as a subscription's `Reader`. Callbacks run only if an exception ends the thread."""
+    """A thread as a subscription's `Reader`."""
 
     def __init__(self) -> None:
         thread = threading.current_thread()
         _local.token = set()  # Python frees it when the thread ends
-        self._token = weakref.ref(_local.token)
+        self._token = weakref.ref(_local.token, lambda _: self._notify())
         self._error: BaseException | None = None
         self._callbacks: dict[Callable[[Any], object], asyncio.AbstractEventLoop] = {}
         # `threading.excepthook` would not do, because the program may replace it.
@@ -66,10 +67,38 @@ class _ThreadReader:
 
     def _on_raised(self, report: Callable[[threading.Thread], None], thread: threading.Thread) -> None:
         self._error = sys.exception()
+        self._notify()
+        report(thread)
+
+    def _notify(self) -> None:
         for callback, loop in self._callbacks.copy().items():
             with contextlib.suppress(RuntimeError):  # the loop has closed
                 loop.call_soon_threadsafe(callback, self)
-        report(thread)
+
+
+class _LoopIterator(Generic[T]):
+    """The iterator of one `for` loop. Python frees it when the thread leaves the loop."""
+
+    def __init__(self, events: "BlockingDurableSubscription[T]") -> None:
+        self._events = events
+        self._key = object()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._events, name)  # programs use the result of `iter` as the subscription
+
+    def __iter__(self) -> Iterator[DurableEvent[T]]:
+        return iter(self._events)
+
+    def __next__(self) -> DurableEvent[T]:
+        if (event := self._events._read(NO_LIMIT_S, self._key)) is None:
+            raise StopIteration
+        return event
+
+    def __del__(self) -> None:
+        try:  # noqa: SIM105  # the interpreter's exit may have cleared `contextlib`
+            self._events._subscription._loop.call_soon_threadsafe(self._events._on_loop_left, self._key)
+        except RuntimeError:
+            pass  # the event loop has closed
 
 
 class BlockingDurableSubscription(Generic[T]):
@@ -96,10 +125,7 @@ class BlockingDurableSubscription(Generic[T]):
         self._has_ended = False
         # The calls for which threads wait. A signal's exception could leave the lock of a future taken.
         self._calls: set[queue.SimpleQueue[asyncio.Task[Any] | None]] = set()
-        # Whether two threads have read at once, or loop at once. Until then, the threads of a pool may take turns.
-        self._is_shared = False
-        self._looping: _ThreadReader | None = None  # the thread that has begun the last `for` loop
-        self._waiting: dict[asyncio.Task[Any] | None, object] = {}  # the thread of each running `next`
+        self._last_reads: dict[object, asyncio.Task[Any] | None] = {}  # the last reading task of each open `for` loop
         self._watching = as_future(subscription._ended.wait())
         self._watching.add_done_callback(lambda _: threads.end())
         self._watching.add_done_callback(self._on_ended)
@@ -123,15 +149,11 @@ class BlockingDurableSubscription(Generic[T]):
         if self._pid == os.getpid():
             self._run_on_loop(lambda: self._subscription.__aexit__(kind, error, traceback))
 
-    def __iter__(self) -> Self:
+    def __iter__(self) -> Iterator[DurableEvent[T]]:
         # read in the caller's thread, because the loop's thread cannot see its exception
         is_after_error = isinstance(sys.exception(), Exception)
-        thread = _ThreadReader.current()
-        earlier, self._looping = self._looping, thread
-        if earlier is not None and earlier is not thread and not earlier.done():
-            self._is_shared = True
         self._run_on_loop(lambda: self._subscription._begin_loop(is_after_error))
-        return self
+        return _LoopIterator(self)
 
     def __next__(self) -> DurableEvent[T]:
         if (event := self.next(NO_LIMIT_S)) is None:
@@ -140,11 +162,7 @@ class BlockingDurableSubscription(Generic[T]):
 
     def next(self, timeout: Duration) -> DurableEvent[T] | None:
         """Acknowledge the last event. Return the next event, or None after `timeout` or after `close`."""
-        read = functools.partial(self._next, timeout, _ThreadReader.current())
-        event: DurableEvent[T] | None = self._run_on_loop(read)
-        if event is None and self._subscription.error is not None:
-            raise self._subscription.error
-        return event
+        return self._read(timeout, None)
 
     def mark_handled(self) -> None:
         """Acknowledge the last event without requesting the next one, for example before `break`."""
@@ -173,15 +191,25 @@ class BlockingDurableSubscription(Generic[T]):
         if self._subscription.error is not None:
             raise self._subscription.error
 
-    async def _next(self, timeout: Duration, thread: _ThreadReader) -> DurableEvent[T] | None:
-        if any(it is not thread for it in self._waiting.values()):
-            self._is_shared = True
-            thread_var.set((thread, True))
-        self._waiting[task := asyncio.current_task()] = thread
-        try:
-            return await self._subscription.next(timeout)
-        finally:
-            del self._waiting[task]
+    def _read(self, timeout: Duration, loop_key: object) -> DurableEvent[T] | None:
+        """Request the next event, for the `for` loop with `loop_key`, or for none."""
+        event: DurableEvent[T] | None = self._run_on_loop(functools.partial(self._next, timeout, loop_key))
+        if event is None and self._subscription.error is not None:
+            raise self._subscription.error
+        return event
+
+    async def _next(self, timeout: Duration, loop_key: object) -> DurableEvent[T] | None:
+        subscription = self._subscription
+        looping = (subscription._owners.get(task) for key, task in self._last_reads.items() if key is not loop_key)
+        if any(it is not None and it is not thread_var.get() for it in looping):
+            subscription._is_shared = True
+        if loop_key is not None:
+            self._last_reads[loop_key] = asyncio.current_task()
+        return await subscription.next(timeout)
+
+    def _on_loop_left(self, loop_key: object) -> None:
+        if (task := self._last_reads.pop(loop_key, None)) in self._subscription._owners:
+            self._subscription._loop.call_later(_LEFT_S, self._subscription._on_loop_left, task)
 
     def _on_ended(self, watching: object) -> None:
         self._has_ended = True
@@ -214,7 +242,7 @@ class BlockingDurableSubscription(Generic[T]):
         begun: list[asyncio.Task[Any]] = []
 
         async def there() -> Any:
-            thread_var.set((thread, self._is_shared))
+            thread_var.set(thread)
             result = act()
             return await result if inspect.isawaitable(result) else result
 

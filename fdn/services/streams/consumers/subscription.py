@@ -80,8 +80,8 @@ _LEAVE_S: Final = 3.0
 _REJOIN_S: Final = 0.5  # between the attempts to join of a subscription that has no stream, or is refused
 # the subscription whose handler runs in this context
 _handling: contextvars.ContextVar[object] = contextvars.ContextVar("fdn_durable", default=None)
-# In a task that acts for a thread: that thread, and whether it reads beside other threads.
-thread_var: "contextvars.ContextVar[tuple[Reader, bool] | None]" = contextvars.ContextVar("fdn_thread", default=None)
+# in a task that acts for a thread: that thread
+thread_var: "contextvars.ContextVar[Reader | None]" = contextvars.ContextVar("fdn_thread", default=None)
 
 
 class Reader(Protocol):
@@ -168,6 +168,11 @@ class DurableSubscription(Generic[T]):
         # By reading task, the task or thread for which it reads: `asyncio.wait_for` reads in a task of its own.
         self._owners: dict[Reader | None, Reader] = {}
         self._readers: weakref.WeakSet[Reader] = weakref.WeakSet()  # the tasks and threads that have been owners
+        self._waiting: dict[Reader | None, Reader | None] = {}  # by reading task, the owner of each open request
+        # Whether two owners have read side by side. Until then, they may take turns, and count as one reader.
+        self._is_shared = False
+        self._released: set[Reader | None] = set()  # reading tasks whose owners have left their loops
+        self._passed_over: set[Reader | None] = set()  # reading tasks whose events another owner's request has spared
         self._tasks: set[asyncio.Task[None]] = set()
         self._workers: set[asyncio.Task[None]] = set()
         self._closing: asyncio.Task[None] | None = None
@@ -224,10 +229,22 @@ class DurableSubscription(Generic[T]):
         if self._handler is not None:
             raise TypeError(f"the events of {self.pattern!r} go to its handler; subscribe without one to iterate")
         reader = asyncio.current_task()
+        if self._waiting and not self._is_shared:
+            self._is_shared = any(it is not owner for it in self._waiting.values())
         self._end_reading(None, (owner, reader))
+        if self._owners:
+            self._passed_over.update(self._owners)
         if owner is not None:
             self._readers.add(owner)
         self._fail_without_stream()
+        self._waiting[reader] = owner
+        try:
+            return await self._take(reader, owner)
+        finally:
+            self._waiting.pop(reader, None)
+
+    async def _take(self, reader: Reader | None, owner: Reader | None) -> DurableEvent[T]:
+        """Wait for an event whose payload fits, and hold it for the reading task and its owner."""
         while started := await self._begin():
             try:
                 event = decode_event(started[0].feed.stream, started[1], self._decoder, started[2])
@@ -572,20 +589,19 @@ class DurableSubscription(Generic[T]):
     def _caller(self) -> Reader | None:
         """Return the task or thread that calls a method."""
         if thread := thread_var.get():
-            return thread[0]
+            return thread
         return asyncio.current_task() if asyncio._get_running_loop() is self._loop else None
 
     def _holder(self, reader: Reader | None, is_helper: bool = False) -> Reader | None:
         """Return the task or thread that works on a reading task's event.
 
-        Threads that do not read side by side count as one reader. So do a helper and the owners.
+        Owners that do not read side by side count as one reader. So do a helper and the owners.
         """
         owner = self._owners.get(reader)
         if owner is None or reader is None or not _has_returned(reader):
             return reader
-        thread = thread_var.get()
-        is_shared = not is_helper and (thread is None or thread[1])
-        return owner if is_shared or owner.done() else reader
+        is_kept = self._is_shared and not is_helper and reader not in self._released
+        return owner if is_kept or owner.done() else reader
 
     def _end_reading(
         self, error: BaseException | None, own: tuple[Reader | None, ...] = (), is_helper: bool = False
@@ -614,6 +630,26 @@ class DurableSubscription(Generic[T]):
                 self._end_read(reader, "failed", error)
             elif error is not None:  # Ctrl-C or an exit
                 self._end_read(reader, "interrupted")
+            elif reader is not None and reader is not done and reader.done():
+                self._release(reader)
+
+    def _release(self, reader: Reader | None) -> bool:
+        """Let any request acknowledge an event that its owner has left. Return whether a waiting request has done so.
+
+        The waiting request may need the next event of the same key, so no further request may ever come.
+        """
+        if reader in self._passed_over and self._waiting:
+            self._end_read(reader, "handled")
+            return True
+        if reader in self._reading:
+            self._released.add(reader)
+        return False
+
+    def _on_loop_left(self, reader: Reader | None) -> None:
+        """Release the last event of a thread's `for` loop."""
+        if self._release(reader):
+            detail = "another thread acknowledges the event at which a loop was left"
+            self._port.warnings.warn(LOOP_ACKNOWLEDGES, f"the loop over the durable group {self.durable}", detail)
 
     def _abandon(self, reader: "asyncio.Task[Any]") -> None:
         """Cancel a task whose thread waits no longer, and give back the event that it may have read."""
@@ -626,6 +662,8 @@ class DurableSubscription(Generic[T]):
             reader.remove_done_callback(self._on_reader_done)
         if (owner := self._owners.pop(reader, None)) is not None and owner not in self._owners.values():
             owner.remove_done_callback(self._on_reader_done)
+        self._released.discard(reader)
+        self._passed_over.discard(reader)
         self._end(self._reading.pop(reader), kind, error)
 
     async def _work(self, handler: StoredHandler) -> None:

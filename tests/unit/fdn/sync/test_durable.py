@@ -1,3 +1,4 @@
+import itertools
 import queue
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -86,3 +87,33 @@ def test_an_event_that_an_interrupted_read_has_not_returned_comes_again(shop, mo
             with pytest.raises(KeyboardInterrupt):
                 next(events)
         assert {next(events).payload for _ in range(4)} == {0, 1, 2, 3}
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize("overlaps", [False, True])
+def test_a_thread_takes_over_from_an_idle_one_that_has_left_its_loop(shop, overlaps):
+    name, inside, leave = f"keyed-{overlaps}".lower(), threading.Event(), threading.Event()
+    shop.streams.create(name, name)
+    for order in range(6):
+        shop.publish(name, order, key="customer", durable=True)
+
+    def first_job():
+        for event in itertools.islice(events, 2):
+            if event.payload == 1 and overlaps:
+                inside.set()
+                leave.wait()
+
+    def job():
+        return [event.payload for event in itertools.islice(events, 2)]
+
+    with ThreadPoolExecutor(1) as one, ThreadPoolExecutor(1) as other, shop.subscribe(name, durable="turns") as events:
+        first = one.submit(first_job)
+        if overlaps:
+            inside.wait()
+            assert other.submit(events.next, 0.01).result() is None
+        else:
+            first.result()
+        second = other.submit(job)
+        leave.set()
+        assert second.result(20) == [2, 3]
+        assert one.submit(job).result(20) == [4, 5]

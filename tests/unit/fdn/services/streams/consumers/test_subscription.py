@@ -122,3 +122,43 @@ async def test_a_task_that_reads_through_wait_for_keeps_its_event():
 
         await asyncio.create_task(help_out())
         assert (events.handled, events.pending) == (4, 0)
+
+
+@virtual
+async def test_a_task_takes_over_from_one_that_has_read_through_wait_for():
+    async with ordering() as cluster:
+        for order in range(4):
+            await cluster[0].publish("orders.new", order, key="customer")
+        async with await cluster[0].subscribe("orders.>", durable="billing") as events:
+            seen = [(await asyncio.create_task(anext(events))).payload]
+
+            async def read():
+                async for event in events:
+                    seen.append(event.payload)
+
+            reader = asyncio.create_task(read())
+            await cluster.advance(2)
+            assert (seen, events.handled) == ([0, 1, 2, 3], 4)
+        await reader
+
+
+@virtual
+async def test_a_waiting_task_takes_over_from_one_that_returns():
+    async with ordering() as cluster, await cluster[0].subscribe("orders.>", durable="billing") as events:
+        leave = asyncio.Event()
+
+        async def read():
+            event = await asyncio.create_task(anext(events))
+            await leave.wait()
+            return event.payload
+
+        await asyncio.gather(events.next(1), events.next(1))
+        for order in range(2):
+            await cluster[0].publish("orders.new", order, key="customer")
+        first = asyncio.create_task(read())
+        await cluster.advance(1)
+        second = asyncio.create_task(read())
+        await cluster.advance(5)
+        assert events.handled == 0
+        leave.set()
+        assert await asyncio.wait_for(asyncio.gather(first, second), 30) == [0, 1]
