@@ -14,6 +14,7 @@ __all__ = (
     "DELETION_ALWAYS_TRUE",
     "EPHEMERAL_KEY_MADE_PERMANENT",
     "EVENT_ID_REUSED",
+    "FAILURE_WITHOUT_EVENT",
     "GROUP_SKIPS_EVENTS",
     "JOBLIB_IGNORES_THREADS",
     "KEY_FIELD_RENAMED",
@@ -38,6 +39,13 @@ LOOP_ACKNOWLEDGES: Final = WarningKind(
     "after an error, call mark_failed(error) on a durable "
     "subscription, or let the error leave the subscription's block",
     is_refused=True,
+)
+FAILURE_WITHOUT_EVENT: Final = WarningKind(
+    id="failure_without_event",
+    harm="A helper task or thread has called `mark_failed` of a durable subscription, but has no unfinished event. "
+    "The event counts as handled, so it gets no retry and no dead letter.",
+    remedy="start the helper after reading the event, and await it before the next read; "
+    "or subscribe with a handler and concurrency=",
 )
 STREAM_OPTION_REPLACED: Final = WarningKind(
     id="stream_option_replaced",

@@ -95,7 +95,7 @@ class _LoopIterator(Generic[T]):
         return event
 
     def __del__(self) -> None:
-        try:  # noqa: SIM105  # the interpreter's exit may have cleared `contextlib`
+        try:  # the interpreter's exit may have cleared `contextlib`
             self._events._subscription._loop.call_soon_threadsafe(self._events._on_loop_left, self._key)
         except RuntimeError:
             pass  # the event loop has closed

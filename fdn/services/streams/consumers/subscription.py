@@ -62,7 +62,7 @@ from fdn.system_requests.retry import with_retries
 from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.exception_reports import release_frames
-from fdn.warnings.state import LOOP_ACKNOWLEDGES
+from fdn.warnings.state import FAILURE_WITHOUT_EVENT, LOOP_ACKNOWLEDGES
 
 __all__ = ("DeliveryInterrupted", "DurableSubscription", "Reader", "StoredHandler", "thread_var")
 
@@ -92,6 +92,24 @@ class Reader(Protocol):
     def exception(self) -> BaseException | None: ...
     def add_done_callback(self, callback: Callable[[Any], object], /) -> None: ...
     def remove_done_callback(self, callback: Callable[[Any], object], /) -> object: ...
+
+
+class _Request:
+    """A task's request for an event. Helper tasks and threads inherit it, and so mark that event and no later one.
+
+    Attributes:
+        reader: The reading task, while it holds the event.
+    """
+
+    __slots__ = ("reader", "subscription")
+
+    def __init__(self, subscription: object) -> None:
+        self.subscription = weakref.ref(subscription)
+        self.reader: Reader | None = None
+
+
+# the last request of this context to each subscription
+_requests: contextvars.ContextVar[tuple[_Request, ...]] = contextvars.ContextVar("fdn_requests", default=())
 
 
 class DeliveryInterrupted(Exception):
@@ -167,6 +185,7 @@ class DurableSubscription(Generic[T]):
         self._reading: dict[Reader | None, _Started] = {}
         # By reading task, the task or thread for which it reads: `asyncio.wait_for` reads in a task of its own.
         self._owners: dict[Reader | None, Reader] = {}
+        self._held: dict[Reader | None, _Request] = {}  # the request of each task in `_reading`
         self._readers: weakref.WeakSet[Reader] = weakref.WeakSet()  # the tasks and threads that have been owners
         self._waiting: dict[Reader | None, Reader | None] = {}  # by reading task, the owner of each open request
         # Whether two owners have read side by side. Until then, they may take turns, and count as one reader.
@@ -223,9 +242,12 @@ class DurableSubscription(Generic[T]):
         return any(it is None or it is caller or _has_returned(it) for it in holders)
 
     def __anext__(self) -> Coroutine[Any, Any, DurableEvent[T]]:
-        return self._next_for(self._caller())  # a coroutine function would not see the caller of `asyncio.wait_for`
+        # A coroutine function would see neither the caller of `asyncio.wait_for`, nor its context.
+        request = _Request(self)
+        _requests.set((request, *[it for it in _requests.get() if it.subscription() not in (self, None)]))
+        return self._next_for(self._caller(), request)
 
-    async def _next_for(self, owner: Reader | None) -> DurableEvent[T]:
+    async def _next_for(self, owner: Reader | None, request: _Request) -> DurableEvent[T]:
         if self._handler is not None:
             raise TypeError(f"the events of {self.pattern!r} go to its handler; subscribe without one to iterate")
         reader = asyncio.current_task()
@@ -239,9 +261,12 @@ class DurableSubscription(Generic[T]):
         self._fail_without_stream()
         self._waiting[reader] = owner
         try:
-            return await self._take(reader, owner)
+            event = await self._take(reader, owner)
         finally:
             self._waiting.pop(reader, None)
+        request.reader = reader
+        self._held[reader] = request
+        return event
 
     async def _take(self, reader: Reader | None, owner: Reader | None) -> DurableEvent[T]:
         """Wait for an event whose payload fits, and hold it for the reading task and its owner."""
@@ -285,13 +310,39 @@ class DurableSubscription(Generic[T]):
 
     def mark_handled(self) -> None:
         """Acknowledge this task's last event without requesting the next one."""
-        self._end_reading(None, is_helper=self._caller() not in self._readers)
+        self._mark(None)
 
     def mark_failed(self, error: BaseException) -> None:
-        """Fail this task's last event, as a handler does by raising `error`."""
+        """Fail this task's last event, as a handler does by raising `error`.
+
+        A task or thread that this task has started for the event may call it too, as it may call `mark_handled`.
+        """
         if not isinstance(error, BaseException):
             raise TypeError(f'mark_failed takes an exception, such as ValueError("why"), and got {error!r:.100}')
-        self._end_reading(error, is_helper=self._caller() not in self._readers)
+        self._mark(error)
+
+    def _mark(self, error: BaseException | None) -> None:
+        """End the event of the caller, or of the task whose helper the caller is."""
+        request = next((it for it in _requests.get() if it.subscription() is self), None)
+        if asyncio._get_running_loop() is not self._loop and self._loop.is_running():
+            if request is None and len(held := list(self._held.values())) == 1:  # a plain thread inherits no context
+                request = held[0]
+            with contextlib.suppress(RuntimeError):  # the loop has closed
+                self._loop.call_soon_threadsafe(self._mark_for_helper, request, error)
+        elif self._caller() in self._readers:
+            self._end_reading(error)
+        else:
+            self._mark_for_helper(request, error)
+
+    def _mark_for_helper(self, request: _Request | None, error: BaseException | None) -> None:
+        if request is not None and request.reader is not None:
+            self._end_read(request.reader, "handled" if error is None else "failed", error)
+            return
+        failed = self.failed
+        self._end_reading(error, is_helper=True)
+        if error is not None and self.failed == failed and not self.closed:
+            detail = f"mark_failed has found no event for a {type(error).__name__}"
+            self._port.warnings.warn(FAILURE_WITHOUT_EVENT, f"the loop over the durable group {self.durable}", detail)
 
     async def close(self) -> None:
         """Let running handlers finish, and give all other events back to the group. Repeated calls are harmless."""
@@ -662,6 +713,8 @@ class DurableSubscription(Generic[T]):
             reader.remove_done_callback(self._on_reader_done)
         if (owner := self._owners.pop(reader, None)) is not None and owner not in self._owners.values():
             owner.remove_done_callback(self._on_reader_done)
+        if (request := self._held.pop(reader, None)) is not None:
+            request.reader = None
         self._released.discard(reader)
         self._passed_over.discard(reader)
         self._end(self._reading.pop(reader), kind, error)

@@ -1,4 +1,6 @@
 import asyncio
+import contextvars
+import functools
 
 import pytest
 
@@ -133,13 +135,13 @@ async def test_a_task_takes_over_from_one_that_has_read_through_wait_for():
             seen = [(await asyncio.create_task(anext(events))).payload]
 
             async def read():
-                async for event in events:
-                    seen.append(event.payload)
+                seen.extend([event.payload async for event in events])
 
             reader = asyncio.create_task(read())
             await cluster.advance(2)
-            assert (seen, events.handled) == ([0, 1, 2, 3], 4)
+            assert events.handled == 4
         await reader
+        assert seen == [0, 1, 2, 3]
 
 
 @virtual
@@ -162,3 +164,49 @@ async def test_a_waiting_task_takes_over_from_one_that_returns():
         assert events.handled == 0
         leave.set()
         assert await asyncio.wait_for(asyncio.gather(first, second), 30) == [0, 1]
+
+
+HELPERS = {
+    "task": lambda mark: asyncio.create_task(run(mark)),
+    "wait_for": lambda mark: asyncio.wait_for(run(mark), 300),
+    "to_thread": asyncio.to_thread,
+}
+
+
+async def run(function):
+    function()
+
+
+@pytest.mark.parametrize("helper", HELPERS)
+@pytest.mark.parametrize("read", [anext, lambda events: asyncio.create_task(anext(events))])
+@virtual
+async def test_a_helper_marks_only_the_event_of_the_task_that_has_started_it(helper, read):
+    async with ordering(events=range(2)) as cluster:
+        events, seen = await cluster[0].subscribe("orders.>", durable="billing", retries=0), []
+
+        async def work(mark):
+            seen.append((await read(events)).payload)
+            await asyncio.sleep(len(seen))
+            await HELPERS[helper](mark)
+            seen.append((events.handled, events.failed))
+            await asyncio.sleep(5)
+
+        await asyncio.gather(work(lambda: events.mark_failed(ValueError("no card"))), work(events.mark_handled))
+        assert seen[2:] in ([(0, 1), (1, 1)], [(1, 0), (1, 1)])
+        await events.close()
+
+
+@virtual
+async def test_a_thread_without_the_context_fails_the_only_event_and_a_late_helper_gets_a_warning(caplog):
+    async with (
+        ordering(events=range(2)) as cluster,
+        await cluster[0].subscribe("orders.>", durable="billing", retries=0) as events,
+    ):
+        fail = functools.partial(events.mark_failed, ValueError("no card"))
+        await anext(events)
+        late = contextvars.copy_context()
+        await asyncio.to_thread(contextvars.Context().run, fail)
+        assert (events.failed, "failure_without_event" in caplog.text) == (1, False)
+        await anext(events)
+        await asyncio.to_thread(late.run, fail)
+        assert (events.failed, "failure_without_event" in caplog.text) == (1, True)
