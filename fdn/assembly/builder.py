@@ -753,7 +753,10 @@ class Assembly:
     def _check_running(self) -> None:
         """Raise unless the node is running, in this process and on the calling thread."""
         self._guard.check()
-        if (self._state != "running" and not self._is_early_handler()) or get_ident() != self._thread:
+        # The constructor of a class with `threads=1` borrows the loop on another thread.
+        if (self._state != "running" and not self._is_early_handler()) or (
+            get_ident() != self._thread and asyncio._get_running_loop() is not self._loop
+        ):
             raise self._misuse_error()
 
     def _is_early_handler(self) -> bool:

@@ -113,7 +113,7 @@ class NodeCallMethods(Assembly):
             Overloaded: The send queue is full, and `when_full` is `refuse`.
         """
         if get_ident() != self._thread:
-            raise self._misuse_error()
+            self._check_running()
         if options:  # not named parameters, whose defaults would cost each message as much as building its envelope
             if headers := options.pop("headers", None):
                 return with_headers(headers, self._cast_by_options, target, payload, **options)
@@ -183,7 +183,7 @@ class NodeCallMethods(Assembly):
             BadRequest: An argument, the payload or the result is invalid.
         """
         if get_ident() != self._thread:
-            raise self._misuse_error()
+            self._check_running()
         if timeout is not None:
             timeout = check_timeout(timeout)
         decoder = PLAIN if returns is None else decoder_for(returns)  # type: ignore[arg-type]

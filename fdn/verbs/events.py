@@ -164,7 +164,7 @@ class NodeEventMethods(PoolOwner):
                 With `id` or `durable`, the node has not met its cluster.
         """
         if get_ident() != self._thread:
-            raise self._misuse_error()
+            self._check_running()
         if options:  # not named parameters, whose defaults would cost each message as much as building its envelope
             if headers := options.pop("headers", None):
                 return with_headers(headers, self._publish_by_options, subject, payload, **options)

@@ -1,6 +1,7 @@
 """A class with `threads=1` and only plain methods is built on its thread."""
 
 import asyncio
+import contextlib
 import signal
 import sqlite3
 import threading
@@ -51,24 +52,61 @@ def test_a_method_uses_the_thread_bound_driver_of_its_constructor(kind):
     assert read(kind) == 7
 
 
+def handle_signal(node):
+    loop = asyncio.get_running_loop()
+    loop.add_signal_handler(signal.SIGUSR2, print)
+    loop.remove_signal_handler(signal.SIGUSR2)
+
+
+@pytest.mark.parametrize("debug", ["", "1"])
 @pytest.mark.parametrize(
     "need",
     [
-        asyncio.get_running_loop,
-        lambda: asyncio.create_task(asyncio.sleep(0)),
-        lambda: signal.signal(signal.SIGUSR2, signal.getsignal(signal.SIGUSR2)),
+        lambda node: asyncio.get_event_loop().call_later(60, print),
+        lambda node: asyncio.create_task(asyncio.sleep(0)),
+        lambda node: signal.signal(signal.SIGUSR2, signal.getsignal(signal.SIGUSR2)),
+        lambda node: node.serve("other", lambda: 1),
+        lambda node: asyncio.ensure_future(node.publish("built", 1)),
+        handle_signal,
     ],
 )
-def test_a_constructor_that_needs_the_loop_or_the_main_thread_runs_there(need):
-    class Needy:
-        def __init__(self) -> None:
-            need()
-            self.thread = threading.get_ident()
+def test_a_constructor_that_needs_the_loop_or_the_main_thread_runs_once(need, debug, monkeypatch):
+    monkeypatch.setenv("PYTHONASYNCIODEBUG", debug)
+    runs = []
+
+    class Needy(Device):
+        def __init__(self, node: fdn.Node) -> None:
+            runs.append(None)
+            need(node)
+            super().__init__()
 
         def read(self) -> int:
-            return self.thread
+            assert asyncio._get_running_loop() is None
+            return super().read()
 
-    assert read(Needy) == threading.get_ident()
+    assert (read(Needy), len(runs)) == (7, 1)
+
+
+def test_a_constructor_that_insists_on_the_main_thread_runs_there_with_a_warning(caplog):
+    class Strict:
+        def __init__(self) -> None:
+            assert threading.current_thread() is threading.main_thread()
+
+        def read(self) -> int:
+            return 7
+
+    assert read(Strict) == 7
+    assert [it.levelname for it in caplog.records if "runs again" in it.message] == ["WARNING"]
+
+
+def test_a_constructor_that_refuses_a_running_loop_runs_on_its_thread_without_it():
+    class Blocking(Device):
+        def __init__(self) -> None:
+            with contextlib.closing(asyncio.sleep(0)) as coroutine:
+                asyncio.run(coroutine)
+            super().__init__()
+
+    assert read(Blocking) == 7
 
 
 def test_a_constructor_that_fails_for_another_reason_runs_once():
