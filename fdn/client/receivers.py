@@ -198,13 +198,15 @@ class ReceiverTable:
         """Begin to close: withdraw the services, and count all unhandled casts and events. Return the subscriptions.
 
         Running handlers go on, and a subscription still reports their events until `unsubscribe`.
+        A service with `outlives_close` keeps its casts.
         """
         for service in list(self.services.values()):
             service.withdrawn = True
             self.withdraw(service, closed_meanwhile())
         for service in self._withdrawn:
-            self._notices.drops.report("cast", service.name, CLOSED, service.clear())
-        self._withdrawn.clear()
+            if not service.outlives_close:
+                self._notices.drops.report("cast", service.name, CLOSED, service.clear())
+        self._withdrawn = [it for it in self._withdrawn if it.queued]
         readers = [reader for inbox in self.inboxes.values() for reader in inbox.readers]
         for inbox in dict.fromkeys((*readers, *self.inboxes.values())):
             inbox.was_idle |= bool(inbox.signal) and not inbox.is_draining
@@ -212,6 +214,16 @@ class ReceiverTable:
             self._notices.count_discarded(inbox, inbox.discard(), CLOSED)
             inbox.on_drained()
         return readers
+
+    @property
+    def has_withdrawn_casts(self) -> bool:
+        """Whether casts wait for the handler of a withdrawn service."""
+        return any(it.queued for it in self._withdrawn)
+
+    def on_exit(self) -> None:
+        """Let the next close discard the casts of all services, because the process ends."""
+        for service in self._withdrawn:
+            service.outlives_close = False
 
     # -- connection events
 

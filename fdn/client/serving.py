@@ -151,11 +151,13 @@ class ServedName:
         signal: Fires when `confirmed`, `is_drained` or `error` changes.
         replies_if_cancelled: Whether a cancelled job also gets a reply, as section 4.24 demands of a task worker.
         chains_casts: Whether the driver accepts a job with `leads_run`.
+        outlives_close: Whether the queued casts still run after the close, on a blocking client's threads.
     """
 
     channel = "data"
     replies_if_cancelled = False
     chains_casts = False
+    outlives_close = False
 
     def __init__(
         self,

@@ -51,7 +51,7 @@ _EXIT_S: Final = 1.0  # how long the program's exit waits for one client's lock
 _STALLED_S: Final = 0.1  # a lock that stays taken for this time may wait for a logging handler
 _DEADLOCK_POLLS: Final = 250  # after this many polls for the lock, a request in a logging handler fails
 _INTERRUPTS: Final = "a signal handler, finalizer or payload hook has interrupted this client on the same thread"
-# The clients that have an I/O thread, which `_close_at_exit` closes.
+# The clients that have an I/O thread or queued casts, which `_close_at_exit` closes.
 _open: weakref.WeakSet[BlockingDriver] = weakref.WeakSet()
 
 
@@ -397,7 +397,8 @@ class BlockingDriver(CoordinationDriver["ClientClaim"]):
         if io_thread is not None:
             io_thread.end()
         self._reference.pinned = None
-        _open.discard(self)
+        if not self._core.receivers.has_withdrawn_casts:  # otherwise the exit must count them
+            _open.discard(self)
         if self._workers is not None:
             self._workers.end()
             self._workers = None
@@ -436,6 +437,7 @@ def _close_at_exit() -> None:
             continue
         daemons = (it for it in threading.enumerate() if it.daemon and not it.name.startswith("fdn-"))
         client._daemons_at_exit = {it.ident for it in daemons}
+        client._core.receivers.on_exit()
         try:
             if waits and not client._in_memory:  # a node in memory may have ended with its loop
                 client._deferred.wait_all(client)

@@ -1,6 +1,7 @@
 """The blocking client against a stand-in for a node that says what a test wants; loopback, ephemeral ports."""
 
 import os
+import queue
 import signal
 import subprocess
 import sys
@@ -466,3 +467,35 @@ def test_importing_it_is_cheap():
             [sys.executable, "-c", f"{first}; {line}; {look}"], capture_output=True, text=True, timeout=30, check=False
         )
         assert (done.stdout.strip(), done.stderr) == ("[]", "")
+
+
+def test_the_casts_of_a_withdrawn_service_still_run_after_the_close(node: FakeNode, caplog):
+    closed, done = threading.Event(), queue.SimpleQueue[int]()
+
+    def index(number: int) -> None:
+        closed.wait(20)
+        done.put(number)
+
+    with client(node) as made, made.serve("index", index, concurrency=1), made.serve("ping", lambda: None):
+        node.say("data", *([CAST, "index", 0, 0, None, it] for it in range(5)), [CALL, "ping", 1, 0, None, None])
+        node.hears("data", REPLY, 1)
+    closed.set()
+    assert [done.get(timeout=10) for _ in range(5)] == list(range(5))
+    made.close()
+    assert "dropped" not in caplog.text
+
+
+def test_the_exit_counts_the_casts_that_a_withdrawn_service_has_left(node: FakeNode):
+    program = f"""
+import threading, fdn.sync
+asked = threading.Event()
+with fdn.sync.Client({node.endpoints["coordination"]!r}) as client, client.serve("ping", lambda: asked.set()):
+    with client.serve("index", lambda number: threading.Event().wait(), concurrency=1):
+        print(flush=True)
+        asked.wait()
+"""
+    with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as child:
+        assert child.stdout is not None
+        child.stdout.readline()
+        node.say("data", *([CAST, "index", 0, 0, None, it] for it in range(5)), [CAST, "ping", 0, 0, None, None])
+        assert b"4 cast" in child.communicate(timeout=20)[1]
