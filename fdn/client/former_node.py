@@ -10,6 +10,9 @@ The client's main connection dials the next node at once. The former one stays o
 Steps 2 and 3 are seamless only if the node drains, and has the feature `handover`. Otherwise the subscriptions end at
 once, and report a gap.
 
+In a move with a gap, no stamp reveals a second copy of an event. So a subscription outside a group is *delayed*: it
+begins at the next node when the former node's earlier events have passed that node.
+
 A stopping node cannot wait for a long backlog. After its notice `fdn.hurry`, the client takes all that waits there.
 It leaves a group's unread at-least-once events to the node, which redelivers them.
 Wire format: `docs/spec/0001-wire.md`, section 6.4.
@@ -71,6 +74,7 @@ class FormerNode(ConnectionListener):
         self._draining: set[int] = set()
         # The plain subscriptions that this node had not confirmed. The next node's events may begin earlier.
         self._ignored: set[int] = set()
+        self._delayed: list[int] = []  # the subscriptions whose SUBSCRIBE waits for the first report on `events`
         self._is_finished = False  # whether `_pings` are the final confirmations
         self._hurries = False
         self._given_back: set[int] = set()  # the group members whose at-least-once events stay with this node
@@ -89,6 +93,10 @@ class FormerNode(ConnectionListener):
         """Return whether the node still sends the messages of a subscription or service."""
         return number in self._receivers
 
+    def delays(self, number: int) -> bool:
+        """Return whether a subscription must not begin at the next node yet."""
+        return number in self._delayed
+
     def tick(self, now: float) -> None:
         """Advance the move, and say BYE when nothing is left."""
         self.connection.tick(now)
@@ -104,6 +112,8 @@ class FormerNode(ConnectionListener):
             self._give_back()
         if now >= self._awaits_others_until:
             self._awaits_others_until = 0.0
+        if self._delayed and (self._pings[self.connection.links["events"]].over or not self._awaits_others_until):
+            self._end_delay()
         is_late = now >= self._repeats_at
         if is_late:
             self._repeats_at = now + _REPEAT_S
@@ -171,6 +181,7 @@ class FormerNode(ConnectionListener):
     def on_lost(self, error: Error, now: float) -> None:
         """Fail the open calls, and give the unsent messages to the main connection."""
         main = self._core.connection
+        self._end_delay()
         for link, fence in self._fences.items():
             self._lift(link, fence)
             if link.has_flows and link.send_queue.has_one_way:
@@ -188,12 +199,15 @@ class FormerNode(ConnectionListener):
 
     def _begin_move(self, receiver: Inbox | ServedName, drains: bool, now: float) -> None:
         link, core = self.connection.links[receiver.channel], self._core
-        if not link.ready or receiver.is_drained:
+        if not link.ready or receiver.is_drained or core.receivers.is_delayed(receiver):
             return
+        is_plain = isinstance(receiver, Inbox) and not receiver.queue
+        if is_plain and drains and not receiver.is_draining and (self._has_gap or not link.has_handover):
+            self._delayed.append(receiver.number)
         if receiver.is_draining or (drains and link.has_handover):
             self._receivers[receiver.number] = receiver
             core.receivers.held.setdefault(receiver.number, HeldMessages(receiver)).await_end(link)
-            if isinstance(receiver, Inbox) and not (receiver.confirmed or receiver.queue or receiver.is_draining):
+            if is_plain and not (receiver.confirmed or receiver.is_draining):
                 self._ignored.add(receiver.number)
             receiver.confirmed = False
             if receiver.is_draining:  # the next node never gets its SUBSCRIBE
@@ -205,6 +219,10 @@ class FormerNode(ConnectionListener):
         # A withdrawal would fail the running calls of a service, so an older node keeps it until the BYE.
         if isinstance(receiver, Inbox) or link.has_handover:
             self._unsubscribe(receiver, "" if isinstance(receiver, Inbox) else "drain")
+
+    def _end_delay(self) -> None:
+        delayed, self._delayed = self._delayed, []
+        self._core.receivers.resubscribe(delayed)
 
     def _on_hurry(self, link: ClientLink, *, drains_all: bool) -> None:
         """Open the windows of the draining receivers, whose backlogs are bounded. `HeldMessages` keeps the excess."""
@@ -230,7 +248,8 @@ class FormerNode(ConnectionListener):
     def _raise_fence(self, link: ClientLink) -> None:
         """Request the first report. A stopping node waits for that request, also from a client that sends nothing."""
         self._fences[link] = fence = Fence(are_patterns=link.name == "events")
-        if link.send_queue.has_one_way:
+        # A delayed subscription would miss the client's own new events.
+        if link.send_queue.has_one_way or (self._delayed and link.name == "events"):
             self._core.connection.links[link.name].fences.append(fence)
         self._request_report(link)
 

@@ -34,6 +34,7 @@ class _Former(Protocol):
     """A node that the client leaves, and that may still send for a receiver; see `fdn.client.former_node`."""
 
     def sends_for(self, number: int) -> bool: ...
+    def delays(self, number: int) -> bool: ...
     def replace(self, inbox: Inbox) -> None: ...
     def on_closed(self, receiver: Inbox | ServedName) -> None: ...
 
@@ -92,6 +93,16 @@ class ReceiverTable:
         self.inboxes[inbox.number] = inbox
         if self._connection.links["events"].ready:
             self._send_subscribe(inbox)
+
+    def is_delayed(self, receiver: Inbox | ServedName) -> bool:
+        """Return whether a former node keeps a subscription from beginning at the current node."""
+        return any(former.delays(receiver.number) for former in self._formers)
+
+    def resubscribe(self, numbers: Collection[int]) -> None:
+        """Send the SUBSCRIBEs that a former node has delayed."""
+        for number in numbers if self._connection.links["events"].ready else ():
+            if (inbox := self.inboxes.get(number)) is not None and not inbox.is_draining:
+                self._send_subscribe(inbox)
 
     def share(self, twin: Inbox, inbox: Inbox) -> None:
         """Make a new subscription a reader of the one that `twin_of` has returned."""
@@ -184,7 +195,7 @@ class ReceiverTable:
         else:
             receiver.is_draining = True
         link = self._connection.links[receiver.channel]
-        if not link.ready:
+        if not link.ready or self.is_delayed(receiver):
             self.end_drain(receiver, now)
         elif link.has_handover or isinstance(receiver, Inbox):
             link.send_queue.put(QueuedEnvelope(Kind.UNSUBSCRIBE, "drain", receiver.number))
@@ -355,6 +366,8 @@ class ReceiverTable:
     # -- requests to the nodes
 
     def _send_subscribe(self, inbox: Inbox, lost: tuple[str, int] | None = None) -> None:
+        if self.is_delayed(inbox):
+            return
         body: dict[str, Any] = {"queue": inbox.queue, "timeout_ms": inbox.timeout_ms}
         if lost is not None and inbox.queue:  # its node may not have noticed the loss, and still give it a share
             body["former"] = lost

@@ -230,7 +230,9 @@ class ClientSubscriptions:
         self._queues[key] = ClientEventQueue(self._windows[key], self._settings, on_dropped, is_latest=request.latest)
         subscription._on_gap = self._windows[key].report_gap
         subscription._use_queue(self._queues[key])
-        task = self._start(self._serve(origin, envelope.id, subscription, timeout_s, request.moved))
+        if request.moved and not request.queue:
+            subscription.deliver = _skip  # at once, because events may arrive before the first step of `_serve`
+        task = self._start(self._serve(origin, envelope.id, subscription, timeout_s))
         self._forwarding[key], self._subscriptions[key] = task, subscription
         task.add_done_callback(lambda _: self._forget(key, subscription))
         if request.former is not None:
@@ -295,11 +297,11 @@ class ClientSubscriptions:
             self._start(subscription.close())
 
     async def _serve(
-        self, session: Session, number: int, subscription: Subscription[Any], timeout_s: float | None, has_moved: bool
+        self, session: Session, number: int, subscription: Subscription[Any], timeout_s: float | None
     ) -> None:
         """Announce a subscription to the cluster, confirm it to the client, and forward its events until it ends."""
         try:
-            if has_moved and not subscription.queue:
+            if subscription.deliver is _skip:
                 await self._skip_unstamped(subscription)
             await self._events.announced(subscription, timeout_s)
             # `unaware` lists the members that have not confirmed the subscription.
@@ -324,10 +326,9 @@ class ClientSubscriptions:
 
         They have no stamp, so the client could not recognise them as copies of the events from its former node.
         """
-        deliver, subscription.deliver = subscription.deliver, _skip
         await self._events.flush_members(subscription.pattern, self._drain_timeout_s)
         if not subscription.closed:
-            subscription.deliver = deliver
+            subscription.deliver = subscription._usual_deliver
 
     async def _forward(self, session: Session, number: int, subscription: Subscription[Any]) -> None:
         """Send the subscription's events to the client, in runs where possible, until the subscription ends."""
