@@ -128,6 +128,8 @@ class RemainingWork:
 
         async def notify_members() -> None:
             unaware[:] = await self._announce(min(_DRAIN_ANNOUNCE_TIMEOUT_S, self._kernel.settings.drain_timeout_s / 2))
+            if clients.built is not None:
+                await clients.built.events.subscriptions.send_backlogs()
             self._kernel.host.post(self._kernel.control.notify_clients_of_drain)
 
         async def drain_calls() -> None:

@@ -94,6 +94,7 @@ class ClientWindow:
         self._counted = self._counted_taken = 0
         self._mark_at_count = self._counted_max // _MARKS_PER_WINDOW
         self._is_count_waived = False  # until the next returned mark
+        self._limits_count = True
         self._counts_until = 0  # `_sent` after the last message that the client must not drop
         self._marks: collections.deque[tuple[int, int]] = collections.deque()  # `_sent` and `_counted` of open marks
         self._progress_at = loop.time()
@@ -128,6 +129,11 @@ class ClientWindow:
             self._is_count_waived = True
             self.is_closed = False
             self.on_taken()
+
+    def end_count(self) -> None:
+        """Limit only the bytes from now on."""
+        self._limits_count = False
+        self.waive_count()
 
     async def wait_capacity(self, outlet: Outlet) -> None:
         """Wait for space on the connection, which may stay full for as long as a client with a window is connected."""
@@ -211,7 +217,8 @@ class ClientWindow:
 
     def _is_full(self) -> bool:
         is_at_count = self._counted - self._counted_taken >= self._counted_max and not self._is_count_waived
-        return (is_at_count or self._sent - self._taken >= self._bytes_max) and not self._is_unlimited
+        is_at_bytes = self._sent - self._taken >= self._bytes_max
+        return ((is_at_count and self._limits_count) or is_at_bytes) and not self._is_unlimited
 
     def _mark(self) -> None:
         self._retry = None

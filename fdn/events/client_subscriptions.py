@@ -57,6 +57,8 @@ _STAMP: Final = int(MetaKey.STAMP)
 _LATEST_WINDOW_BYTES: Final = 256 * 1024  # small, because no event can be replaced on its way to a blocked client
 _STALL_GRACE_S: Final = 2.0  # how long publishers wait for a client that takes no event
 _BURST_GRACE_S: Final = 30.0  # how long publishers wait for a client that takes events but does not catch up
+_BACKLOGS_S: Final = 1.0  # how long a drain waits to send the backlogs of clients without `handover`
+_POLL_S: Final = 0.005
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 
 
@@ -176,6 +178,19 @@ class ClientSubscriptions:
         for key in self._forwarding:
             if key[0].has_handover:
                 self._drain(key)
+
+    async def send_backlogs(self) -> None:
+        """Send their backlogs to the clients without `handover`, which leave at the drain notice and read no further.
+
+        The at-least-once events of a group stay here, because another member gets them.
+        """
+        keys = [key for key in self._forwarding if not key[0].has_handover and key not in self._receipts]
+        backlogs = [(self._windows[key], self._queues[key]) for key in keys]
+        for window, _ in backlogs:
+            window.end_count()
+        ends_at = self._loop.time() + _BACKLOGS_S
+        while self._loop.time() < ends_at and any(queue.count and not window.is_closed for window, queue in backlogs):
+            await asyncio.sleep(_POLL_S)
 
     def on_subscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Handle a client's SUBSCRIBE: check the limits, add the subscription, and start forwarding."""

@@ -266,6 +266,20 @@ async def test_a_move_with_a_gap_lets_the_former_nodes_late_events_pass_the_next
         await draining
 
 
+@pytest.mark.parametrize("size", [1, 2])
+@virtual
+async def test_a_client_without_handover_gets_its_backlog_before_its_node_stops(size, monkeypatch):
+    monkeypatch.setattr("fdn.calls.client_window._EVENTS_MAX", 64)
+    async with slow_cluster(size) as cluster, cluster.client("n1", reconnect=False) as reader:
+        events = await reader.subscribe("a")
+        for number in range(500):
+            await cluster[-1].publish("a", number, delivery="at_least_once")
+            await asyncio.sleep(0.001)
+        await cluster[-1].flush()
+        await cluster.stop("n1")
+        assert [(await events.next(1)).payload for _ in range(500)] == list(range(500))
+
+
 @virtual
 async def test_two_handlers_may_drain_their_client():
     async with Cluster(1) as cluster, cluster.client() as client:
