@@ -239,6 +239,8 @@ class Core(CoreJobs, ConnectionListener):
             self.receivers.offer_retry_at = 0.0
             if not moves.begin(now, "refuses a service"):
                 self.receivers.retry_offers()
+        if self.receivers.checks_grace_at and now >= self.receivers.checks_grace_at:
+            self.receivers.check_grace(now)
         if moves.reason or moves.wedged_members:
             moves.tick(now)
         if moves.pause is not None and 0 < moves.pause.due_at <= now:
@@ -258,6 +260,7 @@ class Core(CoreJobs, ConnectionListener):
             self.connection.next_deadline(),
             self.moves.polls_at,
             self.receivers.offer_retry_at,
+            self.receivers.checks_grace_at,
             self.failover.due_at,
         ]
         times += self.notices.due_at, self.reads_paused_until, self._throttle.ends_at

@@ -238,7 +238,7 @@ class Inbox:
         # With the timeout 0, the node's reply does not prove that the members know the subscription.
         return not is_ending and (self.timeout_ms != 0 or new.timeout_ms == 0)
 
-    def on_mark(self, mark: int, answer: Callable[[int], object], *, is_reliable: bool) -> int:
+    def on_mark(self, mark: int, answer: Callable[[int], object], now: float, *, is_reliable: bool) -> int:
         """Pass a mark to `answer` when the earlier events are read. Return the number of events that it has dropped."""
         if is_reliable:
             self._reliable_mark = mark
@@ -254,6 +254,14 @@ class Inbox:
             self.capacity = _DRAINING_MAX
             if self.backlog:
                 self.backlog.return_mark(self.backlog[-1][1])
+
+    @property
+    def is_in_grace(self) -> bool:
+        """Whether a slow reader of a shared subscription paces the others, so that `check_grace` must be called."""
+        return False
+
+    def check_grace(self, now: float) -> None:
+        """End a slow reader's grace period if it has run out."""
 
     def release_stuck(self, now: float) -> "Collection[Inbox]":
         """Stop waiting for the readers that hold back the others and read nothing. Return those readers."""

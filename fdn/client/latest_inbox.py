@@ -21,12 +21,12 @@ class LatestInbox(Inbox):
     _last_mark = 0
     _step_bytes = 0  # the longest distance between two marks, which bounds the size of each unread event
 
-    def on_mark(self, mark: int, answer: Callable[[int], object], *, is_reliable: bool) -> int:
+    def on_mark(self, mark: int, answer: Callable[[int], object], now: float, *, is_reliable: bool) -> int:
         """Return a mark at once if the unread events are surely small, so that newer events can replace them."""
         self._step_bytes = max(self._step_bytes, mark - self._last_mark) if len(self) else 0
         self._last_mark = mark
         if is_reliable or self.backlog or len(self) * self._step_bytes > _BYTES_MAX:
-            return super().on_mark(mark, answer, is_reliable=is_reliable)
+            return super().on_mark(mark, answer, now, is_reliable=is_reliable)
         answer(mark)
         return 0
 

@@ -25,6 +25,7 @@ __all__ = ("ReceiverTable", "closed_meanwhile")
 
 _OFFER_BACKOFF_S: Final = 0.1  # the first backoff before a refused service is offered again; it doubles
 _OFFER_BACKOFF_S_MAX: Final = 5.0
+_GRACE_POLL_S: Final = 0.1
 _CLOSED_INBOXES_MAX: Final = 256  # closed subscriptions whose late events are still counted
 
 _Deliver = Callable[[ClientLink, ReceivedEnvelope, float], None]
@@ -53,6 +54,7 @@ class ReceiverTable:
         closed_inboxes: By id, the closed subscriptions whose late events are still counted.
         held: By id, the messages that wait for those of a former node, for a subscription or service.
         offer_retry_at: The end of the backoff after a node has refused a service or a worker; 0 without one.
+        checks_grace_at: The time at which the core must call `check_grace`; 0 without a grace period.
     """
 
     def __init__(
@@ -75,6 +77,7 @@ class ReceiverTable:
         self.closed_inboxes: dict[int, Inbox] = {}
         self.held: dict[int, HeldMessages] = {}
         self.offer_retry_at = 0.0
+        self.checks_grace_at = 0.0
 
     def all(self) -> list[Inbox | ServedName]:
         """Return the subscriptions and services."""
@@ -329,11 +332,21 @@ class ReceiverTable:
             reporter = receiver.reporter if isinstance(receiver, Inbox) else receiver.backlog
             answer(reporter.report_holdup(receiver.title, received.body, now, self._notices.warn))
         elif isinstance(receiver, Inbox):
-            dropped = receiver.on_mark(received.body, answer, is_reliable=Meta.DELIVERY in received.meta)
+            dropped = receiver.on_mark(received.body, answer, now, is_reliable=Meta.DELIVERY in received.meta)
             self._notices.drops.report("event", receiver.pattern, TOO_SLOW, dropped)
+            if receiver.is_in_grace and not self.checks_grace_at:
+                self.checks_grace_at = now + _GRACE_POLL_S
         else:
             receiver.backlog.return_mark = answer
             receiver.backlog.add_mark(received.body, receiver.queued)
+
+    def check_grace(self, now: float) -> None:
+        """End the grace periods of slow readers that have run out, and schedule the next check."""
+        self.checks_grace_at = 0.0
+        for inbox in self.inboxes.values():
+            inbox.check_grace(now)
+            if inbox.is_in_grace:
+                self.checks_grace_at = now + _GRACE_POLL_S
 
     # -- held messages
 

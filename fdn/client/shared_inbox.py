@@ -6,6 +6,10 @@ The second subscription to a pattern puts a `SharedInbox` in the place of the fi
 The fastest reader returns the node's marks, so a slow reader delays no other: its full queue drops events instead.
 At-least-once events must not be dropped. They get a longer queue, and the marks wait while that is half full.
 A reader that then reads nothing for `LASTING_S` is *stuck*: until it reads again, its queue drops any event.
+
+A burst of large events fills a reader's bytes before any handler could take them. So the slowest reader gets a *grace
+period*, in which it paces the marks, and the node makes the publishers wait. The period ends before that of the node,
+which would drop events for all readers.
 """
 
 import copy
@@ -24,7 +28,32 @@ __all__ = ("SharedInbox",)
 
 _BYTES_MAX: Final = 128 * 1024 * 1024  # how far a reader may lag, in the bytes that the marks count
 _RELIABLE_MAX: Final = 131_072  # the capacity of a reader's queue with at-least-once events
+# Both are shorter than the node's limits in `fdn.events.client_subscriptions`.
+_STALL_GRACE_S: Final = 1.5  # how long the marks wait for a reader that passes none
+_BURST_GRACE_S: Final = 28.0  # how long the marks wait for a reader that passes some, but does not catch up
 _IMMUTABLE: Final = frozenset({type(None), bool, int, float, str, bytes, memoryview})
+
+
+class _Grace:
+    """The grace period of a shared subscription's slow readers.
+
+    Attributes:
+        reader: The slowest reader, or None after the period's end.
+    """
+
+    def __init__(self, reader: Inbox, now: float) -> None:
+        self.reader: Inbox | None = reader
+        self._ends_at = now + _BURST_GRACE_S
+        self._returned = -1
+        self._stalls_at = 0.0
+
+    def check(self, returned: int, now: float) -> None:
+        """End the period if it has run out. `returned` is the last mark that the node has got back."""
+        if returned != self._returned:
+            self._returned = returned
+            self._stalls_at = now + _STALL_GRACE_S
+        if now >= min(self._stalls_at, self._ends_at):
+            self.reader = None
 
 
 class SharedInbox(Inbox):
@@ -54,6 +83,7 @@ class SharedInbox(Inbox):
         self._laggards: dict[Inbox, None] = {}  # the readers for which the marks wait
         self._last_reads: dict[Inbox, tuple[int, float]] = {}  # each laggard's `_reads`, and since when it is the same
         self._stuck: dict[Inbox, int] = {}  # each stuck reader's `_reads`
+        self._grace: _Grace | None = None  # it stays after its end, until the readers have caught up
         self.add(first)
 
     @property
@@ -76,6 +106,10 @@ class SharedInbox(Inbox):
     def owes_mark(self) -> bool:
         """Whether the node may keep events back, because it waits for a mark."""
         return self._returned < self.marked
+
+    @property
+    def is_in_grace(self) -> bool:
+        return self._grace is not None and self._grace.reader is not None
 
     @property
     def is_in_gap(self) -> bool:
@@ -129,7 +163,7 @@ class SharedInbox(Inbox):
 
     # -- marks
 
-    def on_mark(self, mark: int, answer: Callable[[int], object], *, is_reliable: bool) -> int:
+    def on_mark(self, mark: int, answer: Callable[[int], object], now: float, *, is_reliable: bool) -> int:
         self._return_mark = answer
         self.marked = mark
         if is_reliable:
@@ -140,14 +174,31 @@ class SharedInbox(Inbox):
                 reader.capacity = max(reader.capacity, _RELIABLE_MAX)
             if self._must_wait_for(reader):
                 self._laggards[reader] = None
+        self._update_grace(readers, now)
         for reader in readers:
             reader.backlog.add_mark(mark, len(reader))
+            if self.is_in_grace and _is_read(reader):
+                continue  # the node's window bounds its lag
             while self._lag(reader) > _BYTES_MAX and len(reader) > 1 and not self._has_reliable(reader):
                 reader.drop_oldest()
                 dropped += 1
         if not readers or any(it.takes_backlog for it in readers):
             self._on_passed(self, mark)
         return dropped
+
+    def check_grace(self, now: float) -> None:
+        if self._grace is not None:
+            self._grace.check(self._returned, now)
+            self._return_due_mark()
+
+    def _update_grace(self, readers: list[Inbox], now: float) -> None:
+        slow = [it for it in readers if 2 * self._lag(it) > _BYTES_MAX and _is_read(it) and not self._has_reliable(it)]
+        if not slow or len(readers) == 1:
+            self._grace = None
+        elif self._grace is None:
+            self._grace = _Grace(max(slow, key=self._lag), now)
+        elif self.is_in_grace:
+            self._grace.reader = max(slow, key=self._lag)
 
     def release_stuck(self, now: float) -> Collection[Inbox]:
         former, self._last_reads = self._last_reads, {}
@@ -178,13 +229,20 @@ class SharedInbox(Inbox):
         if reader in self._laggards and not self._must_wait_for(reader):
             del self._laggards[reader]
         self._passed = max(self._passed, mark)
-        if self._passed > self._returned and not self._laggards:
-            self._returned = self._passed
-            self._return_mark(self._passed)
+        self._return_due_mark()
+
+    def _return_due_mark(self) -> None:
+        due = self._passed
+        if self._grace is not None and (slowest := self._grace.reader) is not None and slowest.backlog:
+            due = min(due, slowest.backlog[0][1] + _BYTES_MAX // 2)
+        if due > self._returned and not self._laggards:
+            self._returned = due
+            self._return_mark(due)
 
     def _forget_marks(self) -> None:
         self.marked = self._passed = self._returned = self._reliable_mark = 0
         self._laggards.clear()
+        self._grace = None
 
     # -- changes of state
 
@@ -231,6 +289,10 @@ class SharedInbox(Inbox):
 def _reads(reader: Inbox) -> int:
     """Return a number that changes when the program reads an event, while marks wait."""
     return reader.backlog.taken - reader.dropped
+
+
+def _is_read(reader: Inbox) -> bool:
+    return reader.has_handler or _reads(reader) > 0
 
 
 def _own_copy(event: ClientEvent) -> ClientEvent:

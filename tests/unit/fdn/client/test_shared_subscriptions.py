@@ -6,7 +6,7 @@ import gc
 import pytest
 
 import fdn
-from fdn.settings import DataSettings
+from fdn.settings import DataSettings, EventSettings
 from fdn.testing import Cluster, virtual
 
 
@@ -213,3 +213,26 @@ async def test_an_iterator_drains_a_backlog_beyond_its_window_before_it_reads(ot
             await cluster[0].publish("room", [number, bytes(size)], delivery=delivery)
         await (client if others == "draining" else reader).drain()
         assert [event.payload[0] async for event in reader] == list(range(120))
+
+
+@pytest.mark.parametrize(("work_s", "is_waited_for"), [(0.04, True), (0.5, False), (1000, False)])
+@virtual
+async def test_a_burst_of_large_events_waits_briefly_for_a_slow_handler(work_s, is_waited_for, monkeypatch):
+    async def handle(event):
+        await asyncio.sleep(work_s)
+        slow.append(event)
+
+    monkeypatch.setattr("fdn.client.shared_inbox._BYTES_MAX", 2**21)
+    settings = {"data": DataSettings(client_window_bytes=2**20), "events": EventSettings(queue_bytes_max=2**18)}
+    async with Cluster(1, **settings) as cluster, cluster.client() as client:
+        fast, slow, loop = [], [], asyncio.get_running_loop()
+        await client.subscribe("frames", fast.append)
+        await client.subscribe("frames", handle)
+        began_at = loop.time()
+        for _ in range(200):
+            await cluster[0].publish("frames", bytes(2**16))
+            await asyncio.sleep(0.005)
+        assert loop.time() - began_at < (3 if work_s > 1 else 30)
+        await asyncio.sleep(5)
+        assert len(fast) == 200
+        assert (len(slow) == 200) == is_waited_for
