@@ -32,6 +32,7 @@ _DRAINING_MAX: Final = 262_144  # the capacity of a draining iterator. Half of i
 # The value of `missed` after a reconnect, when the number of lost events is unknown.
 _UNKNOWN: Final = -1
 _STAMPS_MAX: Final = 65_536
+_BEHIND_MARKS: Final = 4  # the unreturned marks from which the node's window may be closed
 _NO_HEADERS: Final[Mapping[str, str]] = types.MappingProxyType({})
 
 
@@ -236,7 +237,12 @@ class Inbox:
             return False
         is_ending = self.is_draining or self.is_discarding or new.is_discarding
         # With the timeout 0, the node's reply does not prove that the members know the subscription.
-        return not is_ending and (self.timeout_ms != 0 or new.timeout_ms == 0)
+        return not (is_ending or self.is_behind) and (self.timeout_ms != 0 or new.timeout_ms == 0)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether earlier events may wait at the node, which a new reader must not get."""
+        return len(self.backlog) >= _BEHIND_MARKS
 
     def on_mark(self, mark: int, answer: Callable[[int], object], now: float, *, is_reliable: bool) -> int:
         """Pass a mark to `answer` when the earlier events are read. Return the number of events that it has dropped."""

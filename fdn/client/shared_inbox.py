@@ -108,6 +108,11 @@ class SharedInbox(Inbox):
         return self._returned < self.marked
 
     @property
+    def is_behind(self) -> bool:
+        is_held = bool(self._laggards) or self.is_in_grace
+        return self.owes_mark and (is_held or all(it.is_behind for it in self._readers))
+
+    @property
     def is_in_grace(self) -> bool:
         return self._grace is not None and self._grace.reader is not None
 

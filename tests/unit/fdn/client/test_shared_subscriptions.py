@@ -236,3 +236,20 @@ async def test_a_burst_of_large_events_waits_briefly_for_a_slow_handler(work_s, 
         await asyncio.sleep(5)
         assert len(fast) == 200
         assert (len(slow) == 200) == is_waited_for
+
+
+@pytest.mark.parametrize("lagging", [1, 2])
+@virtual
+async def test_a_reader_gets_no_event_that_waits_at_the_node_for_lagging_ones(lagging, monkeypatch):
+    monkeypatch.setattr("fdn.calls.client_window._EVENTS_MAX", 64)
+    async with Cluster(1) as cluster, cluster.client() as client:
+        before = at_node(cluster[0])
+        earlier = [await client.subscribe("room") for _ in range(lagging)]
+        for number in range(200):
+            await cluster[0].publish("room", number, delivery="at_least_once")
+            await asyncio.sleep(0.001)
+        later = [await client.subscribe("room") for _ in range(3)]
+        await cluster[0].publish("room", 200)
+        assert [await payloads(it) for it in later] == [[200]] * 3
+        assert await payloads(earlier[0]) == list(range(201))
+        assert at_node(cluster[0]) == before + 2
