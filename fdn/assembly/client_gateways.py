@@ -108,6 +108,7 @@ class ClientGateways:
         kernel.dispatcher.client_forwarder = self.calls
         kernel.events.for_clients = self.events
         holdups.sources += (self.services.holdups, self.events.subscriptions.holdups)
+        holdups.bottlenecks = self.events.subscriptions.bottlenecks
         on_notice = by_channel(self.services.on_notice, self.events.subscriptions.on_notice)
         kernel.data.protocols |= dict.fromkeys((MARK, HOLDUP), on_notice)
 

@@ -35,7 +35,7 @@ from fdn.events.event_runs import CLIENT_RUN_BYTES_MAX, SharedRun
 from fdn.events.pubsub import Events
 from fdn.events.queue import Delivery, Gap, OverflowPolicy
 from fdn.events.subscriptions import Subscription, meta_to_forward
-from fdn.handlers.holdup_watch import WatchedReceiver
+from fdn.handlers.holdup_watch import Bottleneck, WatchedReceiver
 from fdn.messages.conflation import LATEST
 from fdn.messages.holdups import Holdup
 from fdn.messages.offers import Interest
@@ -286,6 +286,17 @@ class ClientSubscriptions:
             self._queues[key].check_progress()
             if (holdup := window.holdup(subscription.pending)) is not None:
                 yield WatchedReceiver(window, subscription.pattern, is_service=False, client=key[0].peer), holdup
+
+    def bottlenecks(self) -> Iterator[Bottleneck]:
+        """Yield the full subscriptions that pace at-least-once events which other subscribers get too."""
+        for key, queue in self._queues.items():
+            if not (queue.full and queue.has_acknowledged and queue.makes_wait(is_acknowledged=True)):
+                continue
+            subscription = self._subscriptions[key]
+            subjects = (it.envelope.to for it in reversed(queue.items) if type(it) is Delivery and it.is_acknowledged)
+            if (subject := next(subjects, "")) and self._events.has_other_subscribers(subscription, subject):
+                receiver = WatchedReceiver(self._windows[key], subscription.pattern, False, key[0].peer)
+                yield Bottleneck(receiver, subject, queue.count)
 
     def session_closed(self, session: Session) -> None:
         """End the subscriptions of a client whose session has ended."""

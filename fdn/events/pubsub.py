@@ -271,6 +271,14 @@ class Events:
         """Return the queue group of each subscription to exactly this pattern. Another node counts once per group."""
         return self._local.groups_of(pattern) + self._interests.groups_elsewhere(pattern)
 
+    def has_other_subscribers(self, subscription: Subscription[Any], subject: str) -> bool:
+        """Return whether a subject's events also go to a subscriber that is neither this one nor in its group."""
+        route = self.publisher.route(subject)
+        if any(it.name != subscription.queue for it in route.groups):
+            return True
+        plain_here = (it for it in self._local.of(subject).plain if it is not subscription)
+        return any(it != self._node for it in route.nodes) or next(plain_here, None) is not None
+
     def on_view(self, view: View) -> None:
         """Pass a membership change to the routing table, the broadcast trees and the publisher."""
         silent = list(self.silent.by_node)

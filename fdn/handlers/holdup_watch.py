@@ -1,7 +1,8 @@
 """Detects stuck handlers, on a node and in its clients, and reports them in the log and as problems.
 
 A *holdup* is a running handler that blocks queued messages. The watch polls for holdups, and reports each one that has
-lasted `LASTING_S`.
+lasted `LASTING_S`. It likewise reports a *bottleneck*: a client's subscription that makes progress, but paces the
+publishers of other subscribers.
 """
 
 import asyncio
@@ -12,7 +13,7 @@ from typing import Final, NamedTuple
 from fdn.messages.holdups import LASTING_S, Holdup, HoldupClock, describe
 from fdn.warnings.problems import Problem
 
-__all__ = ("HoldupWatch", "WatchedReceiver", "holdup_problem")
+__all__ = ("Bottleneck", "HoldupWatch", "WatchedReceiver", "holdup_problem")
 
 _log = logging.getLogger("fdn.messaging.holdups")
 _POLL_S: Final = 5.0
@@ -33,25 +34,37 @@ class WatchedReceiver(NamedTuple):
     client: str = ""
 
 
+class Bottleneck(NamedTuple):
+    """A client's full subscription, for which the publishers of `subject` wait."""
+
+    receiver: WatchedReceiver
+    subject: str
+    waiting: int
+
+
 class HoldupWatch:
     """Polls all receivers for holdups. It runs on the user's loop, because it reads the handlers' await chains.
 
     Attributes:
         sources: Each yields the receivers that have a holdup now.
+        bottlenecks: Yields the subscriptions that pace other subscribers now.
     """
 
     def __init__(self, node_name: str, loop: asyncio.AbstractEventLoop) -> None:
         self.sources: list[Callable[[], Iterable[tuple[WatchedReceiver, Holdup]]]] = []
+        self.bottlenecks: Callable[[], Iterable[Bottleneck]] = tuple
         self._node = node_name
         self._loop = loop
         self._clocks: dict[WatchedReceiver, HoldupClock] = {}
         self._problems: dict[str, Problem] = {}
         self._stuck: set[object] = set()
+        self._slow_since: dict[WatchedReceiver, float] = {}
+        self._slow: dict[WatchedReceiver, Problem] = {}
         self._timer = loop.call_later(_POLL_S, self._poll)
 
     def problems(self) -> Iterator[Problem]:
-        """Return the lasting holdups that the last poll has found."""
-        return iter(self._problems.values())
+        """Return the lasting holdups and bottlenecks that the last poll has found."""
+        return iter((*self._problems.values(), *self._slow.values()))
 
     def is_stuck(self, owner: object) -> bool:
         """Return whether the last poll has found a lasting holdup at the receiver with this `owner`."""
@@ -77,6 +90,32 @@ class HoldupWatch:
                     _log.warning("%s", problem.sentence)
         for subject in sorted(earlier.keys() - self._problems.keys()):
             _log.info("the handler of %s holds up no messages any more", subject)
+        self._poll_bottlenecks(now)
+
+    def _poll_bottlenecks(self, now: float) -> None:
+        since, self._slow_since = self._slow_since, {}
+        earlier, self._slow = self._slow, {}
+        for found in self.bottlenecks():
+            began_at = self._slow_since[found.receiver] = since.get(found.receiver, now)
+            if now - began_at >= LASTING_S and found.receiver.owner not in self._stuck:
+                problem = self._slow[found.receiver] = _bottleneck_problem(found, now - began_at, self._node)
+                if found.receiver not in earlier:
+                    _log.warning("%s; %s", problem.sentence, problem.reason)
+
+
+def _bottleneck_problem(found: Bottleneck, held_s: float, node: str) -> Problem:
+    name, client = found.receiver.name, found.receiver.client
+    return Problem(
+        kind="subscriber_slow",
+        subject=f"{name}@{client}",
+        sentence=f"the subscription to {name} on client {client} of {node} makes the publishers of {found.subject} "
+        f"wait, and so slows the other subscribers, with {found.waiting:,} events queued at the node",
+        reason="at-least-once events wait for their slowest subscriber; close it, narrow its pattern, or raise "
+        "concurrency=",
+        look=f"fdn logs {node}",
+        numbers={"waiting_messages": found.waiting, "held_s": round(held_s, 1)},
+        node=node,
+    )
 
 
 def holdup_problem(receiver: WatchedReceiver, holdup: Holdup, held_s: float, node: str) -> Problem:

@@ -16,7 +16,7 @@ KINDS: Final = (
     *BUILTIN,
     *("service_slow", "service_impaired", "service_missing", "retry_storm", "traffic_stopped", "hot_key"),
     *("node_unwell", "crash_loop", "restart_loop", "node_flapping", "loop_stalls", "leader_changes"),
-    *("backlog_filling", "link_degrading", "port_unreachable", "handler_stuck"),
+    *("backlog_filling", "link_degrading", "port_unreachable", "handler_stuck", "subscriber_slow"),
     *("group_behind", "group_without_consumer", "dead_letters"),
     *("subscription_stopped", "subscription_waiting", "subscription_starting"),
     *("stream_copies", "stream_majority", "store_damaged", "store_hanging", "store_full", "rule_refused"),

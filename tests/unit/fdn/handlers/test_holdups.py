@@ -10,6 +10,7 @@ import pytest
 import fdn
 from fdn.client.backlog_reports import BacklogReports
 from fdn.messages.holdups import HoldupClock
+from fdn.settings import EventSettings
 from fdn.testing import Cluster, virtual
 from tests.contract.stage import blocks, call, opened
 
@@ -245,3 +246,30 @@ async def test_a_holdup_is_named_although_the_clients_first_report_has_missed_it
         await cluster.advance(60)
         assert await stuck(cluster[0])
         hang.end()
+
+
+@pytest.mark.parametrize("other", ["none", "here", "elsewhere"])
+@virtual
+async def test_a_slow_client_is_named_while_it_holds_up_other_subscribers(other, monkeypatch, caplog):
+    async def publish():
+        while True:
+            await cluster[1].publish("orders", delivery="at_least_once")
+            await asyncio.sleep(0.02)
+
+    async def slow_ones():
+        return [it for it in await cluster[0]._kernel.problems("data") if it.kind == "subscriber_slow"]
+
+    monkeypatch.setattr("fdn.calls.client_window._EVENTS_MAX", 32)
+    async with Cluster(2, events=EventSettings(queue_max=32)) as cluster, cluster.client("n1") as monitor:
+        slow = await monitor.subscribe(">", lambda _: asyncio.sleep(0.2))
+        if other != "none":
+            await cluster[other == "elsewhere"].subscribe("orders", lambda _: None, queue="billing")
+        publishing = asyncio.create_task(publish())
+        await asyncio.sleep(40)
+        named = await slow_ones()
+        publishing.cancel()
+        assert len(named) == caplog.text.count("makes the publishers of orders wait") == (other != "none")
+        assert all(it.subject.startswith(">@") for it in named)
+        await slow.close()
+        await asyncio.sleep(6)
+        assert not await slow_ones()
