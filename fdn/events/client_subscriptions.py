@@ -189,7 +189,9 @@ class ClientSubscriptions:
         for window, _ in backlogs:
             window.end_count()
         ends_at = self._loop.time() + _BACKLOGS_S
-        while self._loop.time() < ends_at and any(queue.count and not window.is_closed for window, queue in backlogs):
+        while any(queue.count and not window.is_closed for window, queue in backlogs):
+            if self._loop.time() >= ends_at:
+                return
             await asyncio.sleep(_POLL_S)
 
     def on_subscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
