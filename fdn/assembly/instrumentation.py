@@ -13,6 +13,7 @@ from fdn.messages.spans import SpanRing
 from fdn.metrics.interpreter_pauses import GC
 from fdn.parts import PARTS
 from fdn.runner.current_node import current_run_var
+from fdn.runner.ownership import current_owner
 from fdn.runtime.diagnostics.loaded_code import LOADED
 from fdn.runtime.diagnostics.log_ring import LOG_RING
 from fdn.scopes.tracing import carry_into_executor
@@ -39,13 +40,14 @@ def install_hooks(
 
 
 def _run_in_executor(run_in_executor: Callable[..., Any], executor: Any, func: Callable[..., Any], *args: Any) -> Any:
-    """Carry the scope into an executor. In a task or a step, also track a thread that may outlive the run."""
+    """Carry the scope into an executor. In a task, step or child, also track a thread that may outlive the run."""
     if executor is None and "django.db" in sys.modules:
         from fdn.runner.django_connections import call_with_usable_connections
 
         func = functools.partial(call_with_usable_connections, func)
     is_thread_pool = executor is None or type(executor) is concurrent.futures.ThreadPoolExecutor
-    if (run := current_run_var.get()) is None or not is_thread_pool or asyncio._get_running_loop() is None:
+    run = current_run_var.get() or current_owner()
+    if run is None or not is_thread_pool or asyncio._get_running_loop() is None:
         return carry_into_executor(run_in_executor, executor, func, *args)
     from fdn.runner.thread_run import track_thread
 

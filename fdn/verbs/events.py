@@ -22,6 +22,7 @@ from fdn.messages.observers import observed, observed_eagerly
 from fdn.messages.payloads import PLAIN, decoder_for, signature_of
 from fdn.messages.published import Published
 from fdn.messages.subject_matching import valid_event_id
+from fdn.runner.ownership import current_owner
 from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.runtime.diagnostics.call_site import call_site
 from fdn.transports.buffer_ownership import in_sockets
@@ -343,7 +344,7 @@ class NodeEventMethods(PoolOwner):
                 ordered_by=ordered_by,
             )
         else:
-            timeout = to_seconds("timeout", timeout, error=ConfigError)
+            timeout_s = to_seconds("timeout", timeout, error=ConfigError)
             self._check_running()
             subscription = self._events.add(
                 pattern,
@@ -357,7 +358,10 @@ class NodeEventMethods(PoolOwner):
                 latest=latest,
                 decoder=PLAIN if payload is None else decoder_for(payload),  # type: ignore[arg-type]
             )
-            await self._events.announced(subscription, timeout)
+        if (owner := current_owner()) is not None:
+            owner.subscriptions[subscription] = handler is not None
+        if isinstance(subscription, Subscription):
+            await self._events.announced(subscription, timeout_s)
         if pool:
             self._pools.close_with(subscription, pooled)
         return subscription

@@ -1,7 +1,8 @@
 """The methods with which a node begins and ends a service: `serve` and `withdraw`."""
 
+import functools
 from collections.abc import Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import Overloaded
 from fdn.handlers.injection import inject
@@ -9,15 +10,19 @@ from fdn.handlers.pool_options import mark_service, service_pool_limits, service
 from fdn.handlers.services import Service
 from fdn.registry.check import Check, CheckSpec, checks_of
 from fdn.registry.description import ServiceDescription
+from fdn.runner.ownership import current_owner
 from fdn.scopes.background import TaskSet, start_task
 from fdn.values.durations import Duration
 from fdn.verbs.config import NodeConfigMethods
 from fdn.verbs.worker_pools import NodeWorkerPoolMethods
 
 if TYPE_CHECKING:
+    from fdn.handlers.worker_tasks import WorkerTasks
     from fdn.workers.pool_limits import PoolLimits
 
 __all__ = ("NodeServiceMethods",)
+
+_IDLE_POLL_S: Final = 0.01
 
 
 class NodeServiceMethods(NodeWorkerPoolMethods, NodeConfigMethods):
@@ -84,6 +89,8 @@ class NodeServiceMethods(NodeWorkerPoolMethods, NodeConfigMethods):
             self._removals.keep(start_task(self._dispatcher.remove(name), self._loop))
             raise
         self._compare_version(name, str(version or ""))
+        if (owner := current_owner()) is not None:
+            owner.services[name] = functools.partial(self._withdraw_when_idle, name, self._dispatcher.workers_of(name))
 
     async def withdraw(self, name: str) -> None:
         """Stop serving `name`, and cancel its running handlers.
@@ -94,11 +101,21 @@ class NodeServiceMethods(NodeWorkerPoolMethods, NodeConfigMethods):
         self._check_running()
         removal = self._dispatcher.remove(name)
         self._own_services.end(name)
+        if (owner := current_owner()) is not None:
+            owner.services.pop(name, None)
         await removal
         self._announcer.service_changed(name)
         if "_pools" in vars(self):
             # `_pools` is created on first use; the test of `vars` avoids creating it.
             await self._pools.withdraw(name)
+
+    async def _withdraw_when_idle(self, name: str, workers: "WorkerTasks | None", timeout_s: float) -> None:
+        """Withdraw the service that has these workers, once it is idle or after `timeout_s`. A successor stays."""
+        ends_at = self._loop.time() + timeout_s
+        while workers is not None and workers.busy and self._loop.time() < ends_at:
+            await self._caller.sleep(_IDLE_POLL_S)
+        if self._state == "running" and self._dispatcher.workers_of(name) is workers:
+            await self.withdraw(name)
 
     def _add_service(
         self,

@@ -28,6 +28,7 @@ __all__ = (
     "STEP_REPLACED",
     "STEP_SKIPPED",
     "TASK_ID_REUSED",
+    "TASK_OUTLIVES_CHILD",
     "UNIQUE_KEY_CHANGED",
     "UNLOADING_IGNORED",
     "WORKFLOW_CONCURRENCY",
@@ -145,6 +146,11 @@ TASK_ID_REUSED: Final = WarningKind(
     harm="A submission has the `id=` of a cancelled task, or of a task with other options. It stores nothing.",
     remedy="use a new id=, or repeat the first options; retry() runs a cancelled or scheduled task now",
     is_refused=True,
+)
+TASK_OUTLIVES_CHILD: Final = WarningKind(
+    id="task_outlives_child",
+    harm="A supervised child has created an asyncio task that outlives its run. The task goes on beside the next run.",
+    remedy="create the task in an asyncio.TaskGroup, or open a shared pool in a lifespan",
 )
 UNIQUE_KEY_CHANGED: Final = WarningKind(
     id="unique_key_changed",

@@ -42,6 +42,7 @@ __all__ = (
     "NodeProxy",
     "WorkerCall",
     "flush_output",
+    "interrupt_call",
     "parent_node",
     "work",
 )
@@ -80,6 +81,8 @@ class _NodeLink(logging.Handler):
         self.node: Any = None
         # replies carry no id, so only one thread at a time may have a request open
         self.request_lock: Any = threading.RLock()
+        # whether the main thread must raise `KeyboardInterrupt` after its open request
+        self.is_interrupted = False
         self._notifications: list[tuple[Any, ...]] = []
         self._flushed_at = 0.0
 
@@ -129,6 +132,9 @@ class _NodeLink(logging.Handler):
             # the node has closed the socket
             if (message := self.pipe.receive()) is None:
                 os._exit(1)
+        if self.is_interrupted and threading.current_thread() is threading.main_thread():
+            self.is_interrupted = False
+            raise KeyboardInterrupt
         kind, value = loads(message.buffers)
         if kind == "error":
             raise value
@@ -282,6 +288,13 @@ def parent_node() -> Any:
         return None
     _link.node = _link.node or _link.request(PARENT_KEY, "blocking_node")
     return _link.node
+
+
+def interrupt_call() -> None:
+    """Raise `KeyboardInterrupt` from a signal handler. An open request first takes its reply, which has no id."""
+    if not _link.request_lock._is_owned():
+        raise KeyboardInterrupt
+    _link.is_interrupted = True
 
 
 def flush_output() -> None:

@@ -189,6 +189,11 @@ class WorkerPool:
         """Return the pool's size, its current calls, its totals and the ids of its processes."""
         return {"size": self.size, **self._counts, "pids": sorted(it.pid for it in self._workers if it.is_usable)}
 
+    def interrupt(self) -> None:
+        """Send SIGINT to the processes, as `WorkerProcess.interrupt` does."""
+        for worker in self._workers:
+            worker.interrupt()
+
     async def close(self) -> None:
         """Stop the idle processes, kill the others, and wait for their end. Calls raise `Cancelled`. Idempotent."""
         self._is_closed = True

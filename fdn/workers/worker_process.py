@@ -14,7 +14,7 @@ import socket
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final
 
-from fdn.errors import BadRequest, Error, WorkerDied
+from fdn.errors import BadRequest, Cancelled, Error, WorkerDied
 from fdn.metrics.api import CounterMetric, GaugeMetric, MetricFamily, Metrics
 from fdn.metrics.histogram import HistogramMetric
 from fdn.parts import resolve
@@ -135,6 +135,14 @@ class WorkerProcess:
                 # the worker exits when it reads EOF, and can still send its last log lines
                 self._pipe.socket.shutdown(socket.SHUT_WR)
 
+    def interrupt(self) -> None:
+        """Send SIGINT to the process, and fail its open request. Only a function that handles the signal stops."""
+        if self.pid and self.is_usable:
+            with contextlib.suppress(OSError):
+                os.kill(self.pid, signal.SIGINT)
+            if self._request_task is not None:
+                self._loop.call_soon(self._request_task.cancel)  # after its first step, so that it replies
+
     def _kill_late(self) -> None:
         _log.warning("a worker process of %s is killed, as its exit exceeds workers.exit_timeout_s", self._name)
         self.kill()
@@ -226,6 +234,10 @@ class WorkerProcess:
             reply = dumps(("result", await result if inspect.isawaitable(result) else result), self._proxied.replace)
         except (Exception, SystemExit) as error:
             reply = dumps(("error", PortableError(error)))
+        except asyncio.CancelledError:
+            if not self.is_usable:
+                raise
+            reply = dumps(("error", PortableError(Cancelled(f"the worker of {self._name} is being stopped"))))
         await self._send(reply)
 
     def _on_report(self, pid: int, code: int | None) -> None:

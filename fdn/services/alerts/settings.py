@@ -33,7 +33,7 @@ KINDS: Final = (
     *("node_frozen", "config_drift", "healing_stopped", "healing_action", "worker_start_failed"),
     *("gateway_tokens", "backup_failed", "backup_old", "backup_dir_vanished", "restore_unfinished"),
     *("output_failing", "alert_settings_differ"),
-    *("restart_storm", "tree_failed", "child_without_node"),
+    *("restart_storm", "tree_failed", "child_without_node", "child_not_stopped", "child_loses_nodes"),
     *("actor_mailbox_full", "actor_state_full", "actor_state_unreadable", "actor_node_full", "actor_alarm_failing"),
     *("actor_state_inexact", "actor_state_undeclared"),
     "consensus_full",

@@ -44,7 +44,7 @@ _KINDS_BY_ENTITY: Final = {  # entity type -> prefixes of the problem kinds whos
     "lock": ("lock_held",),
     "task": ("task_", "workflow_"),
     "actor": ("hot_key",),
-    "tree": ("restart_storm", "tree_failed", "child_without_node"),
+    "tree": ("restart_storm", "tree_failed", "child_without_node", "child_loses_nodes"),
 }
 _VOTER_KINDS: Final = ("node_", "crash_loop", "consensus")
 _ACTOR_KINDS: Final = ("actor_mailbox_", "actor_state_", "actor_alarm_")  # the actor's fault, not its node's

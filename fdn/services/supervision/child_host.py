@@ -12,31 +12,30 @@ import contextlib
 import contextvars
 import itertools
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Any, Final
 
 import msgspec
 
-from fdn.errors import Error, WorkerDied
-from fdn.messages.interceptors import FunctionRun
-from fdn.runner.function_executor import FunctionExecutor
+from fdn.errors import Error
 from fdn.runner.function_runner import Runner
-from fdn.runtime.diagnostics.redaction import redacted
-from fdn.scopes.background import as_future, cancel_all, start_task, stop_task
-from fdn.scopes.context import Scope, scope_var
-from fdn.scopes.process_exits import ends_task
-from fdn.services.supervision.declaration import ChildContext, ChildFunction
+from fdn.scopes.background import as_future, cancel, cancel_all, done_within, run_all, start_task, stop_task
+from fdn.services.supervision.declaration import ChildFunction
+from fdn.services.supervision.leftovers import track_task
+from fdn.services.supervision.local_run import LocalRun
 from fdn.services.supervision.messages import ChildRun, HostReport, RunEnd
 from fdn.services.supervision.settings import SupervisionSettings
-from fdn.services.supervision.worker_lease import WorkerLease
-from fdn.values.exception_reports import log_failure, message_of
+from fdn.values.process_hooks import ProcessHooks
 from fdn.values.request_ids import first_sequence_number
+from fdn.warnings.kinds import Warn
+from fdn.warnings.problems import Problem
+from fdn.warnings.work import TASK_OUTLIVES_CHILD
 
 __all__ = ("ChildHost",)
 
 _log = logging.getLogger("fdn.services.supervision.host")
-_REASON_MAX: Final = 300
 _RETRY_S: Final = 0.5
+_DRAINED: Final = "its node has drained"
 _decode_reply: Final = msgspec.msgpack.Decoder(dict[int, ChildRun] | None).decode
 
 
@@ -60,7 +59,9 @@ class ChildHost:
         injected: Mapping[type, object],
         send_request: Callable[[bytes, float], Awaitable[bytes]],
         runner: Runner,
+        warn: Warn,
     ) -> None:
+        self._warn = warn
         self._runner = runner
         self._generation, self._settings, self._injected, self._send_request = (
             generation,
@@ -70,27 +71,35 @@ class ChildHost:
         )
         self.functions: dict[str, ChildFunction] = {}
         self._numbers = itertools.count(first_sequence_number(started_at))
-        self._tasks: dict[int, asyncio.Task[None]] = {}  # by run number
-        # the cancelled runs: the end to report, and the timer that gives up waiting
-        self._stopping: dict[int, tuple[RunEnd, asyncio.TimerHandle]] = {}
+        self._runs: dict[int, LocalRun] = {}  # by run number
+        self._waiters: dict[int, asyncio.Task[None]] = {}  # by run number: the task that records the run's end
+        self._stragglers: dict[asyncio.Future[Any], str] = {}  # the child's path, by each task or thread that goes on
+        self._hooks = ProcessHooks()
         self._ended: dict[int, RunEnd] = {}  # kept until the leader has acknowledged them
         self._changed = asyncio.Event()
         self._is_draining = False
         self._reconciler: asyncio.Task[None] | None = None
 
     def __len__(self) -> int:
-        return len(self._tasks)
+        return len(self._runs)
 
     def start(self) -> None:
         """Start the reconciliation loop, unless it is running."""
         if self._reconciler is None:
             self._reconciler = start_task(self._reconcile(), name="fdn-children", context=contextvars.Context())
 
-    async def drain(self) -> None:
-        """Stop the children, so that their supervisors start them elsewhere."""
+    async def drain(self, in_order_s: float) -> None:
+        """Stop each tree's children in reverse order, so that their supervisors start them elsewhere.
+
+        After `in_order_s`, the remaining children stop together.
+        """
         self._is_draining = True
         self._changed.set()
-        await self._stop_all("its node has drained")
+        trees: dict[str, list[int]] = {}
+        for number, run in self._runs.items():
+            trees.setdefault(run.wanted.path.partition("/")[0], []).append(number)
+        await done_within(in_order_s, run_all(map(self._stop_in_order, trees.values())))
+        await self._stop([*self._runs], _DRAINED)
 
     async def leave(self) -> None:
         """Report the ended runs that the leader has not acknowledged, in one attempt."""
@@ -100,8 +109,26 @@ class ChildHost:
 
     async def close(self) -> None:
         """Stop the reconciliation loop and the children."""
-        await stop_task(self._reconciler)
-        await self._stop_all("its node has stopped")
+        try:
+            await stop_task(self._reconciler)
+            await self._stop([*self._runs], "its node has stopped")
+        finally:
+            for run in self._runs.values():
+                run.abort()
+            cancel(*self._waiters.values())
+            self._hooks.release()
+
+    def problems(self, node: str) -> Iterator[Problem]:
+        """Report each child whose code still runs after the end of its run."""
+        for path in sorted({*self._stragglers.values()}):
+            yield Problem(
+                kind="child_not_stopped",
+                subject=f"{path}@{node}",
+                sentence=f"an ended run of the child {path} goes on at {node}",
+                reason="it ignores its cancellation, or has a thread; let it end, or declare it with isolated=True",
+                look=f"fdn debug stacks {node}",
+                node=node,
+            )
 
     async def _reconcile(self) -> None:
         """Report to the leader and apply its reply, until cancelled."""
@@ -114,17 +141,20 @@ class ChildHost:
                 wanted = await self._exchange(report, timeout_s)
             except Error as error:
                 failures += 1  # a single failure may come from a pause of this node
-                if failures > 1 and now() - replied_at >= self._settings.silence_s and self._tasks:
+                if failures > 1 and now() - replied_at >= self._settings.silence_s and self._runs:
                     _log.error("this node stops its children, because their supervisors are out of reach: %s", error)
-                    await self._stop_all("its node has lost contact with the cluster")
+                    await self._stop([*self._runs], "its node has lost contact with the cluster")
                 await asyncio.sleep(_RETRY_S)
                 continue
             if wanted is not None:
                 failures, replied_at = 0, now()
-                for run in sorted(self._tasks.keys() - wanted.keys()):
-                    self._stop(run, RunEnd("stopped", "its supervisor has stopped it"))
-                for run in sorted(wanted.keys() - self._tasks.keys() - self._ended.keys()):
-                    self._begin(run, wanted[run])
+                for number, run in sorted(self._runs.items()):
+                    if number in wanted:
+                        run.wanted = wanted[number]
+                    elif number not in report.stopping:
+                        run.stop(RunEnd("stopped", "its supervisor has stopped it"))
+                for number in sorted(wanted.keys() - self._runs.keys() - self._ended.keys()):
+                    self._begin(number, wanted[number])
                 self._ended = {run: end for run, end in self._ended.items() if run not in report.ended}
                 await asyncio.sleep(0)  # a run counts as started after its first step
 
@@ -140,73 +170,49 @@ class ChildHost:
 
     def _report(self, wait_s: float) -> HostReport:
         """Return the next report. `wait_s` is how long the leader may hold its reply while nothing changes."""
-        stopping, number = frozenset(self._stopping), next(self._numbers)
+        stopping = frozenset(number for number, run in self._runs.items() if run.stop_end or run.is_starting)
+        number = next(self._numbers)
         # A report with ended runs asks for a reply at once, which acknowledges them.
-        running, wait_s = frozenset(self._tasks) - stopping, 0.0 if self._ended else wait_s
+        running, wait_s = frozenset(self._runs) - stopping, 0.0 if self._ended else wait_s
         return HostReport(self._generation(), number, running, stopping, dict(self._ended), self._is_draining, wait_s)
 
-    def _begin(self, run: int, wanted: ChildRun) -> None:
+    def _begin(self, number: int, wanted: ChildRun) -> None:
         if not self._is_draining:
-            name = f"fdn-child-{wanted.path}"
-            self._tasks[run] = start_task(self._run(run, wanted), name=name, context=contextvars.Context())
-            # Only a run's first end counts, so this applies only if `_run` has recorded none.
-            self._tasks[run].add_done_callback(lambda _: self._end(run, RunEnd("raised", "its task was cancelled")))
+            self._hooks.wrap_method(asyncio.get_running_loop(), "create_task", track_task)
+            self._runs[number] = LocalRun(
+                number, wanted, self.functions, self._injected, self._settings, self._runner, self._changed.set
+            )
+            self._waiters[number] = start_task(self._record_end(number), context=contextvars.Context())
 
-    async def _run(self, run: int, wanted: ChildRun) -> None:
-        """Run a child's function, and record how the run has ended."""
-        try:
-            declared = self.functions[wanted.function]
-            injected = declared.injected_arguments(self._injected, ChildContext(wanted.path, wanted.index, run))
-            arguments = declared.arguments(wanted.arguments) | injected
-            if wanted.headers:
-                scope_var.set(Scope(headers=wanted.headers))
-            # The lease ends an isolated child's worker process if this node freezes.
-            lease = WorkerLease(declared.function, self._settings.silence_s) if declared.is_isolated else None
-            function, pool = (lease.function, {"processes": 1}) if lease else (declared.function, None)
-            executor = FunctionExecutor(self._runner, declared.name, pool=pool, function=function)
-            try:
-                await executor.run(FunctionRun("child", declared.name, wanted.path), function, (), arguments)
-            except WorkerDied:
-                if lease is None or not lease.has_lapsed:
-                    raise
-                self._end(run, RunEnd("lost", "its node was frozen"))
-            finally:
-                if lease is not None:
-                    lease.close()
-                await executor.close()
-        except BaseException as error:
-            if ends_task(error):
-                raise
-            reason = redacted(f"{type(error).__name__}: {message_of(error)}")[:_REASON_MAX]
-            self._end(run, RunEnd("raised", reason.encode(errors="replace").decode()))  # a report must be UTF-8
-            log_failure(_log, error, "the child %s failed", wanted.path, child=wanted.path)
-        else:
-            self._end(run, RunEnd("returned", "it has returned"))
+    async def _record_end(self, number: int) -> None:
+        """Wait for a run, and keep its end for the next report."""
+        run = self._runs[number]
+        self._ended[number] = end = await run.wait(is_draining=lambda: self._is_draining)
+        del self._runs[number], self._waiters[number]
+        self._changed.set()
+        for straggler in run.stragglers:
+            self._stragglers[straggler] = run.wanted.path
+            straggler.add_done_callback(self._stragglers.pop)
+        if (end.kind != "returned" or run.wanted.is_permanent) and run.leftovers.background_tasks():
+            asyncio.get_running_loop().call_later(self._settings.stop_timeout_s, self._warn_of_tasks, run)
 
-    def _stop(self, run: int, end: RunEnd) -> None:
-        """Cancel a run, which then ends as `end`. Stop waiting for it after `supervision.stop_timeout_s`."""
+    def _warn_of_tasks(self, run: LocalRun) -> None:
+        tasks = [it for it in run.leftovers.background_tasks() if it not in self._stragglers]
+        if tasks and not self._is_draining:
+            name = getattr(tasks[0].get_coro(), "__qualname__", tasks[0].get_name())
+            detail = f"its task {name} goes on after the end of the run"
+            self._warn(TASK_OUTLIVES_CHILD, f"the child {run.wanted.function}", detail)
 
-        def give_up() -> None:
-            _log.error("%s goes on after its cancellation", task.get_name())
-            task.cancel()
-            self._end(run, end)
+    async def _stop_in_order(self, numbers: list[int]) -> None:
+        """Stop runs of one tree, the last child first. The copies of one child stop together."""
+        positions = {number: self._runs[number].wanted.position for number in numbers if number in self._runs}
+        for _, copies in itertools.groupby(sorted(positions, key=positions.__getitem__, reverse=True), positions.get):
+            await self._stop([*copies], _DRAINED)
 
-        if run not in self._stopping:
-            task = self._tasks[run]
-            self._stopping[run] = end, asyncio.get_running_loop().call_later(self._settings.stop_timeout_s, give_up)
-            task.cancel()
-
-    async def _stop_all(self, reason: str) -> None:
-        for run in reversed([*self._tasks]):
-            self._stop(run, RunEnd("lost", reason))
-        if tasks := [*self._tasks.values()]:
-            await asyncio.wait(tasks, timeout=self._settings.stop_timeout_s)
-
-    def _end(self, run: int, end: RunEnd) -> None:
-        """Record the first end of a run for the next report. A run that was being stopped keeps the stop's reason."""
-        if self._tasks.pop(run, None) is not None:
-            if run in self._stopping:
-                end, timer = self._stopping.pop(run)
-                timer.cancel()
-            self._ended[run] = end
-            self._changed.set()
+    async def _stop(self, numbers: list[int], reason: str) -> None:
+        """Stop runs together, and wait for their ends. They count as lost."""
+        numbers = [number for number in numbers if number in self._runs]
+        for number in reversed(numbers):
+            self._runs[number].stop(RunEnd("lost", reason))
+        if numbers:
+            await asyncio.wait([self._waiters[number] for number in numbers])

@@ -22,6 +22,8 @@ class ChildRun(msgspec.Struct, frozen=True):
     index: int
     arguments: bytes
     headers: dict[str, str] | None = None  # the headers of the `spawn` call
+    is_permanent: bool = False
+    position: tuple[int, ...] = ()  # sorts the children of a tree in start order; copies have equal positions
 
 
 class RunEnd(msgspec.Struct, frozen=True):
@@ -39,6 +41,7 @@ class HostReport(msgspec.Struct, tag="HostReport"):
     Attributes:
         generation: Rises with each restart of the node.
         number: Counts the reports of one `generation`, so that the leader can ignore a late duplicate.
+        stopping: The runs that are in transition: they stop, or wait for their worker process. The reply omits them.
         wait_s: The longest time for which the leader may hold the reply.
     """
 

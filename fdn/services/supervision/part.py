@@ -54,7 +54,7 @@ class SupervisionPart(Part):
         super().__init__(kernel, declared)
         self._settings: SupervisionSettings = kernel.settings.section("supervision")
         self._host = ChildHost(
-            kernel.generation, kernel.wall(), self._settings, kernel.injected, self._request_leader, kernel.runner
+            kernel.generation, kernel.wall(), self._settings, kernel.injected, self._request_leader, kernel.runner, kernel.warnings.warn,
         )
 
     async def declare(self, declarations: Sequence[ChildFunction]) -> Iterable[DeclaredService]:
@@ -124,7 +124,7 @@ class SupervisionPart(Part):
             store.advance_all()
 
     async def drain(self) -> None:
-        await self._host.drain()
+        await self._host.drain(self.kernel.settings.drain_timeout_s / 2)
 
     def unfinished(self) -> int:
         return len(self._host)
@@ -136,7 +136,8 @@ class SupervisionPart(Part):
         await self._host.close()
 
     def problems(self) -> Iterable[Problem]:
-        return [each for store in self._stores() for each in store.problems()]
+        of_trees = [each for store in self._stores() for each in store.problems()]
+        return [*of_trees, *self._host.problems(self.kernel.identity.name)]
 
     def _stores(self) -> list[TreeStore]:
         partitions: PartitionsPart | None = self.kernel.started("partitions")

@@ -62,15 +62,21 @@ class TreeEntry:
     Attributes:
         identity: Matches the entry across two specifications of a tree if a change leaves it as it is. Counts do not
             matter.
+        position: Sorts the entries in start order. The copies of one child have equal positions.
     """
 
-    def __init__(self, spec: ChildSpec, parent: "TreeEntry | None" = None, index: int = 0) -> None:
+    def __init__(self, spec: ChildSpec, parent: "TreeEntry | None" = None, index: int = 0, position: tuple[int, ...] = ()) -> None:
         self.spec, self.parent, self.index, self.record = spec, parent, index, ChildRecord()
+        self.position = position
         name = spec.name if spec.count == 1 else f"{spec.name}.{index}"
         self.path: str = name if parent is None else f"{parent.path}/{name}"
         own = spec.name, index, spec.function, spec.arguments, spec.on, spec.match
         self.identity: tuple[object, ...] = own if parent is None else (parent.identity, *own)
-        self.children: list[TreeEntry] = [TreeEntry(it, self, n) for it in spec.children for n in range(it.count)]
+        self.children: list[TreeEntry] = [
+            TreeEntry(it, self, n, (*position, place) if it.function else (*position, place, n))
+            for place, it in enumerate(spec.children)
+            for n in range(it.count)
+        ]
 
     def walk(self) -> "Iterator[TreeEntry]":
         """Yield this entry and all below it, in start order."""

@@ -228,13 +228,19 @@ class TreeStore:
         )
         # If the node was declared gone during the wait, `assigned` is outdated, and the node gets no runs.
         runs = {run: assigned[run] for run in wanted() if self._assigned.get(node) is assigned}
-        return {
-            # A run that the node already has needs no arguments or headers.
-            run: ChildRun(it.path, it.spec.function, it.index, b"")
-            if run in report.running
-            else ChildRun(it.path, it.spec.function, it.index, it.spec.arguments, self._headers[_name_of(it)].headers)
-            for run, it in runs.items()
-        }
+        return {run: self._describe(it, is_new=run not in report.running) for run, it in runs.items()}
+
+    def _describe(self, child: TreeEntry, *, is_new: bool) -> ChildRun:
+        """Describe a run for its node. A run that the node already has needs no arguments or headers."""
+        return ChildRun(
+            path=child.path,
+            function=child.spec.function,
+            index=child.index,
+            arguments=child.spec.arguments if is_new else b"",
+            headers=self._headers[_name_of(child)].headers if is_new else None,
+            is_permanent=child.spec.restart == "permanent",
+            position=child.position,
+        )
 
     def _end_grace_period(self) -> None:
         self._is_in_grace_period = False

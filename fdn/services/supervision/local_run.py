@@ -1,0 +1,192 @@
+"""One run of a child on this node, from its first line to the end of what it has started."""
+
+import asyncio
+import contextlib
+import contextvars
+import logging
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from fdn.errors import WorkerDied
+from fdn.messages.interceptors import FunctionRun
+from fdn.messages.payloads import is_async_handler
+from fdn.runner.function_executor import FunctionExecutor
+from fdn.runner.function_runner import Runner
+from fdn.runner.ownership import owner_var
+from fdn.runtime.diagnostics.redaction import redacted
+from fdn.scopes.background import settle, start_task
+from fdn.scopes.context import Scope, scope_var
+from fdn.scopes.process_exits import ends_task
+from fdn.services.supervision.declaration import ChildContext, ChildFunction
+from fdn.services.supervision.leftovers import Leftovers
+from fdn.services.supervision.messages import ChildRun, RunEnd
+from fdn.services.supervision.settings import SupervisionSettings
+from fdn.services.supervision.worker_lease import WorkerLease
+from fdn.values.exception_reports import log_failure, message_of
+
+__all__ = ("LocalRun",)
+
+_log = logging.getLogger("fdn.services.supervision.host")
+_REASON_MAX: Final = 300
+_START_S_MAX: Final = 10.0  # a child whose worker process takes longer counts as started, so that it can be stopped
+_CLOSE_S_MIN: Final = 0.5  # the time for the leftovers of a child that has used up `stop_timeout_s`
+_RETURNED: Final = RunEnd("returned", "it has returned")
+
+
+class LocalRun:
+    """Runs a child's function once, on the user's loop or in a worker process.
+
+    Args:
+        on_start: Called when a worker process has reached the function.
+
+    Attributes:
+        wanted: The leader's last description of the run.
+        is_starting: Whether the run waits for its worker process.
+        stop_end: The end to report, once the run has been told to stop.
+        stragglers: The tasks and threads that the run has stopped waiting for.
+    """
+
+    def __init__(
+        self,
+        number: int,
+        wanted: ChildRun,
+        functions: Mapping[str, ChildFunction],
+        injected: Mapping[type, object],
+        settings: SupervisionSettings,
+        runner: Runner,
+        on_start: Callable[[], None],
+    ) -> None:
+        self.wanted = wanted
+        self.is_starting = False
+        self.stop_end: RunEnd | None = None
+        self.stragglers: set[asyncio.Future[Any]] = set()
+        self.leftovers = Leftovers()
+        self._settings = settings
+        self._runner = runner
+        self._on_start = on_start
+        self._loop = asyncio.get_running_loop()
+        self._end = RunEnd("raised", "its task was cancelled")
+        self._ending: asyncio.Future[None] = self._loop.create_future()
+        self._interrupt_worker: Callable[[], None] | None = None
+        work = self._call(functions, injected, ChildContext(wanted.path, wanted.index, number), wanted)
+        self._task = self.leftovers.main = start_task(
+            work, name=f"fdn-child-{wanted.path}", context=contextvars.Context()
+        )
+        self._task.add_done_callback(self._on_task_done)
+
+    def stop(self, end: RunEnd) -> None:
+        """Tell the child to stop. Unless it has already ended, the run then ends as `end`."""
+        if not self._ending.done():
+            self.stop_end = end
+            self._ending.set_result(None)
+            (self._interrupt_worker or self._task.cancel)()
+
+    def abort(self) -> None:
+        """Cancel the child again. This kills a worker process."""
+        self._task.cancel()
+
+    async def wait(self, *, is_draining: Callable[[], bool]) -> RunEnd:
+        """Wait for the child's end or stop, end its leftovers, and return how the run has ended.
+
+        The stop and the leftovers share `supervision.stop_timeout_s`.
+        """
+        await asyncio.wait([self._ending])
+        ends_at = self._loop.time() + self._settings.stop_timeout_s
+        if not self._task.done():
+            await asyncio.wait([self._task], timeout=self._settings.stop_timeout_s)
+        if not self._task.done():
+            _log.error("%s goes on after its cancellation", self._task.get_name())
+            self.abort()
+        end = self.stop_end or self._end
+        if end.kind == "returned" and not self.wanted.is_permanent:
+            return end  # a set-up child leaves its subscriptions and services to the node
+        leftovers = self.leftovers
+        work = [self._task, *leftovers.cancel_branches()]
+        await self._wait_until(work, ends_at)
+        left_s = max(ends_at - self._loop.time(), _CLOSE_S_MIN)
+        # A draining node lets all calls finish, and withdraws its services by itself.
+        closers = leftovers.close_subscriptions() + ([] if is_draining() else leftovers.withdraw_services(left_s / 2))
+        work += [call.ended for call in leftovers.threads]
+        await self._wait_until([*closers, *(call.ended for call in leftovers.threads)], ends_at)
+        self.stragglers = {it for it in work if not it.done()}
+        return end
+
+    async def _wait_until(self, work: "list[asyncio.Future[Any]]", ends_at: float) -> None:
+        if unfinished := [it for it in work if not it.done()]:
+            await asyncio.wait(unfinished, timeout=max(ends_at - self._loop.time(), _CLOSE_S_MIN))
+
+    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
+        if not task.cancelled():
+            task.exception()  # `_call` has logged it
+        settle(self._ending)
+
+    async def _call(
+        self,
+        functions: Mapping[str, ChildFunction],
+        injected: Mapping[type, object],
+        context: ChildContext,
+        wanted: ChildRun,
+    ) -> None:
+        """Call the child's function, and record how it has ended.
+
+        The task ends with an exception if the function fails, so that a subscription fails the event that it was at.
+        """
+        try:
+            declared = functions[wanted.function]
+            arguments = declared.arguments(wanted.arguments) | declared.injected_arguments(injected, context)
+            if wanted.headers:
+                scope_var.set(Scope(headers=wanted.headers))
+            run = FunctionRun("child", declared.name, wanted.path)
+            if declared.is_isolated:
+                self._end = await self._call_in_process(declared, run, arguments)
+            else:
+                owner_var.set(self.leftovers)
+                executor = FunctionExecutor(self._runner, declared.name, function=declared.function)
+                await executor.run(run, declared.function, (), arguments)
+                self._end = _RETURNED
+        except BaseException as error:
+            if ends_task(error):
+                raise
+            if isinstance(error, SystemExit) and error.code in (None, 0):
+                self._end = _RETURNED
+                return
+            reason = redacted(f"{type(error).__name__}: {message_of(error)}")[:_REASON_MAX]
+            self._end = RunEnd("raised", reason.encode(errors="replace").decode())  # a report must be UTF-8
+            log_failure(_log, error, "the child %s failed", wanted.path, child=wanted.path)
+            if isinstance(error, Exception):
+                raise
+            raise RuntimeError(self._end.reason) from error  # a `SystemExit` would end the loop
+
+    async def _call_in_process(self, declared: ChildFunction, run: FunctionRun, arguments: dict[str, Any]) -> RunEnd:
+        # Imported late, because only an isolated child needs worker processes.
+        from fdn.services.supervision.isolated_child import ChildInterruptedError, IsolatedChild
+        from fdn.workers.worker_process import Callback
+
+        def on_start() -> None:
+            assert executor.pool is not None
+            self._interrupt_worker = executor.pool.interrupt
+            self._count_as_started()
+
+        # The lease ends the worker process if this node freezes.
+        with contextlib.closing(WorkerLease(declared.function, self._settings.silence_s)) as lease:
+            function = IsolatedChild(lease.function, Callback(on_start), is_async=is_async_handler(declared.function))
+            executor = FunctionExecutor(self._runner, declared.name, pool={"processes": 1}, function=function)
+            self.is_starting = True
+            timer = self._loop.call_later(_START_S_MAX, self._count_as_started)
+            try:
+                await executor.run(run, function, (), arguments)
+            except ChildInterruptedError:
+                if self.stop_end is None:
+                    raise
+            except WorkerDied:
+                if not lease.has_lapsed:
+                    raise
+                return RunEnd("lost", "its node was frozen")
+            finally:
+                timer.cancel()
+                await executor.close()
+        return _RETURNED
+
+    def _count_as_started(self) -> None:
+        self.is_starting = False
+        self._on_start()
