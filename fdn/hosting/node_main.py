@@ -79,20 +79,20 @@ def run_node(
 
     async def main() -> int:
         status = await _NodeMain(node, on_ready, on_hangup, notify).run()
-        if await _has_unstoppable_task(node.settings.stop_timeout_s):
+        if await _has_unstoppable_task(node):
             _exit_now(_finish(status, restarter))
         return status
 
     return _finish(run_loop(main()), restarter)
 
 
-async def _has_unstoppable_task(timeout_s: float) -> bool:
+async def _has_unstoppable_task(node: Node) -> bool:
     """Return whether a task that has outlived two cancellations also ignores the one at the loop's end."""
     others = asyncio.all_tasks() - {asyncio.current_task()}
     if not (suspects := [task for task in others if task.cancelling() > 1]):
         return False
     cancel(*others)
-    await asyncio.wait(others, timeout=timeout_s)
+    await asyncio.wait(others, timeout=node.settings.stop_timeout_s)
     if names := [task.get_name() for task in suspects if not task.done()]:
         _log.error("the process exits although %s ignores its cancellation", ", ".join(names))
     return bool(names)

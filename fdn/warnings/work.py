@@ -8,6 +8,7 @@ __all__ = (
     "ALARM_REPLACED",
     "AWAIT_DROPPED",
     "CANCELLED_STEP_RUNS",
+    "CHILD_SPAWNED_AGAIN",
     "DELAY_UNCONFIRMED",
     "DJANGO_IMPORT_FAILED",
     "DUE_RUN_DROPPED",
@@ -50,6 +51,12 @@ CANCELLED_STEP_RUNS: Final = WarningKind(
     id="cancelled_step_runs",
     harm="A replay can run a cancelled step: the code has lost its time limit, or the history has 200 cancellations.",
     remedy="limit the step with its timeout=, and keep a former limit under flow.patched",
+)
+CHILD_SPAWNED_AGAIN: Final = WarningKind(
+    id="child_spawned_again",
+    harm="A node spawns a permanent child without `name=`, and an equal one from another process still runs. "
+    "Each start of the node adds a copy.",
+    remedy="pass name= to spawn, and stop the other trees with `fdn actor tree NAME --stop`",
 )
 DJANGO_IMPORT_FAILED: Final = WarningKind(
     id="django_import_failed",

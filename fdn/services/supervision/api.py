@@ -24,6 +24,7 @@ from fdn.services.supervision.requests import (
     SpawnTree,
     StopTree,
 )
+from fdn.services.supervision.unnamed_trees import warn_of_earlier_copy
 from fdn.system_requests.handle import Handle
 from fdn.system_requests.typed import A, Port, Request, plain
 from fdn.system_requests.watch_iterator import WatchIterator
@@ -366,11 +367,14 @@ async def spawn(  # type: ignore[misc]  # mypy does not match `*args: Any` with 
         child = Child(child, *args, on=on, match=match, restart=restart)
     elif args or on or match or restart != "permanent" or (name and isinstance(child, Supervisor)):
         raise BadRequest("spawn takes these options only with a function", hint="give them to Child or Supervisor")
+    may_be_copy = isinstance(child, Child) and child._spec.restart == "permanent" and not name and not cluster
     if isinstance(child, Child):
         child = Supervisor(name or f"{child._spec.function}-{token[:8]}", child)
     child._warn_of_changes(port)
     spec = child._spec
     tree = ChildTree(port, spec.name, cluster and f"{cluster}.{spec.leaves()[0].function}")
+    if may_be_copy:
+        await warn_of_earlier_copy(port, spec)
     scope = get_scope()
     try:
         await tree._send_request(SpawnTree(spec, token, dict(scope.headers or {}) if scope is not None else {}))

@@ -170,7 +170,7 @@ class ChildHost:
 
     def _report(self, wait_s: float) -> HostReport:
         """Return the next report. `wait_s` is how long the leader may hold its reply while nothing changes."""
-        stopping = frozenset(number for number, run in self._runs.items() if run.stop_end or run.is_starting)
+        stopping = frozenset(number for number, run in self._runs.items() if run.is_in_transition)
         number = next(self._numbers)
         # A report with ended runs asks for a reply at once, which acknowledges them.
         running, wait_s = frozenset(self._runs) - stopping, 0.0 if self._ended else wait_s

@@ -1,4 +1,4 @@
-"""The command `fdn actor tree`, which lists, scales, changes and stops supervision trees."""
+"""The command `fdn actor tree`, which lists, scales, changes, restarts and stops supervision trees."""
 
 import sys
 from typing import Any, Final
@@ -9,8 +9,10 @@ from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, cluster_options
 from fdn.cli.output import Column
-from fdn.services.supervision.requests import ListChildren
+from fdn.errors import VersionMismatch
+from fdn.services.supervision.requests import ListChildren, SpawnTree
 from fdn.system_requests.typed import plain
+from fdn.values.entropy import random_bytes
 
 __all__ = ("tree",)
 
@@ -30,21 +32,30 @@ _COLUMNS: Final = (
     "fdn actor tree pipeline --scale worker=6",
     "fdn actor tree pipeline --change crawler:PIPELINE",
     "fdn actor tree pipeline --stop",
+    "fdn actor tree pipeline --restart",
 )
 @click.command("tree")
 @cluster_options
 @click.argument("name", default="")
 @click.option("--stop", is_flag=True, help="Stop the tree's children first, the last one first.")
+@click.option("--restart", is_flag=True, help="Start the tree afresh first, also if it has failed or was stopped.")
 @click.option("--scale", multiple=True, metavar="CHILD=COUNT", help="Set the number of a child's copies first.")
 @click.option("--change", default="", metavar="MODULE:NAME", help="Give the tree this fdn.Supervisor first.")
 @click.pass_obj
-def tree(invocation: Invocation, /, name: str, stop: bool, scale: tuple[str, ...], change: str) -> None:
+def tree(invocation: Invocation, /, name: str, stop: bool, restart: bool, scale: tuple[str, ...], change: str) -> None:
     """List the supervision trees: each child's node, restarts and last death. Options change one tree."""
-    if not name.strip() and (flag := "--stop" * stop or "--scale" * bool(scale) or "--change" * bool(change)):
+    flag = "--stop" * stop or "--restart" * restart or "--scale" * bool(scale) or "--change" * bool(change)
+    if flag and not name.strip():
         raise click.UsageError(f"{flag} needs the NAME of a tree")
     counts, supervisor = [*map(_count_of, scale)], _supervisor(change) if change else None
     with connected(invocation) as client:
         handle = client.children.tree(name.strip())
+        if restart:
+            spec = send_request(client, ListChildren(handle.name, has_tree=True)).tree
+            if spec is None:
+                raise VersionMismatch(f"the cluster cannot restart {handle.name}", hint="spawn it from a program")
+            handle.stop()
+            send_request(client, SpawnTree(spec, random_bytes(8).hex(), is_restart=True))
         if supervisor is not None:
             handle.change(supervisor)
         for child, count in counts:

@@ -41,8 +41,7 @@ class LocalRun:
 
     Attributes:
         wanted: The leader's last description of the run.
-        is_starting: Whether the run waits for its worker process.
-        stop_end: The end to report, once the run has been told to stop.
+        leftovers: What the run has started.
         stragglers: The tasks and threads that the run has stopped waiting for.
     """
 
@@ -57,8 +56,8 @@ class LocalRun:
         on_start: Callable[[], None],
     ) -> None:
         self.wanted = wanted
-        self.is_starting = False
-        self.stop_end: RunEnd | None = None
+        self._is_starting = False
+        self._stop_end: RunEnd | None = None
         self.stragglers: set[asyncio.Future[Any]] = set()
         self.leftovers = Leftovers()
         self._settings = settings
@@ -74,10 +73,15 @@ class LocalRun:
         )
         self._task.add_done_callback(self._on_task_done)
 
+    @property
+    def is_in_transition(self) -> bool:
+        """Whether the run waits for its worker process, or is ending."""
+        return self._is_starting or self._ending.done()
+
     def stop(self, end: RunEnd) -> None:
         """Tell the child to stop. Unless it has already ended, the run then ends as `end`."""
         if not self._ending.done():
-            self.stop_end = end
+            self._stop_end = end
             self._ending.set_result(None)
             (self._interrupt_worker or self._task.cancel)()
 
@@ -97,7 +101,7 @@ class LocalRun:
         if not self._task.done():
             _log.error("%s goes on after its cancellation", self._task.get_name())
             self.abort()
-        end = self.stop_end or self._end
+        end = self._stop_end or self._end
         if end.kind == "returned" and not self.wanted.is_permanent:
             return end  # a set-up child leaves its subscriptions and services to the node
         leftovers = self.leftovers
@@ -171,12 +175,12 @@ class LocalRun:
         with contextlib.closing(WorkerLease(declared.function, self._settings.silence_s)) as lease:
             function = IsolatedChild(lease.function, Callback(on_start), is_async=is_async_handler(declared.function))
             executor = FunctionExecutor(self._runner, declared.name, pool={"processes": 1}, function=function)
-            self.is_starting = True
+            self._is_starting = True
             timer = self._loop.call_later(_START_S_MAX, self._count_as_started)
             try:
                 await executor.run(run, function, (), arguments)
             except ChildInterruptedError:
-                if self.stop_end is None:
+                if self._stop_end is None:
                     raise
             except WorkerDied:
                 if not lease.has_lapsed:
@@ -188,5 +192,5 @@ class LocalRun:
         return _RETURNED
 
     def _count_as_started(self) -> None:
-        self.is_starting = False
+        self._is_starting = False
         self._on_start()

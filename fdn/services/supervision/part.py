@@ -54,7 +54,13 @@ class SupervisionPart(Part):
         super().__init__(kernel, declared)
         self._settings: SupervisionSettings = kernel.settings.section("supervision")
         self._host = ChildHost(
-            kernel.generation, kernel.wall(), self._settings, kernel.injected, self._request_leader, kernel.runner, kernel.warnings.warn,
+            kernel.generation,
+            kernel.wall(),
+            self._settings,
+            kernel.injected,
+            self._request_leader,
+            kernel.runner,
+            kernel.warnings.warn,
         )
 
     async def declare(self, declarations: Sequence[ChildFunction]) -> Iterable[DeclaredService]:
@@ -178,7 +184,9 @@ class SupervisionPart(Part):
             parse_match(spec.match)
         if spec.on and self.kernel.view().named(spec.on) is None:
             raise NotFound(f"no member is named {spec.on!r}", hint="`fdn members` lists them")
-        if (declared := self._host.functions.get(spec.function)) is not None:
+        # A lifespan runs before the node has added its apps' children.
+        own = (it for app in self.kernel.node._apps for it in app.children if it.name == spec.function)
+        if (declared := next(own, None)) is not None:
             declared.arguments(spec.arguments)
         elif spec.function and not self._instances(spec.function):
             known = sorted({it.service for it in self.kernel.directory.index.every() if CAPABILITY in it.capabilities})

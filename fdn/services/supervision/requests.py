@@ -133,12 +133,14 @@ class DeathPage(msgspec.Struct):
 class SpawnTree(Request[None]):
     """Stores a tree under its root's name. An equal tree that runs, or a known `token`, changes nothing.
 
-    Each run of the tree's children gets the `headers`, up to 8 KiB.
+    Each run of the tree's children gets the `headers`, up to 8 KiB. With `is_restart`, an equal tree that has ended
+    keeps its headers, and still equals its description from before a scaling.
     """
 
     tree: ChildSpec
     token: Annotated[str, msgspec.Meta(max_length=64)] = ""
     headers: dict[str, str] = {}
+    is_restart: bool = False
 
 
 @request("fdn.child.change", ADMIN, "never", audited=True)

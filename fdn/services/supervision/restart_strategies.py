@@ -1,7 +1,8 @@
 """The restart logic of one supervision tree: which children stop and start after each death. Pure.
 
 The strategies, restart types and restart intensity are those of OTP's `supervisor`. Two rules are added for a cluster:
-restarts have exponential backoff, and the loss of a node does not count towards the intensity.
+restarts have exponential backoff, and the loss of a node does not count towards the intensity. A child
+may itself kill its nodes, so a series of such losses gets a backoff of its own.
 
 Children stop in reverse order and start in order, and no child starts while another must still stop. The copies of one
 `count` start and stop together.
@@ -18,7 +19,7 @@ A supervisor's own record is only ever `waiting` or `failed`.
 """
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import Literal
+from typing import Final, Literal
 
 import msgspec
 
@@ -28,6 +29,10 @@ from fdn.values.backoff import Backoff
 from fdn.values.units import format_duration
 
 __all__ = ("ChildRecord", "SupervisionTree", "TreeEntry", "scaled")
+
+_LOSS_GAP_S: Final = 900.0  # the longest time between two losses of one series
+_LOSSES_FREE: Final = 3  # the losses of a series after which a child restarts at once
+_LOSS_PAUSE_S: Final = 10.0  # the pause after the next loss; it doubles up to the supervisor's `backoff_max`
 
 
 class ChildRecord(msgspec.Struct, omit_defaults=True):
@@ -42,6 +47,9 @@ class ChildRecord(msgspec.Struct, omit_defaults=True):
         restarts: The number of restarts after the entry's own deaths.
         reason: The reason of the last death.
         recent: The times of a supervisor's last restarts.
+        failures: The number of consecutive runs that have raised within the supervisor's window of their due time.
+        losses: The length of the last series of nodes that have died under the child.
+        lost_at: The time of the last of these losses.
     """
 
     state: ChildState = "waiting"
@@ -54,6 +62,13 @@ class ChildRecord(msgspec.Struct, omit_defaults=True):
     restarts: int = 0
     reason: str = ""
     recent: list[float] = []
+    failures: int = 0
+    losses: int = 0
+    lost_at: float = 0.0
+
+    def recent_losses(self, now: float) -> int:
+        """Return the length of the present series of losses."""
+        return self.losses if now - self.lost_at < _LOSS_GAP_S else 0
 
 
 class TreeEntry:
@@ -65,7 +80,9 @@ class TreeEntry:
         position: Sorts the entries in start order. The copies of one child have equal positions.
     """
 
-    def __init__(self, spec: ChildSpec, parent: "TreeEntry | None" = None, index: int = 0, position: tuple[int, ...] = ()) -> None:
+    def __init__(
+        self, spec: ChildSpec, parent: "TreeEntry | None" = None, index: int = 0, position: tuple[int, ...] = ()
+    ) -> None:
         self.spec, self.parent, self.index, self.record = spec, parent, index, ChildRecord()
         self.position = position
         name = spec.name if spec.count == 1 else f"{spec.name}.{index}"
@@ -87,6 +104,11 @@ class TreeEntry:
     def leaves(self) -> "list[TreeEntry]":
         """Return the entries at or below this one that run a function."""
         return [each for each in self.walk() if each.spec.function]
+
+    def recent_failures(self, now: float) -> int:
+        """Return the number of consecutive failed runs, or 0 if the last run has outlasted the supervisor's window."""
+        assert self.parent is not None
+        return self.record.failures if now - self.record.due_at < self.parent.spec.within_s else 0
 
 
 class SupervisionTree:
@@ -123,10 +145,21 @@ class SupervisionTree:
         if child.record.state == "starting":
             self._edit(child).state = "running"
 
+    def on_node_death(self, child: TreeEntry, reason: str, now: float) -> None:
+        """Note that the child's node has ended without a drain."""
+        record = self._edit(child)
+        record.losses = record.recent_losses(now) + 1
+        record.lost_at = now
+        is_awaited = record.then == "waiting"
+        self.on_death(child, "lost", reason, now)
+        if is_awaited and _paused_until(child) > record.due_at:  # a sibling's death has set an earlier restart
+            self._restart(child, now, counts=False)
+
     def on_death(self, child: TreeEntry, kind: DeathKind, reason: str, now: float) -> None:
         """Note the end of a run, and apply the supervisor's strategy."""
         record = self._edit(child)
         self._record_death(child, kind, reason, now)
+        record.failures = child.recent_failures(now) + 1 if kind == "raised" else 0
         then, record.then, record.node, record.node_name = record.then, "", "", ""
         is_final = child.spec.restart == "temporary" or (child.spec.restart == "transient" and kind == "returned")
         record.state = then or ("ended" if is_final else "waiting")
@@ -219,6 +252,7 @@ class SupervisionTree:
         backoff_s = Backoff(spec.backoff_s, spec.backoff_max_s).delay_s(len(record.recent)) if counts else 0.0
         siblings = supervisor.children
         group = {"one_for_one": [dead], "one_for_all": siblings, "rest_for_one": siblings[siblings.index(dead) :]}
+        due_at = max(now + backoff_s, *(_paused_until(leaf) for it in group[spec.strategy] for leaf in it.leaves()))
         for sibling in group[spec.strategy]:
             for leaf in sibling.leaves():
                 # A temporary sibling is never restarted. Neither is a temporary child below it that already has a run.
@@ -226,7 +260,7 @@ class SupervisionTree:
                     leaf.spec.restart == "temporary" and leaf.record.node
                 )
                 if "ended" not in (leaf.record.state, leaf.record.then):
-                    self._take_down(leaf, "ended" if is_final else "waiting", now + backoff_s)
+                    self._take_down(leaf, "ended" if is_final else "waiting", due_at)
 
     def _escalate(self, supervisor: TreeEntry, dead: TreeEntry, now: float) -> None:
         """Let a supervisor give up: stop everything below it, and apply its parent's strategy.
@@ -285,6 +319,14 @@ def scaled(spec: ChildSpec, path: str, count: int) -> ChildSpec:
         return scaled(child, rest, count) if rest else msgspec.structs.replace(child, count=count)
 
     return msgspec.structs.replace(spec, children=tuple(changed(it) if it.name == name else it for it in spec.children))
+
+
+def _paused_until(child: TreeEntry) -> float:
+    """Return the earliest restart that a child's losses allow."""
+    assert child.parent is not None
+    if (excess := child.record.losses - _LOSSES_FREE) <= 0:
+        return 0.0
+    return child.record.lost_at + Backoff(_LOSS_PAUSE_S, child.parent.spec.backoff_max_s).delay_s(excess)
 
 
 def _are_copies(one: TreeEntry, other: TreeEntry) -> bool:

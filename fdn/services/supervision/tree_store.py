@@ -17,6 +17,7 @@ import contextlib
 import functools
 import hashlib
 import itertools
+import logging
 import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, TypeAlias, get_args
@@ -47,11 +48,13 @@ from fdn.warnings.problems import Problem
 
 __all__ = ("TreeStore",)
 
+_log = logging.getLogger("fdn.services.supervision.host")
 _PAGE_MAX: Final = 500
 _LISTED_MAX: Final = 2000
 _STARTUP_GRACE_S: Final = 0.5  # a new leader waits this long for all hosts, so that the first does not get every child
 _UNPLACED_S: Final = 10.0
 _STORM_RESTARTS_MIN: Final = 3
+_LOSSES_MIN: Final = 3
 _encode: Final = msgspec.msgpack.encode
 _decode: Final = msgspec.msgpack.decode
 _AnyTreeRequest: TypeAlias = SpawnTree | ChangeTree | ScaleTree | ListChildren | StopTree | ReadDeaths
@@ -138,7 +141,7 @@ class TreeStore:
         self._hosts = {node: report for node, report in self._hosts.items() if node in alive}
         gone = [child for node in sorted(self._assigned.keys() - alive) for child in self._assigned.pop(node).values()]
         for child in gone:
-            self._tree_of(child).on_death(child, "lost", f"node {child.record.node_name} has gone", self._wall())
+            self._tree_of(child).on_node_death(child, f"node {child.record.node_name} has gone", self._wall())
         self._advance(*map(_name_of, gone))
 
     def holders(self) -> set[str]:
@@ -162,7 +165,7 @@ class TreeStore:
         return min((at for at, _ in self._timers.values()), default=math.inf) - self._wall()
 
     def problems(self) -> Iterator[Problem]:
-        """Report supervisors that have given up or restart often, and children that no node can run."""
+        """Report supervisors that have given up or restart often, and children that lose their nodes or find none."""
         now = self._wall()
         for each in (it for tree in self._trees.values() for it in tree.entries.values() if not it.spec.function):
             facts: dict[str, Any] = {"subject": each.path, "look": f"fdn actor tree {_name_of(each)}"}
@@ -181,6 +184,26 @@ class TreeStore:
                     reason=f"{worst.path}: {worst.record.reason}",
                     numbers={"restarts": len(recent), "window_s": round(span_s, 1)},
                     **facts,
+                )
+            elif failing := [it for it in _live_children(each) if it.recent_failures(now) >= _STORM_RESTARTS_MIN]:
+                record = failing[0].record
+                yield Problem(
+                    kind="restart_storm",
+                    sentence=f"supervisor {each.path} has a child that failed {record.failures} times in a row",
+                    reason=f"{failing[0].path}: {record.reason}",
+                    numbers={"restarts": record.failures},
+                    **facts,
+                )
+            # The copies of one child share a name, and so one problem.
+            losing = {it.spec.name: it for it in _live_children(each) if it.record.recent_losses(now) >= _LOSSES_MIN}
+            for name, child in losing.items():
+                yield Problem(
+                    kind="child_loses_nodes",
+                    subject=f"{each.path}/{name}",
+                    sentence=f"the node of the child {child.path} has died {child.record.losses} times",
+                    reason="the child may kill its process; isolated=True gives it a process of its own",
+                    numbers={"losses": child.record.losses},
+                    look=facts["look"],
                 )
         # The copies of one child share a key, and so one problem.
         waiting = {it.path.rpartition("/")[0] + f"/{it.spec.name}": (it, at) for it, at in self._unplaced.items()}
@@ -210,7 +233,7 @@ class TreeStore:
         for run, child in [*assigned.items()]:
             tree, record = self._tree_of(child), child.record
             if record.generation != report.generation:
-                tree.on_death(assigned.pop(run), "lost", f"node {record.node_name} has restarted", self._wall())
+                tree.on_node_death(assigned.pop(run), f"node {record.node_name} has restarted", self._wall())
             elif (end := report.ended.get(run)) is not None:
                 tree.on_death(assigned.pop(run), end.kind, end.reason, self._wall())
             elif run in report.running:
@@ -340,6 +363,11 @@ class TreeStore:
         tree = SupervisionTree(spec, {}, header.deaths_count)
         self._trees[name], self._headers[name] = tree, _Header(request.token, header.deaths_count, header.deaths_count)
         self._headers[name].headers = request.headers or None
+        if old is not None:
+            _log.info("the tree %s had ended, and is spawned again", name)
+            if request.is_restart and spec == old.root.spec:
+                self._headers[name].headers = header.headers
+                self._headers[name].unscaled = header.unscaled
         former = dict.fromkeys(f"c/{path}" for path in (old.entries if old else ()))
         self._table.write(former | {f"s/{name}": _encode(spec), f"t/{name}": _encode(self._headers[name])})
         self._advance(name)
@@ -458,6 +486,11 @@ class TreeStore:
 
 def _name_of(entry: TreeEntry) -> str:
     return entry.path.partition("/")[0]
+
+
+def _live_children(supervisor: TreeEntry) -> list[TreeEntry]:
+    """Return a supervisor's own children that run a function, and have not ended."""
+    return [it for it in supervisor.children if it.spec.function and it.record.state != "ended"]
 
 
 def _is_ending(tree: SupervisionTree) -> bool:

@@ -34,7 +34,7 @@ class Trees(Workload):
         "trees: a monitor went on after a number",
         "trees: the tree was scaled",
     )
-    PROBLEMS = ("restart_storm",)
+    PROBLEMS = ("restart_storm", "child_loses_nodes")
 
     def __init__(self, world: World) -> None:
         super().__init__(world)

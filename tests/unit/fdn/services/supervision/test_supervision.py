@@ -2,12 +2,16 @@
 
 import asyncio
 import os
+import queue
+import subprocess
+import sys
 import threading
 import uuid
 
 import pytest
 
 import fdn
+from fdn.scopes.context import current_scope
 from fdn.services.supervision.worker_lease import WorkerLease
 from fdn.settings import ConsensusSettings
 from fdn.testing import Cluster, virtual
@@ -335,6 +339,100 @@ def test_a_worker_ends_itself_when_its_node_renews_the_lease_no_more(monkeypatch
     with fdn.sync.Node(app, bind="tcp://127.0.0.1:0", parts={"supervision": {"silence_s": 1}}) as node:
         [death] = node.spawn(poller, restart="temporary").monitor()
     assert (death.kind, death.reason) == ("lost", "its node was frozen")
+
+
+@virtual
+async def test_a_lifespan_spawns_the_tree_of_its_app():
+    crew = Crew()
+
+    @crew.app.lifespan
+    async def spawning(node):
+        await node.spawn(fdn.Supervisor("t", crew.worker))
+        yield
+
+    async with Cluster(1, app=crew.app) as cluster:
+        await cluster.advance(2)
+        assert crew.log == ["+worker"]
+
+
+@virtual
+async def test_a_child_that_always_raises_is_a_problem_although_its_pauses_exceed_the_window():
+    app, is_broken = fdn.App("a"), True
+
+    @app.child
+    async def child():
+        if is_broken:
+            raise OSError("the database is down")
+        await asyncio.Event().wait()
+
+    async with Cluster(1, app=app) as cluster:
+        await cluster[0].spawn(fdn.Supervisor("t", child, restarts_max=3, within=10, backoff=5))
+        await cluster.advance(20)
+        for _ in range(5):
+            await cluster.advance(4)
+            assert await kinds(cluster[0]) == ["restart_storm:t"]
+        is_broken = False
+        await cluster.advance(30)
+        assert await kinds(cluster[0]) == []
+
+
+@virtual
+async def test_a_child_whose_nodes_keep_dying_is_a_problem_and_restarts_ever_later(tmp_path):
+    crew, pauses = Crew(), []
+    async with Cluster() as cluster:
+        node = await cluster.start("n1", crew.app, data_dir=tmp_path)
+        await node.spawn(fdn.Supervisor("t", *crew.children("ab"), strategy="one_for_all", restarts_max=0))
+        await cluster.advance(2)
+        for _ in range(5):
+            cluster.kill("n1")
+            node = await cluster.start("n1", crew.app, data_dir=tmp_path)
+            crew.log.clear()
+            pauses.append(0)
+            while "+b" not in crew.log:
+                await cluster.advance(1)
+                pauses[-1] += 1
+        assert [it // 10 for it in pauses] == [0, 0, 0, 1, 2]
+        assert "child_loses_nodes:t/a" in await kinds(node)
+
+
+@virtual
+async def test_a_node_warns_when_it_spawns_a_function_that_an_earlier_start_has_spawned(tmp_path, caplog):
+    crew, warned = Crew(), []
+    async with Cluster() as cluster:
+        for order in (None, uuid.uuid4(), None):
+            node = await cluster.start("n1", crew.app, data_dir=tmp_path)
+            await asyncio.gather(node.spawn(crew.worker, order), node.spawn(crew.worker, order))
+            warned.append("child_spawned_again" in caplog.text)
+            await node.close()
+    assert warned == [False, False, True]
+
+
+@pytest.mark.long
+def test_the_command_restarts_a_failed_tree_with_its_counts_and_headers(caplog):
+    caplog.set_level("INFO", "fdn.services.supervision")
+    app, seen, is_mended = fdn.App("a"), queue.SimpleQueue(), threading.Event()
+    must_fail = threading.Event()
+
+    @app.child
+    async def child():
+        if is_mended.is_set():
+            seen.put(dict(current_scope().headers))
+            await asyncio.Event().wait()
+        await asyncio.to_thread(must_fail.wait, 30)
+
+    supervisor = fdn.Supervisor("t", child, restarts_max=0)
+    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node:
+        with fdn.headers({"tenant": "a"}):
+            tree = node.spawn(supervisor)
+        tree.scale("child", 2)
+        must_fail.set()
+        assert "escalated" in [it.kind for it in tree.monitor()]
+        is_mended.set()
+        command = [sys.executable, "-m", "fdn", "actor", "tree", "t", "--restart"]
+        subprocess.run(command, env=os.environ | {"FDN_JOIN": node.endpoint}, check=True, timeout=60)
+        assert [seen.get(timeout=30), seen.get(timeout=30)] == [{"tenant": "a"}] * 2
+        node.spawn(supervisor)  # the description from before the scaling is no conflict
+    assert "the tree t had ended, and is spawned again" in caplog.messages
 
 
 async def _collect(tree):

@@ -1,0 +1,323 @@
+"""What ends with a child's run, and how a run is stopped."""
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+
+import pytest
+
+import fdn
+from fdn.testing import Cluster, virtual
+from tests.unit.fdn.services.supervision.test_supervision import Crew, kinds
+
+
+async def forever():
+    await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize("ending", ["raises", "returns"])
+@virtual
+async def test_a_run_ends_the_subscriptions_and_services_that_it_has_begun(ending):
+    app, read, handled = fdn.App("a"), [], []
+
+    @app.child
+    async def child(node: fdn.Node, me: fdn.ChildContext):
+        async def who():
+            return me.run
+
+        node.serve("who", who)
+        await asyncio.wait_for(node.subscribe("n", lambda number: handled.append(number)), 5)
+        async for event in await node.subscribe("n", queue="g"):
+            if event.payload < 0 and ending == "raises":
+                raise KeyError
+            if event.payload < 0:
+                return
+            read.append(event.payload)
+
+    async with Cluster(1, app=app) as cluster:
+        node = cluster[0]
+        tree = await node.spawn(child)
+        for numbers in ([], [-1], range(4)):
+            for number in numbers:
+                await node.publish("n", number)
+            await cluster.advance(2)
+        assert (read, handled, await node.call("who")) == ([0, 1, 2, 3], [-1, 0, 1, 2, 3], 2)
+        await tree.stop()
+        assert await node.publish("n", 9) == 0
+        with pytest.raises(fdn.NotFound):
+            await node.call("who", timeout=1)
+
+
+@virtual
+async def test_a_set_up_child_and_a_called_handler_leave_their_subscriptions_to_the_node():
+    app, handled = fdn.App("a"), []
+
+    @app.service("listen")
+    async def listen(node: fdn.Node):
+        await node.subscribe("n", lambda number: handled.append("service"))
+
+    @app.child
+    async def caller(node: fdn.Node):
+        await node.call("listen")
+        raise KeyError
+
+    @app.child
+    async def set_up(node: fdn.Node):
+        await node.subscribe("n", lambda number: handled.append("set-up"))
+
+    async with Cluster(1, app=app) as cluster:
+        await cluster[0].spawn(caller, restart="temporary")
+        await cluster[0].spawn(set_up, restart="transient")
+        await cluster.advance(10)
+        await cluster[0].publish("n", 1)
+        await cluster.advance(1)
+        assert sorted(handled) == ["service", "set-up"]
+
+
+@virtual
+async def test_a_stop_lets_the_handlers_of_a_child_finish():
+    app, handled = fdn.App("a"), []
+
+    async def slow(number: int):
+        await asyncio.sleep(0.5)
+        handled.append(number)
+        return number
+
+    @app.child
+    async def child(node: fdn.Node):
+        node.serve("slow", slow)
+        await node.subscribe("n", slow)
+        await forever()
+
+    async with Cluster(1, app=app) as cluster:
+        node = cluster[0]
+        tree = await node.spawn(child)
+        await cluster.advance(1)
+        for number in range(3):
+            await node.publish("n", number)
+        assert await asyncio.gather(node.call("slow", 3), tree.stop()) == [3, None]
+        assert sorted(handled) == [0, 1, 2, 3]
+
+
+@virtual
+async def test_the_durable_event_at_which_a_child_raises_comes_again(tmp_path):
+    app, seen = fdn.App("a"), []
+
+    @app.child
+    async def child(node: fdn.Node):
+        events = await node.subscribe("s.x", durable="g")
+        seen.append(events)
+        async for event in events:
+            seen.append(event.payload)
+            if len(seen) == 2:
+                raise KeyError
+
+    async with Cluster(1, app=app, data_dir=tmp_path, streams={"s": {"subjects": ["s.>"], "copies": 1}}) as cluster:
+        await cluster[0].spawn(child)
+        await cluster.advance(3)
+        await cluster[0].publish("s.x", 1)
+        await cluster.advance(5)
+        assert (seen[1::2], seen[0].failed, seen[0].closed) == ([1, 1], 1, True)
+
+
+@virtual
+async def test_a_failed_gather_ends_with_its_run_and_any_other_task_goes_on_with_a_warning(caplog):
+    app, polling, shared = fdn.App("a"), set(), []
+
+    async def poll(run):
+        polling.add(run)
+        try:
+            await forever()
+        finally:
+            await asyncio.sleep(1)
+            polling.remove(run)
+
+    async def fail(run):
+        await asyncio.sleep(1)
+        if run == 1:
+            raise KeyError
+
+    @app.child
+    async def child(me: fdn.ChildContext):
+        assert not polling
+        shared[:] = shared or [asyncio.create_task(forever())]
+        await asyncio.gather(poll(me.run), fail(me.run))
+
+    async with Cluster(1, app=app) as cluster:
+        await cluster[0].spawn(child)
+        await cluster.advance(10)
+        assert (polling, shared[0].done()) == ({2}, False)
+        [warning] = [it for it in caplog.messages if "task_outlives_child" in it]
+        assert "forever" in warning
+        shared[0].cancel()
+
+
+@virtual
+async def test_a_child_that_ignores_its_cancellation_is_a_problem_until_it_ends():
+    app, released = fdn.App("a"), asyncio.Event()
+
+    @app.child
+    async def deaf():
+        while not released.is_set():
+            try:
+                await released.wait()
+            except asyncio.CancelledError:
+                continue
+
+    async with Cluster(1, app=app) as cluster:
+        tree = await cluster[0].spawn(deaf, name="t")
+        await cluster.advance(1)
+        await tree.stop()
+        found = await kinds(cluster[0])
+        released.set()
+        await cluster.advance(10)
+        assert (found, await kinds(cluster[0])) == (["child_not_stopped:t/deaf@n1"], [])
+
+
+@pytest.mark.long
+def test_a_thread_that_outlives_its_run_is_a_problem():
+    app, began, released = fdn.App("a"), threading.Event(), threading.Event()
+
+    @app.child
+    async def child():
+        await asyncio.to_thread(lambda: began.set() or released.wait(30))
+
+    with fdn.sync.Node(
+        app, name="n1", bind="tcp://127.0.0.1:0", parts={"supervision": {"stop_timeout_s": 0.1}}
+    ) as node:
+        tree = node.spawn(child, name="t")
+        assert began.wait(30)
+        tree.stop()
+        found = [it.id for it in node.problems.ls()]
+        released.set()
+    assert "child_not_stopped:t/child@n1" in found
+
+
+_DEAF_PROGRAM = """
+import asyncio, atexit, fdn
+app = fdn.App("a")
+atexit.register(print, "exit handler")
+
+@app.child
+async def deaf():
+    print("runs", flush=True)
+    while True:
+        try:
+            await asyncio.sleep(1)
+        except:
+            pass
+
+@app.lifespan
+async def spawning(node):
+    await node.spawn(deaf)
+    yield
+
+app.run(bind="tcp://127.0.0.1:0", stop_timeout_s=0.5, parts={"supervision": {"stop_timeout_s": 0.1}})
+"""
+
+
+@pytest.mark.long
+def test_sigterm_ends_a_node_whose_child_ignores_its_cancellation():
+    with subprocess.Popen([sys.executable, "-c", _DEAF_PROGRAM], stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout.readline() == "runs\n"
+            process.send_signal(signal.SIGTERM)
+            assert (process.wait(30), process.stdout.read()) == (0, "exit handler\n")
+        finally:
+            process.kill()
+
+
+@virtual
+async def test_a_drain_stops_children_in_reverse_order_also_after_a_restart():
+    crew = Crew()
+
+    @crew.app.child
+    async def producer():
+        try:
+            await forever()
+        finally:
+            await asyncio.sleep(1)
+            crew.log.append("flushed")
+
+    async with Cluster(1, app=crew.app) as cluster:
+        await cluster[0].spawn(fdn.Supervisor("t", *crew.children("ab"), fdn.Child(producer, count=2)))
+        await cluster.advance(1)
+        await crew.end("a")
+        crew.log.clear()
+        assert await cluster[0].drain()
+        assert crew.log == ["flushed", "flushed", "-b", "-a"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("stopped", ["tree", "node"])
+def test_children_in_processes_start_in_order_and_clean_up_at_a_stop(stopped, tmp_path):
+    app, found, is_last_running = fdn.App("a"), [], threading.Event()
+
+    @app.service("hang")
+    async def hang():
+        await forever()
+
+    @app.service("echo")
+    async def echo(text: str):
+        return text
+
+    @app.child
+    def sleeper(path: str):
+        with open(path, "w") as file:
+            file.write("row")
+            time.sleep(60)
+
+    @app.child
+    def caller(path: str, node: fdn.sync.Node):
+        with open(path, "w") as file:
+            try:
+                node.call("hang", timeout=60)
+            finally:
+                file.write(node.call("echo", "row"))
+
+    @app.child(isolated=True)
+    async def waiter(path: str):
+        with open(path, "w") as file:  # noqa: ASYNC230
+            file.write("row")
+            await asyncio.Event().wait()
+
+    @app.child
+    async def last():
+        found.extend(os.listdir(tmp_path))
+        is_last_running.set()
+        await forever()
+
+    children = [fdn.Child(it, str(tmp_path / it.__name__)) for it in (sleeper, caller, waiter)]
+    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0", drain_timeout_s=3) as node:
+        tree = node.spawn(fdn.Supervisor("t", *children, last))
+        assert is_last_running.wait(60)
+        if stopped == "tree":
+            tree.stop()
+    assert {"sleeper", "caller"} <= {*found}
+    assert [it.read_text() for it in tmp_path.iterdir()] == ["row"] * 3
+
+
+@pytest.mark.long
+def test_an_exit_with_status_0_is_a_return():
+    app = fdn.App("a")
+
+    @app.child
+    def plain(status: int | None):
+        sys.exit(status)
+
+    @app.child(isolated=True)
+    async def isolated(status: int | None):
+        sys.exit(status)
+
+    @app.child
+    async def on_loop(status: int | None):
+        sys.exit(status)
+
+    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node:
+        for child in (plain, isolated, on_loop):
+            trees = [node.spawn(child, status, restart="temporary") for status in (None, 0, 3)]
+            assert [death.kind for tree in trees for death in tree.monitor()] == ["returned", "returned", "raised"]
