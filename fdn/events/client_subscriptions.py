@@ -59,6 +59,7 @@ _STALL_GRACE_S: Final = 2.0  # how long publishers wait for a client that takes 
 _BURST_GRACE_S: Final = 30.0  # how long publishers wait for a client that takes events but does not catch up
 _BACKLOGS_S: Final = 1.0  # how long a drain waits to send the backlogs of clients without `handover`
 _POLL_S: Final = 0.005
+_Deliver = Callable[[Delivery, Ticket], None]
 _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 
 
@@ -247,9 +248,10 @@ class ClientSubscriptions:
         self._queues[key] = ClientEventQueue(self._windows[key], self._settings, on_dropped, is_latest=request.latest)
         subscription._on_gap = self._windows[key].report_gap
         subscription._use_queue(self._queues[key])
-        if request.moved and not request.queue:
-            subscription.deliver = _skip  # at once, because events may arrive before the first step of `_serve`
-        task = self._start(self._serve(origin, envelope.id, subscription, timeout_s))
+        deliver = None
+        if request.moved and not request.queue:  # events may arrive before the first step of `_serve`
+            deliver, subscription.deliver = subscription.deliver, _skip
+        task = self._start(self._serve(origin, envelope.id, subscription, timeout_s, deliver))
         self._forwarding[key], self._subscriptions[key] = task, subscription
         task.add_done_callback(lambda _: self._forget(key, subscription))
         if request.former is not None:
@@ -325,12 +327,21 @@ class ClientSubscriptions:
             self._start(subscription.close())
 
     async def _serve(
-        self, session: Session, number: int, subscription: Subscription[Any], timeout_s: float | None
+        self,
+        session: Session,
+        number: int,
+        subscription: Subscription[Any],
+        timeout_s: float | None,
+        deliver: _Deliver | None,
     ) -> None:
-        """Announce a subscription to the cluster, confirm it to the client, and forward its events until it ends."""
+        """Announce a subscription to the cluster, confirm it to the client, and forward its events until it ends.
+
+        Args:
+            deliver: For a moved subscription, its own `deliver`, which `_skip` has replaced.
+        """
         try:
-            if subscription.deliver is _skip:
-                await self._skip_unstamped(subscription)
+            if deliver is not None:
+                await self._skip_unstamped(subscription, deliver)
             await self._events.announced(subscription, timeout_s)
             # `unaware` lists the members that have not confirmed the subscription.
             session.reply(Envelope(Kind.REPLY, "", number, 0, None, encode(subscription.unaware)))
@@ -349,14 +360,14 @@ class ClientSubscriptions:
                 receipts.give_back()
             await subscription.close()
 
-    async def _skip_unstamped(self, subscription: Subscription[Any]) -> None:
+    async def _skip_unstamped(self, subscription: Subscription[Any], deliver: _Deliver) -> None:
         """Wait for the events that were published before the former node's drain, and pass none on.
 
         They have no stamp, so the client could not recognise them as copies of the events from its former node.
         """
         await self._events.flush_members(subscription.pattern, self._drain_timeout_s)
         if not subscription.closed:
-            subscription.deliver = subscription._usual_deliver
+            subscription.deliver = deliver
 
     async def _forward(self, session: Session, number: int, subscription: Subscription[Any]) -> None:
         """Send the subscription's events to the client, in runs where possible, until the subscription ends."""

@@ -197,3 +197,13 @@ async def test_a_client_keeps_the_newest_event_of_more_subjects_than_the_nodes_q
             for n in range(200):
                 await cluster[0].publish(f"a.{n}", [price, bytes(10_000)])
         assert {it.subject: it.payload[0] for it in await unread(events)} == {f"a.{n}": 2 for n in range(200)}
+
+
+@virtual
+async def test_a_client_that_has_moved_still_gets_only_the_newest_value():
+    async with Cluster(2) as cluster, cluster.client("n1") as client:
+        subscription = await client.subscribe("price", latest=True)
+        await cluster.stop("n1")
+        for number in range(5):
+            await cluster["n2"].publish("price", number)
+        assert payloads(await unread(subscription)) == [4]
