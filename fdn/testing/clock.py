@@ -11,6 +11,7 @@ import contextlib
 import contextvars
 import functools
 import heapq
+import inspect
 import itertools
 import math
 import random
@@ -332,7 +333,7 @@ def virtual(test: Callable[_P, Awaitable[None]]) -> Callable[_P, None]:
 
 
 async def until(condition: Callable[[], object], what: str = "", timeout_s: Duration = 60.0) -> None:
-    """Wait in virtual time until `condition()` is true.
+    """Wait in virtual time until `condition()` is true. If it returns a coroutine, the coroutine's result counts.
 
     Raises:
         AssertionError: The condition stayed false for `timeout_s` virtual seconds.
@@ -340,6 +341,19 @@ async def until(condition: Callable[[], object], what: str = "", timeout_s: Dura
     timeout_s = to_seconds("timeout_s", timeout_s, required=True)
     loop = asyncio.get_running_loop()
     gives_up_at = loop.time() + timeout_s
-    while not condition():
+    while not await _awaited(condition(), gives_up_at):
         assert loop.time() < gives_up_at, f"not within {timeout_s:g} virtual seconds: {what or condition}"
         await asyncio.sleep(0.005)
+
+
+async def _awaited(value: object, gives_up_at: float) -> object:
+    """Return a value, or the result of a coroutine. A coroutine that still runs at `gives_up_at` gives False."""
+    if not inspect.iscoroutine(value):
+        return value
+    try:
+        async with asyncio.timeout_at(gives_up_at) as limit:
+            return await value
+    except TimeoutError:
+        if limit.expired():
+            return False
+        raise

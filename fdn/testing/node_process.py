@@ -4,7 +4,9 @@ The node's readiness is read from its log file. The child exits when this proces
 `fdn.hosting.processes.leash`. The module also has the polling functions `eventually` and `first_line`.
 """
 
+import asyncio
 import contextlib
+import inspect
 import json
 import re
 import select
@@ -17,7 +19,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from fdn._dataclass import dataclass
-from fdn.errors import Error
+from fdn.errors import BadRequest, Error
 from fdn.hosting.processes import leash
 from fdn.hosting.processes.child_cluster import describe_end
 from fdn.hosting.processes.launcher import launch
@@ -36,8 +38,11 @@ _T = TypeVar("_T")
 def eventually(what: str, probe: Callable[[], _T], timeout_s: Duration = 60.0) -> _T:
     """Poll `probe` until its result is true, and return that result. An `fdn.Error` counts as false.
 
+    If `probe` returns a coroutine, that coroutine runs on a new event loop.
+
     Raises:
         AssertionError: `timeout_s` passed. The message shows the last result.
+        BadRequest: `probe` returns a coroutine, and this call blocks a running event loop.
     """
     timeout_s = to_seconds("timeout_s", timeout_s, required=True)
     give_up_at = time.monotonic() + timeout_s
@@ -45,11 +50,20 @@ def eventually(what: str, probe: Callable[[], _T], timeout_s: Duration = 60.0) -
     while time.monotonic() < give_up_at:
         try:
             result = probe()
+            if inspect.iscoroutine(result) and asyncio._get_running_loop() is None:
+                result = asyncio.run(result)
+        except Error as error:
+            last = error
+        else:
+            if inspect.iscoroutine(result):
+                result.close()
+                raise BadRequest(
+                    f"eventually({what!r}) blocks the event loop that its probe needs",
+                    hint="write `await fdn.testing.until(probe)`",
+                )
             if result:
                 return result
             last = result
-        except Error as error:
-            last = error
         time.sleep(_POLL_S)
     raise AssertionError(f"not within {timeout_s:g} s: {what}; last: {last!r}")
 
