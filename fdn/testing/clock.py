@@ -57,6 +57,8 @@ class _VirtualTimeSelector(selectors.DefaultSelector):
         self._busy_s_max = busy_s_max
         self.now = STARTS_AT
         self.pending_threads = 0  # the number of executor calls whose results the loop still awaits
+        # For each block of `hold_clock`: its machine, and whether the clock runs at real speed.
+        self.holds: list[tuple[SimulatedMachine | None, bool]] = []
         self.polls_rarely = False  # whether a busy loop skips most of its `select` system calls
         self.external_sockets = ExternalSockets()
         self._turns = itertools.count()
@@ -102,9 +104,11 @@ class _VirtualTimeSelector(selectors.DefaultSelector):
         ready = super().select(0)
         if ready or (timeout is not None and timeout <= 0):
             return ready
-        if self.pending_threads and timeout is not None and any(needs() for needs in self.needs_real_time):
-            return self._wait_at_real_speed(timeout)
-        if self.pending_threads:
+        # A paused machine cannot end its block before time has passed.
+        speeds = [is_real for machine, is_real in self.holds if machine is None or not machine.is_paused]
+        if self.pending_threads or speeds:
+            if timeout is not None and (any(speeds) or any(needs() for needs in self.needs_real_time)):
+                return self._wait_at_real_speed(timeout)
             ready = super().select(_THREAD_S_MAX)
             if not ready:
                 raise RuntimeError(
@@ -169,7 +173,10 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     ) -> asyncio.Handle:
         """Queue a callback. A task's step belongs to the task's machine, and not to the machine that wakes it."""
         task = getattr(callback, "__self__", None)
-        machine = task.machine if type(task) is OwnedTask else self.machine
+        if type(task) is OwnedTask:
+            machine = task.machine
+        else:  # another thread has nothing to do with the machine that happens to run
+            machine = self.machine if self._thread_id == threading.get_ident() else None  # type: ignore[attr-defined]
         if machine is None:
             handle = asyncio.Handle(callback, args, self, context)
         else:
@@ -257,18 +264,12 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     @contextlib.contextmanager
     def hold_clock(self, *, real_speed: bool) -> Iterator[None]:
         """While the block waits for another process, stop the clock, or run it at real speed."""
-
-        # The block counts as a pending thread, which keeps the clock from jumping.
-        def needs() -> bool:
-            return real_speed
-
-        self._virtual_selector.pending_threads += 1
-        self._virtual_selector.needs_real_time.append(needs)
+        hold = self.machine, real_speed
+        self._virtual_selector.holds.append(hold)
         try:
             yield
         finally:
-            self._virtual_selector.pending_threads -= 1
-            self._virtual_selector.needs_real_time.remove(needs)
+            self._virtual_selector.holds.remove(hold)
 
     def run_in_executor(
         self, executor: concurrent.futures.Executor | None, func: Callable[[*_Ts], _T], *args: *_Ts
