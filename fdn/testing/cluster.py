@@ -94,6 +94,7 @@ class Cluster(Hardware):
         self._trial = TRIAL.get()
         super().__init__(seed if self._trial is None else self._trial.seed)
         self._nemesis: Nemesis | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None  # the loop of the nodes
         self._clients: list[Client] = []
         self._count = count
         self._apps: tuple[App, ...] = (app,) if isinstance(app, App) else tuple(app)
@@ -337,7 +338,9 @@ class Cluster(Hardware):
     @property
     def now(self) -> datetime.datetime:
         """The time on the nodes' wall clock, in UTC."""
-        return datetime.datetime.fromtimestamp(self._wall(asyncio.get_running_loop()), datetime.UTC)
+        # A thread has no loop of its own.
+        loop = self._loop or asyncio.get_running_loop()
+        return datetime.datetime.fromtimestamp(self._wall(loop), datetime.UTC)
 
     async def advance(self, seconds: Duration) -> None:
         """Run the cluster for `seconds`, with every heartbeat.
@@ -413,7 +416,7 @@ class Cluster(Hardware):
             transports.append(_KillableTransport(self.network, loop, limits, keys, machine))
             return transports[-1]
 
-        loop = asyncio.get_running_loop()
+        loop = self._loop = asyncio.get_running_loop()
         self.network.wall = lambda: self._wall(loop)
         if isinstance(loop, VirtualLoop):
             if not self._starts:
