@@ -9,13 +9,14 @@ class `Hardware`.
 
 import asyncio
 import collections
+import contextlib
 import datetime
 import functools
 import json
 import logging
 import random
 import tempfile
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -51,6 +52,11 @@ _IDENTITY_FILE: Final = "identity.json"
 # A machine without a clock offset, which stands in while the test's own code runs.
 _TRUE_CLOCK: Final = SimulatedMachine("")
 _STEP_S: Final = 0.01  # simulated between two jumps, so that the messages of a timer arrive
+# The beginnings of the warnings about a lost majority, by logger.
+_MAJORITY_WARNINGS: Final = {
+    "fdn.runtime.part_host": "node %s stops with ",
+    "fdn.coordination.asker": "requests to consensus ",
+}
 
 
 class _KillableTransport(MemoryTransport):
@@ -146,9 +152,10 @@ class Cluster(Hardware):
                 self.resume(node)
             while self._clients:
                 await self._clients.pop().close()
-            for node in reversed(self.nodes):
-                if node not in self._killed:
-                    await node.stop()
+            with _without_majority_warnings():
+                for node in reversed(self.nodes):
+                    if node not in self._killed:
+                        await node.stop()
             for ending in list(self._killed.values()):
                 await ending
         finally:
@@ -481,6 +488,20 @@ class Cluster(Hardware):
             kept = {"node": f"{name}-{bits:016x}", "name": name, "generation": 0}
             Path(folder, _IDENTITY_FILE).write_text(json.dumps(kept))
         return str(folder)
+
+
+@contextlib.contextmanager
+def _without_majority_warnings() -> Iterator[None]:
+    """Drop the warnings of the last nodes, which cannot know that the whole cluster ends."""
+
+    def is_kept(record: logging.LogRecord) -> bool:
+        return record.levelno != logging.WARNING or not str(record.msg).startswith(_MAJORITY_WARNINGS[record.name])
+
+    with contextlib.ExitStack() as stack:
+        for logger in map(logging.getLogger, _MAJORITY_WARNINGS):
+            logger.addFilter(is_kept)
+            stack.callback(logger.removeFilter, is_kept)
+        yield
 
 
 def _tear_down(node: Node) -> "asyncio.Task[None]":
