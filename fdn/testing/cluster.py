@@ -16,7 +16,7 @@ import json
 import logging
 import random
 import tempfile
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -25,6 +25,8 @@ from fdn.client.client import Client
 from fdn.errors import BadRequest
 from fdn.messages.interceptors import Interceptor
 from fdn.node import Node
+from fdn.parts import resolve
+from fdn.settings.node import part_sections
 from fdn.testing.clock import STARTS_AT, VirtualLoop, until
 from fdn.testing.disk import Files, SimulatedDisk
 from fdn.testing.hardware import Hardware, Which
@@ -52,6 +54,7 @@ _IDENTITY_FILE: Final = "identity.json"
 # A machine without a clock offset, which stands in while the test's own code runs.
 _TRUE_CLOCK: Final = SimulatedMachine("")
 _STEP_S: Final = 0.01  # simulated between two jumps, so that the messages of a timer arrive
+_CRASHES_MAX: Final = 1000  # the largest value of `tasks.crashes_max`
 # The beginnings of the warnings about a lost majority, by logger.
 _MAJORITY_WARNINGS: Final = {
     "fdn.runtime.part_host": "node %s stops with ",
@@ -413,6 +416,8 @@ class Cluster(Hardware):
         settings: dict[str, Any] = {"bind": f"memory://{name}", **self._settings, **given}
         if settings["join"] is None:
             settings["join"] = tuple(node.endpoint for node in self._running())
+        if self._trial is not None and "settings" not in settings:
+            settings["parts"] = _tolerating(self._trial.crashes_max, settings.get("parts", {}))
         settings.setdefault("data_dir", self._seeded_data_dir(name))
         transports: list[_KillableTransport] = []
         # A node that binds another address than `memory://NAME` gets a machine of its own.
@@ -488,6 +493,16 @@ class Cluster(Hardware):
             kept = {"node": f"{name}-{bits:016x}", "name": name, "generation": 0}
             Path(folder, _IDENTITY_FILE).write_text(json.dumps(kept))
         return str(folder)
+
+
+def _tolerating(crashes: int, parts: Mapping[str, Any]) -> dict[str, Any]:
+    """Raise the default limits for poison tasks and events, so that the user's code is not blamed for `crashes`."""
+    parts = dict(parts)
+    for name in ("tasks", "consumers"):
+        if name in part_sections() and isinstance(given := parts.get(name, {}), Mapping):
+            default = resolve(part_sections()[name])().crashes_max
+            parts[name] = {"crashes_max": min(default + crashes, _CRASHES_MAX), **given}
+    return parts
 
 
 @contextlib.contextmanager

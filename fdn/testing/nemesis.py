@@ -122,6 +122,11 @@ class Trial:
     nemesis: "Nemesis | None" = None
 
     @property
+    def crashes_max(self) -> int:
+        """An upper bound of the crashes that the faults cause to the holders of one task or event."""
+        return _LOOP_CRASHES * len(self.faults)
+
+    @property
     def injected(self) -> Sequence[InjectedFault]:
         return () if self.nemesis is None else self.nemesis.injected
 
