@@ -467,6 +467,14 @@ class LogsPart(Part, Generic[LeaderT]):
         if not self._is_closed:
             self.on_view(self.kernel.view())
 
+    def skip(self, seconds: float) -> None:
+        async def sweep(driver: ReplicaDriver[LeaderT], names: list[str]) -> None:
+            with contextlib.suppress(Error):  # the logs stay due
+                await driver.sweep(names)
+
+        if seconds and self._driver is not None and (due := self._driver.due_sweeps()):
+            self._spawn(sweep(self._driver, due))
+
     def on_view(self, view: View) -> None:
         """Derive the stores' health from the members' gossip, and start a catch-up if the catalog is behind."""
         self._messenger.on_view(view)

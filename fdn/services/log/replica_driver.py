@@ -350,7 +350,7 @@ class ReplicaDriver(Generic[LeaderT]):
             await asyncio.sleep(_SWEEP_S)
             self._has_work.clear()
             wall, is_shrinking = self._wall(), False
-            due = [name for name, at in self._sweeps_at.items() if at <= wall]
+            due = self.due_sweeps()
             with contextlib.suppress(Error):  # the streams stay due
                 for start in range(0, len(due), _SWEEP_LOGS_MAX):
                     await self.sweep(due[start : start + _SWEEP_LOGS_MAX])
@@ -366,6 +366,11 @@ class ReplicaDriver(Generic[LeaderT]):
             idle_s = min(self._sweeps_at.values(), default=math.inf) - self._wall() - _SWEEP_S
             if idle_s > 0 and not (disk.problem or disk.incidents or is_shrinking or is_scrubbing):
                 await done_within(min(idle_s, _SWEEP_S_MAX), self._has_work.wait())
+
+    def due_sweeps(self) -> list[str]:
+        """Return the names of the logs whose sweep is due."""
+        wall = self._wall()
+        return [name for name, at in self._sweeps_at.items() if at <= wall]
 
     async def sweep(self, names: list[str]) -> None:
         """Fold and trim these logs now."""

@@ -106,6 +106,13 @@ class DurableGroup:
         """The time at which the next retry backoff ends; infinity if no event is in backoff."""
         return self._in_backoff[0][0] if self._in_backoff else math.inf
 
+    def shorten_backoffs(self, seconds: float) -> None:
+        """Let each backoff end `seconds` earlier."""
+        self._in_backoff = [(due_at - seconds, sequence) for due_at, sequence in self._in_backoff]
+        for event in self.unacked.values():
+            if event.due_at is not None:
+                event.due_at -= seconds
+
     def held_by(self, consumer: str) -> Collection[UnackedEvent]:
         """Return the events that a consumer holds."""
         return list(self._held.get(consumer, {}).values())

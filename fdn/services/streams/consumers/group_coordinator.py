@@ -127,6 +127,19 @@ class GroupCoordinator:
         if self._waiting and (self._serving is None or self._serving.done()):
             self._serving = start_task(self._serve(), self._loop, name=f"fdn-group-{self.name}")
 
+    def idle_s(self) -> float:
+        """Return the seconds until the next retry; 0 while a retry runs."""
+        events, now = self.group.unacked.values(), self._loop.time()
+        if any(it.holder and it.failures for it in events):
+            return 0.0
+        return min((it.due_at - now for it in events if it.due_at is not None and it.due_at > now), default=math.inf)
+
+    def skip(self, seconds: float) -> None:
+        """Move the retries `seconds` closer, in a test."""
+        if self.group.due_at < math.inf:
+            self.group.shorten_backoffs(seconds)
+            self.wake()
+
     def on_new_events(self) -> None:
         """Note that the events after `tail.examined` may match the pattern, and serve the waiting pulls."""
         self._follow_tail()

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
     from fdn.parts import PartOf
     from fdn.runtime.membership.view import View
+    from fdn.services.streams.consumers.group_coordinator import GroupCoordinator
     from fdn.services.streams.stream_leader import StreamLeader
 
 __all__ = ("ConsumerStats", "ConsumersPart")
@@ -123,9 +125,18 @@ class ConsumersPart(Part):
                 subscription._rejoin.set()
 
     def on_view(self, view: "View") -> None:
-        for groups in self._groups_by_leader.values():
-            for coordinator in groups.coordinators.values():
-                coordinator.expire_consumers()
+        for coordinator in self._coordinators():
+            coordinator.expire_consumers()
+
+    def idle_s(self) -> float:
+        return min((it.idle_s() for it in self._coordinators()), default=math.inf)
+
+    def skip(self, seconds: float) -> None:
+        for coordinator in self._coordinators():
+            coordinator.skip(seconds)
+
+    def _coordinators(self) -> "list[GroupCoordinator]":
+        return [it for groups in self._groups_by_leader.values() for it in groups.coordinators.values()]
 
     async def drain(self) -> None:
         await asyncio.gather(*(each.close() for each in self._subscriptions))
@@ -144,9 +155,7 @@ class ConsumersPart(Part):
 
     async def measure(self) -> None:
         """Refresh `lag_s` of the groups in `stats`. The metrics call this before they read."""
-        for coordinator in [
-            coordinator for groups in self._groups_by_leader.values() for coordinator in groups.coordinators.values()
-        ]:
+        for coordinator in self._coordinators():
             await coordinator.measure_lag()
 
     def stats(self) -> ConsumerStats:
