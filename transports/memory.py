@@ -55,6 +55,7 @@ class MemoryNetwork(Cables):
 
     Attributes:
         clients: The hosts of the clients that faults can hit, by the client's id.
+        other_clients: The host of all other clients.
         blocking_links: The connections of blocking clients, whose threads wait in real time.
         wall: The wall clock of the nodes, for their clients.
     """
@@ -63,6 +64,7 @@ class MemoryNetwork(Cables):
         super().__init__()
         self.wall: Callable[[], float] = time.time
         self.clients: dict[str, NetworkHost] = {}
+        self.other_clients = NetworkHost()
         self.listeners: dict[str, MemoryListener] = {}
         self.connections: dict[MemoryConnection, None] = {}  # the established connections, oldest first
         self._owners: dict[str, MemoryTransport] = {}  # the current or last listener of each endpoint

@@ -88,7 +88,7 @@ class MemoryClientSocket:
             self._end(zmq.EVENT_HANDSHAKE_FAILED_AUTH)
         else:
             network = listener.transport.network
-            end = _ClientEnd(listener.transport.loop, network.clients.get(self._client) or NetworkHost())
+            end = _ClientEnd(listener.transport.loop, network.clients.get(self._client) or network.other_clients)
             with network.lock:
                 self.cable = Cable(network, end, listener.transport, self._silence_s, self._on_broken)
                 self._listener, self._source = listener, network.new_source()

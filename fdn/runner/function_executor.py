@@ -252,7 +252,7 @@ class FunctionExecutor:
             call, began = ThreadRun(self.name, bound, loop), holding.time()
             self._counts["runs"] += 1
             self._threads.submit(call, call.notify_ended)
-            with hold_virtual_clock(is_timed=limits.timeout_s is not None):
+            with hold_virtual_clock(is_timed=limits.timeout_s is not None, function=self.name):
                 result = await self._await_thread(run, call, began, holding, limits)
             if not inspect.iscoroutine(result):
                 return result

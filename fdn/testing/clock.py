@@ -1,8 +1,8 @@
 """Virtual time: a deterministic event loop whose clock jumps over idle periods.
 
 A minute of heartbeats takes milliseconds, and gives the same result in every run. Only threads take real time, and the
-clock stops while the loop waits for one. fdn's own disk jobs run one after another. While a socket waits for a server
-outside the loop, the clock runs at real speed.
+clock stops while the loop waits for one. fdn's own disk jobs run one after another. While the loop waits for an
+external server or a library's thread, the clock runs at real speed.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ import itertools
 import math
 import random
 import selectors
+import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
@@ -24,7 +25,9 @@ from typing import Any, Final, ParamSpec, TypeVar, TypeVarTuple
 from fdn.scopes.context import clock_var, seed_ids
 from fdn.testing.disk import disk_of
 from fdn.testing.external_sockets import ExternalSockets
+from fdn.testing.external_threads import CREATOR_NAMES, ExternalThreads
 from fdn.testing.machine import NumberedFuture, OwnedCallback, OwnedTask, OwnedTimer, SimulatedMachine
+from fdn.testing.slow_threads import ThreadWait
 from fdn.transports.offload import EXECUTOR, DiskExecutor
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import use_sources
@@ -37,6 +40,7 @@ _BUSY_S_MAX: Final = 20.0
 _THREAD_S_MAX: Final = 120.0  # the longest real wait for a thread
 _JOB_S_MAX: Final = 1.0  # the longest time that the loop blocks on one of fdn's own disk jobs
 _RESOLUTION_S: Final = 1e-9  # the machine's own resolution would change the order of close timers
+_THREAD_POLL_S: Final = 0.01  # a library's thread may become idle without waking the loop
 # Under `poll_rarely`, a busy loop polls its sockets in one of this many iterations.
 _TURNS_PER_POLL: Final = 16
 # `simulate` takes this many samples, each of at most `_SAMPLE_S` virtual seconds.
@@ -61,6 +65,7 @@ class _VirtualTimeSelector(selectors.DefaultSelector):
         self.holds: list[tuple[SimulatedMachine | None, bool]] = []
         self.polls_rarely = False  # whether a busy loop skips most of its `select` system calls
         self.external_sockets = ExternalSockets()
+        self.external_threads = ExternalThreads()
         self._turns = itertools.count()
         # While one of these returns true, the clock runs at real speed during a wait for a thread.
         self.needs_real_time: list[Callable[[], object]] = []
@@ -97,10 +102,13 @@ class _VirtualTimeSelector(selectors.DefaultSelector):
             passed = self.now - STARTS_AT
             raise RuntimeError(
                 f"{self._busy_s_max:g} seconds of work brought no end, at {passed:.3f} virtual ones; "
-                "something on this loop is never idle, or never ends; to pass hours, use Cluster.skip"
+                "something on this loop is never idle, or never ends; to pass hours, use Cluster.skip while no "
+                "task runs"
             )
         if self.polls_rarely and timeout is not None and timeout <= 0 and next(self._turns) % _TURNS_PER_POLL:
             return []
+        # Before the poll, which then sees the result of a thread that has become idle.
+        awaits_library = timeout != 0 and self.external_threads.is_awaited()
         ready = super().select(0)
         if ready or (timeout is not None and timeout <= 0):
             return ready
@@ -115,6 +123,8 @@ class _VirtualTimeSelector(selectors.DefaultSelector):
                     f"a thread that the loop waits for did not end within {_THREAD_S_MAX:g} real seconds"
                 )
             return ready
+        if awaits_library:
+            return self._wait_at_real_speed(min(_THREAD_POLL_S, timeout or _THREAD_POLL_S))
         if reply_wait_s := self.external_sockets.wait_s(self.get_map()):
             return self._wait_at_real_speed(min(reply_wait_s, timeout or reply_wait_s))
         if timeout is None:
@@ -210,6 +220,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """Return a future whose hash, and hence its order in a set, does not depend on its memory address."""
         future: NumberedFuture = NumberedFuture(loop=self)
         future.number = next(self._numbers)
+        if (creator := sys._getframe(1)).f_code.co_name in CREATOR_NAMES:
+            self._virtual_selector.external_threads.on_future(future, creator)
         return future
 
     def _make_task(self, loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> "asyncio.Task[Any]":
@@ -257,19 +269,32 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         clock.cpu_deadline = time.thread_time() + left_s
         return 0.0
 
+    async def sleep_uncharged(self, seconds: float) -> None:
+        """Sleep, and then add the sleep's processor time to the budget `busy_s_max`."""
+        began = time.thread_time()
+        await asyncio.sleep(seconds)
+        self._virtual_selector.cpu_deadline += time.thread_time() - began
+
     def keep_real_time(self, needs: Callable[[], object]) -> None:
         """While `needs()` is true and the loop waits for a thread, run the clock at real speed."""
         self._virtual_selector.needs_real_time.append(needs)
 
     @contextlib.contextmanager
-    def hold_clock(self, *, real_speed: bool) -> Iterator[None]:
-        """While the block waits for another process, stop the clock, or run it at real speed."""
+    def hold_clock(self, *, real_speed: bool, function: str = "") -> Iterator[None]:
+        """While the block waits for another process, stop the clock, or run it at real speed.
+
+        Args:
+            function: The name of the application's function that runs on a thread meanwhile.
+        """
+        wait = ThreadWait(self, function) if function and not real_speed else None
         hold = self.machine, real_speed
         self._virtual_selector.holds.append(hold)
         try:
             yield
         finally:
             self._virtual_selector.holds.remove(hold)
+        if wait is not None:
+            wait.end()
 
     def run_in_executor(
         self, executor: concurrent.futures.Executor | None, func: Callable[[*_Ts], _T], *args: *_Ts
@@ -290,6 +315,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             future = asyncio.wrap_future(job, loop=self)
         else:
             future = super().run_in_executor(executor, func, *args)
+            if executor is None:
+                future.add_done_callback(ThreadWait(self, "asyncio.to_thread").end, context=contextvars.Context())
         self._virtual_selector.pending_threads += 1
         # An empty context: the callback must not keep the caller's context alive.
         future.add_done_callback(self._on_thread_done, context=contextvars.Context())

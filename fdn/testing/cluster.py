@@ -10,19 +10,21 @@ class `Hardware`.
 import asyncio
 import collections
 import contextlib
+import contextvars
 import datetime
 import functools
 import json
 import logging
 import random
 import tempfile
+import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Self
 
 from fdn.app import App
 from fdn.client.client import Client
-from fdn.errors import BadRequest
+from fdn.errors import BadRequest, Error
 from fdn.messages.interceptors import Interceptor
 from fdn.node import Node
 from fdn.parts import resolve
@@ -30,13 +32,18 @@ from fdn.settings.node import part_sections
 from fdn.testing.clock import STARTS_AT, VirtualLoop, until
 from fdn.testing.disk import Files, SimulatedDisk
 from fdn.testing.hardware import Hardware, Which
-from fdn.testing.machine import SimulatedMachine
+from fdn.testing.machine import ORIGIN, SimulatedMachine
 from fdn.testing.nemesis import TRIAL, Nemesis
+from fdn.testing.process_end import ProcessEnd
 from fdn.testing.project import strictness
+from fdn.testing.slow_threads import warn_of_missed_fault
 from fdn.transports.keys import Keys
 from fdn.transports.limits import Limits
 from fdn.transports.memory import MemoryTransport
 from fdn.values.durations import Duration, to_seconds
+from fdn.warnings.kinds import WarningKind
+from fdn.warnings.log import WarningLog
+from fdn.warnings.testing import TEST_REAL_DATE, TEST_REAL_TIME
 
 __all__ = ("Cluster", "Which")
 
@@ -55,10 +62,14 @@ _IDENTITY_FILE: Final = "identity.json"
 _TRUE_CLOCK: Final = SimulatedMachine("")
 _STEP_S: Final = 0.01  # simulated between two jumps, so that the messages of a timer arrive
 _CRASHES_MAX: Final = 1000  # the largest value of `tasks.crashes_max`
+_REAL_WAIT_S_MAX: Final = 60.0  # a longer `advance` or `skip` in real time gets a warning
+_SCHEDULED_MAX: Final = 100  # the number of each task's scheduled runs that `close` examines
+_UNCHARGED_S_MAX: Final = 6 * 3600.0  # `skip` simulates running work for this long outside the test's processor time
 # The beginnings of the warnings about a lost majority, by logger.
 _MAJORITY_WARNINGS: Final = {
     "fdn.runtime.part_host": "node %s stops with ",
     "fdn.coordination.asker": "requests to consensus ",
+    "fdn.services.consumers.subscription": "durable subscription %s reached no leader",
 }
 
 
@@ -124,6 +135,12 @@ class Cluster(Hardware):
         self._wipes: collections.Counter[str] = collections.Counter()
         # The temporary folder of the nodes' default data directories.
         self._identities: tempfile.TemporaryDirectory[str] | None = None
+        # Apart from the nodes' logs, so that a test finds no notice among their problems.
+        self._warnings = WarningLog()
+        self._really_began_at = time.time()
+        self._began_at = 0.0  # the nodes' wall clock at the first start
+        # Without a machine, a client's work would belong to the node whose message has caused it.
+        self.network.other_clients = SimulatedMachine("")
         if self._trial is not None:
             self.use_latencies()
 
@@ -153,6 +170,7 @@ class Cluster(Hardware):
                 await self._nemesis.end()
             for node in self.nodes:
                 self.resume(node)
+            self._warn_of_real_dates()
             while self._clients:
                 await self._clients.pop().close()
             with _without_majority_warnings():
@@ -255,21 +273,29 @@ class Cluster(Hardware):
             self._node_specs[previous.name] = apps or kept_apps, kept | settings
             node = self._make(previous.name, self.nodes.index(previous))
         # `call` makes the task belong to the node's machine, so that the machine's faults apply to it.
-        await self._machine(node).call(asyncio.create_task, node.start())
+        machine, context = self._machine(node), contextvars.copy_context()
+        context.run(ORIGIN.set, machine)
+        await machine.call(functools.partial(asyncio.create_task, context=context), node.start())
         return node
 
     async def stop(self, which: Which) -> None:
-        """Emulate SIGTERM: the node drains and leaves. The call returns when the node has stopped or crashed."""
+        """Emulate SIGTERM: the node drains and leaves. The call returns when the node has stopped or crashed.
+
+        In virtual time, the asyncio tasks that the node's handlers have left behind are then cancelled.
+        """
         node = self._find(which)
         stopping = self._machine(node).call(asyncio.create_task, node.stop())
         await asyncio.wait([stopping])
         if not stopping.cancelled():
             stopping.result()
+            if node in self.nodes and node not in self._killed:
+                await ProcessEnd(self._machine(node)).cancel_leftovers()
 
     def kill(self, which: Which) -> None:
         """Emulate SIGKILL: remove the node from the network without notice.
 
-        Unlike under a real SIGKILL, the node's handlers receive `CancelledError`.
+        Unlike under a real SIGKILL, the node's handlers receive `CancelledError`. In virtual time, so do the asyncio
+        tasks that they have left behind.
         """
         node = self._find(which)
         assert node not in self._killed, f"{node.name} was killed before"
@@ -278,12 +304,18 @@ class Cluster(Hardware):
         if node._identity is not None:
             node._identity.release()  # a real process's exit also unlocks its data directory at once
         self.resume(node)
-        self._killed[node] = self._machine(node).call(_tear_down, node)
+        machine = self._machine(node)
+        if self._nemesis is None:
+            warn_of_missed_fault(machine)
+        end = ProcessEnd(machine)
+        end.watch_cleanup(self._warn)
+        self._killed[node] = machine.call(_tear_down, node, end)
 
     def crash(self, which: Which) -> None:
         """Emulate a power cut: `kill` the node, lose its unsynced writes, and perhaps tear the write in flight.
 
-        The node may be starting or stopping. A sleeping handler never wakes. A node that is down stays down.
+        The node may be starting or stopping. No sleep from before the crash ends, but handlers receive
+        `CancelledError`. A node that is down stays down.
         """
         machine = self._machine_in_virtual_time(which)
         if not self.is_up(which):
@@ -359,6 +391,7 @@ class Cluster(Hardware):
         """
         seconds = to_seconds("seconds", seconds, required=True)
         loop = asyncio.get_running_loop()
+        self._warn_of_real_time("advance", seconds)
         if seconds <= _ALWAYS_SIMULATED_S or not self._running() or not isinstance(loop, VirtualLoop):
             await asyncio.sleep(seconds)
         elif left_s := await loop.simulate(seconds):
@@ -380,8 +413,10 @@ class Cluster(Hardware):
         """
         loop = asyncio.get_running_loop()
         ends_at = self._wall(loop) + _span_s(seconds, to, self.now)
+        self._warn_of_real_time("skip", ends_at - self._wall(loop))
         await asyncio.sleep(min(_BEFORE_JUMP_S, ends_at - self._wall(loop)))
         step_s = _STEP_S
+        busy_s = 0.0
         while (left_s := ends_at - self._wall(loop)) > 0:
             parts = [it for node in self._running() for it in map(node._parts.get, node._parts.declared) if it]
             jump_s = min([left_s, *(part.idle_s() for part in parts)])
@@ -393,9 +428,36 @@ class Cluster(Hardware):
                     part.skip(jump_s)
             # While some part is busy, simulate in growing steps.
             step_s = _STEP_S if jump_s > 0 else min(2 * step_s, 1.0)
-            await asyncio.sleep(step_s)
+            busy_s += step_s
+            if jump_s <= 0 and busy_s < _UNCHARGED_S_MAX and isinstance(loop, VirtualLoop):
+                await loop.sleep_uncharged(step_s)
+            else:
+                await asyncio.sleep(step_s)
 
     # -- internals
+
+    def _warn(self, kind: WarningKind, place: str, detail: str) -> None:
+        if not any(kind.id in node.settings.warnings_off for node in self.nodes):
+            self._warnings.warn(kind, place, detail)
+
+    def _warn_of_real_time(self, method: str, seconds: float) -> None:
+        if seconds > _REAL_WAIT_S_MAX and not isinstance(asyncio.get_running_loop(), VirtualLoop):
+            self._warn(TEST_REAL_TIME, f"{method}({seconds:.0f})", "this event loop waits in real time")
+
+    def _warn_of_real_dates(self) -> None:
+        """Warn of each task that waits for a time which real nodes would have reached during this test."""
+        parts: list[Any] = [part for node in self._running() if (part := node._parts.get("tasks"))]
+        for store in [queue.store for part in parts for leader in part._leaders() for queue in leader.queues.values()]:
+            now = self.now.timestamp()
+            reached_at = time.time() + now - self._began_at
+            with contextlib.suppress(Error):  # the test may have damaged the store
+                for record in store.oldest("scheduled", _SCHEDULED_MAX) if store.count("scheduled") else ():
+                    due_at = record.stamp / 1e6
+                    # A whole minute is a date that the test has spelled out.
+                    if max(now + 3600, self._really_began_at - 60) < due_at <= reached_at and due_at % 60:
+                        due = datetime.datetime.fromtimestamp(due_at, datetime.UTC)
+                        detail = f"it waits until {due:%F %T}, but the nodes' clock shows {self.now:%F %T}"
+                        self._warn(TEST_REAL_DATE, f"task {store.name}", detail)
 
     def _wall(self, loop: asyncio.AbstractEventLoop) -> float:
         return _MIDNIGHT + loop.time() - STARTS_AT + self._skipped_s
@@ -430,6 +492,8 @@ class Cluster(Hardware):
 
         loop = self._loop = asyncio.get_running_loop()
         self.network.wall = lambda: self._wall(loop)
+        self._began_at = self._began_at or self._wall(loop)
+        machine.warn = self._warn
         if isinstance(loop, VirtualLoop):
             if not self._starts:
                 # While a blocking client is connected, the clock runs at real speed during waits for threads.
@@ -519,7 +583,7 @@ def _without_majority_warnings() -> Iterator[None]:
         yield
 
 
-def _tear_down(node: Node) -> "asyncio.Task[None]":
+def _tear_down(node: Node, end: ProcessEnd) -> "asyncio.Task[None]":
     """Release what a killed node holds, whether it was running, starting or stopping."""
 
     async def release() -> None:
@@ -529,6 +593,7 @@ def _tear_down(node: Node) -> "asyncio.Task[None]":
             await node._stopped.wait()
         elif node._state != "stopped":
             await node._tear_down()
+        await end.cancel_leftovers()
 
     return asyncio.create_task(release(), name=f"kill {node.name}")
 
@@ -544,9 +609,9 @@ def _span_s(seconds: Duration | None, to: str | datetime.datetime | None, now: d
                 to = datetime.datetime.fromisoformat(to.strip())
             else:
                 hour, colon, rest = to.strip().partition(":")
-                time = datetime.time.fromisoformat(hour.zfill(2) + colon + rest)
+                of_day = datetime.time.fromisoformat(hour.zfill(2) + colon + rest)
                 return (
-                    datetime.datetime.combine(now, time, time.tzinfo or datetime.UTC) - now
+                    datetime.datetime.combine(now, of_day, of_day.tzinfo or datetime.UTC) - now
                 ).total_seconds() % 86_400
         except ValueError:
             raise BadRequest(f"to={to!r} is not a time", hint='such as "04:30" or "2026-01-05 04:30"') from None

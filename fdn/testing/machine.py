@@ -5,18 +5,22 @@ that machine's work. Tasks and futures hash by a serial number, so a set of them
 """
 
 import asyncio
+import contextvars
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fdn.transports.simulated_connections import NetworkHost
+from fdn.warnings.kinds import Warn
 
 if TYPE_CHECKING:
     from fdn.testing.disk import SimulatedDisk
 
-__all__ = ("NumberedFuture", "OwnedCallback", "OwnedTask", "OwnedTimer", "SimulatedMachine")
+__all__ = ("END_OF_SLEEP", "ORIGIN", "NumberedFuture", "OwnedCallback", "OwnedTask", "OwnedTimer", "SimulatedMachine")
 
 _T = TypeVar("_T")
-_END_OF_SLEEP: Final = asyncio.futures._set_result_unless_cancelled  # type: ignore[attr-defined]
+END_OF_SLEEP: Final = asyncio.futures._set_result_unless_cancelled  # type: ignore[attr-defined]
+# The machine of a node's handlers. It counts where the loop knows no machine, as after the test's own call on a node.
+ORIGIN: Final["contextvars.ContextVar[SimulatedMachine | None]"] = contextvars.ContextVar("fdn_origin", default=None)
 
 
 class SimulatedMachine(NetworkHost):
@@ -26,6 +30,9 @@ class SimulatedMachine(NetworkHost):
         disk: The disk with the node's `data_dir`.
         crashes: The number of its crashes. A sleep from before a crash never ends.
         is_down: Whether its process has crashed, and no new one has started.
+        warn: Reports a difference from a real machine.
+        after_step: Called after each step of a task of this machine.
+        slow_thread: The name, the virtual start and the real seconds of the latest slow thread that a test slept over.
     """
 
     def __init__(self, name: str) -> None:
@@ -33,6 +40,9 @@ class SimulatedMachine(NetworkHost):
         self.disk: SimulatedDisk | None = None
         self.crashes = 0
         self.is_down = False
+        self.warn: Warn = lambda kind, place, detail: None
+        self.after_step: Callable[[OwnedTask], None] | None = None
+        self.slow_thread: tuple[str, float, float] | None = None
         self._deferred: list[asyncio.Handle] = []
 
     def __repr__(self) -> str:
@@ -74,8 +84,11 @@ class SimulatedMachine(NetworkHost):
             return
         loop = handle._loop  # type: ignore[attr-defined]
         loop.machine = self
+        task = self.after_step and getattr(handle._callback, "__self__", None)  # type: ignore[attr-defined]
         try:
             asyncio.Handle._run(handle)
+            if self.after_step is not None and type(task) is OwnedTask:
+                self.after_step(task)
         finally:
             loop.machine = None
 
@@ -106,18 +119,24 @@ class OwnedTimer(asyncio.TimerHandle):
         self._scheduled = True
 
     def _run(self) -> None:
-        if self._crashes == self._machine.crashes or self._callback is not _END_OF_SLEEP:  # type: ignore[attr-defined]
+        if self._crashes == self._machine.crashes or self._callback is not END_OF_SLEEP:  # type: ignore[attr-defined]
             self._machine.run(self)
 
 
 class OwnedTask(asyncio.Task[Any]):
-    """A task of a machine, or of the test itself."""
+    """A task of a machine, or of the test itself.
 
-    __slots__ = ("_number", "machine")
+    Attributes:
+        machine: The machine whose pauses delay the task.
+        origin: The machine whose code has started the task.
+    """
+
+    __slots__ = ("_number", "machine", "origin")
 
     def __init__(self, work: Any, number: int, machine: SimulatedMachine | None, **options: Any) -> None:
         self._number = number
         self.machine = machine
+        self.origin = machine or ORIGIN.get()
         super().__init__(work, **options)
 
     def __hash__(self) -> int:

@@ -15,6 +15,7 @@ AREAS: Final = {
     "state": "Streams and shared state",
     "values": "Values and types",
     "work": "Tasks, workflows and actors",
+    "testing": "Tests in memory",
 }
 
 
