@@ -114,8 +114,10 @@ def test_an_interrupted_blocking_caller_keeps_no_permit(agreeing, moment):
 async def test_a_stale_holder_of_a_shared_lock_object_does_not_act_under_the_next_hold(method):
     async with Cluster(1) as cluster, cluster.client() as client:
         lock, is_held, may_end = client.lock("job"), asyncio.Event(), asyncio.Event()
+        is_lost = asyncio.Event()
 
         async def next_holder():
+            await is_lost.wait()
             await getattr(lock, method)()
             is_held.set()
             await may_end.wait()
@@ -123,10 +125,11 @@ async def test_a_stale_holder_of_a_shared_lock_object_does_not_act_under_the_nex
             return await lock.release()
 
         await lock.acquire()
+        successor = asyncio.create_task(next_holder())
         session = lock._acquisition.ticket.lease.session
         await client.call("fdn.session.close", {"session": session}, channel="coordination")
         assert await lock.wait_lost(20)
-        successor = asyncio.create_task(next_holder())
+        is_lost.set()
         await is_held.wait()
         assert lock.state == "expired"
         with pytest.raises(fdn.Conflict):  # a child task works under its parent's hold
@@ -158,3 +161,36 @@ def test_threads_that_share_a_lock_object_guard_with_their_own_holds():
 
         with concurrent.futures.ThreadPoolExecutor(3) as pool:
             assert all(pool.map(write, range(9)))
+
+
+@pytest.mark.parametrize("polls", [False, True], ids=["wait_lost", "state"])
+@pytest.mark.parametrize("is_direct", [False, True], ids=["wait_for", "direct"])
+@virtual
+async def test_a_task_that_sees_the_loss_acquires_a_shared_lock_object_again_for_its_holder(polls, is_direct):
+    async with Cluster(1) as cluster, cluster.client() as client:
+        lock = client.lock("job")
+
+        async def keep():
+            while not (lock.state == "expired" if polls else await lock.wait_lost()):  # noqa: ASYNC110
+                await asyncio.sleep(1)
+            await (lock.acquire() if is_direct else asyncio.wait_for(lock.acquire(), 5))
+
+        await lock.acquire()
+        for _ in range(2):
+            keeper = asyncio.create_task(keep())
+            session = lock._acquisition.ticket.lease.session
+            await client.call("fdn.session.close", {"session": session}, channel="coordination")
+            await asyncio.wait_for(keeper, 60)
+            await client.kv.put("report", "new", guard=lock)
+        assert await lock.release()
+
+
+def test_a_thread_that_sees_the_loss_acquires_a_shared_lock_object_again_for_its_holder():
+    with fdn.sync.Node() as node, fdn.sync.Client(node.endpoint, timeout=60) as client:
+        lock = client.lock("job")
+        lock.acquire()
+        client.call("fdn.session.close", {"session": lock._acquisition.ticket.lease.session}, channel="coordination")
+        with concurrent.futures.ThreadPoolExecutor(1) as pool:
+            assert pool.submit(lambda: lock.wait_lost(60) and lock.acquire()).result()
+        client.kv.put("report", "new", guard=lock)
+        assert lock.release()
