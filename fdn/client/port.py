@@ -3,6 +3,7 @@
 The client imports this module when it creates its first handle.
 """
 
+import contextlib
 import functools
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
@@ -47,6 +48,12 @@ class ClientPort(Port):
 
     def declare_retried(self, name: str) -> None:
         self.client._core.failover.retried_targets.add(name)
+
+    def expect_request(self) -> None:
+        client: Any = self.client
+        # An asyncio client without a loop ignores `close`. The request itself reports a wrong loop or process.
+        with contextlib.suppress(Error):
+            client._bind()
 
     def may_recover(self, error: Error) -> bool:
         return is_outage(error) and (self.reconnects or not isinstance(error, Unreachable))

@@ -179,6 +179,9 @@ class Port(RetryClock):
                 return None
             raise
 
+    def expect_request(self) -> None:
+        """Announce the request of a task that has not started yet, so that a close before its start is noticed."""
+
     def may_recover(self, error: Error) -> bool:
         """Return whether an endless wait should retry after `error`.
 

@@ -110,7 +110,8 @@ class _Position:
                     async with asyncio.timeout(2 * self._port.timeout_s):
                         await self._start()
 
-            if (loop := asyncio._get_running_loop()) is not None:
+            if (loop := asyncio._get_running_loop()) is not None and not self._port.is_closed():
+                self._port.expect_request()
                 self.starting = start_task(start(), loop, name="fdn-watch-start")
 
     async def wait_started(self) -> None:

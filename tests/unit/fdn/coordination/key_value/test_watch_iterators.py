@@ -130,3 +130,13 @@ async def test_a_loop_over_a_job_queue_survives_cancelled_reads(is_client):
         await queue.put("job")
         async with await anext(items) as item:
             assert (item.value, item.attempt) == (b"job", 1)
+
+
+@virtual
+async def test_an_unread_watch_does_not_connect_its_client_after_the_close():
+    async with Cluster(1) as cluster:
+        client = cluster.client()
+        client.kv.watch("unread/")
+        await client.close()
+        await asyncio.sleep(1)
+        assert client._loop is None
