@@ -381,6 +381,12 @@ class Subscription(Generic[I_co]):
         """Whether a handler or a reader works on the events."""
         return bool(self._queue.taken_while_full or (self._reader and self._reader()))
 
+    @property
+    def _has_live_reader(self) -> bool:
+        """Whether a task that has not ended iterates over the subscription."""
+        reader = self._reader and self._reader()
+        return bool(self._readers) or (isinstance(reader, asyncio.Task) and not reader.done())
+
     def _holdup(self) -> Holdup | None:
         """Return a holdup if the full queue makes publishers wait. A slow reader that blocks nobody is no holdup."""
         if self.policy is not OverflowPolicy.WAIT or not self.full or not self.pending:
@@ -432,9 +438,7 @@ class Subscription(Generic[I_co]):
         This task's last event counts as handled, unless an exception is being handled. In a consumer group, the other
         at-least-once events go to another member. Other queued events are dropped and counted.
         """
-        if not self._closed:
-            self.end()
-            self._detach(self)
+        self._leave()
         if sys.exception() is None:
             self._mark_handled_at_close()
         for reader in tuple(self._unhandled):
@@ -466,6 +470,10 @@ class Subscription(Generic[I_co]):
         """
         if not self._closed:
             await self._withdraw(self)
+        self._leave()
+
+    def _leave(self) -> None:
+        """Stop accepting events, and leave the node. The queued events stay."""
         if not self._closed:
             self.end()
             self._detach(self)

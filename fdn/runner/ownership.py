@@ -1,13 +1,13 @@
-"""Records what the run of a supervised child has started, so that the end of the run can end it.
+"""Records what the run of a supervised child has started, so that a later run can replace it.
 
 Ownership follows the tasks that the child's code creates. A task of fdn or a called handler owns nothing for the child,
 even if it has inherited the child's context.
 """
 
+import abc
 import asyncio
 import contextvars
 import weakref
-from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.transports.task_start import is_guarded
@@ -18,23 +18,26 @@ if TYPE_CHECKING:
 __all__ = ("Owner", "current_owner", "owner_var")
 
 
-class Owner:
+class Owner(abc.ABC):
     """The resources of one run.
 
     Attributes:
         main: The task that runs the child's function.
         tasks: The unfinished tasks that the run has created, directly or through such a task.
         threads: The calls of `asyncio.to_thread` that still run although their await was cancelled.
-        subscriptions: The run's subscriptions. The node refers to each open one.
-        services: By name, a function that withdraws the service. It takes the seconds that running calls may take.
+        services: By name, the workers of each service that this run or an earlier run has begun.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, services: "weakref.WeakValueDictionary[str, Any]") -> None:
         self.main: asyncio.Task[Any] | None = None
         self.tasks: dict[asyncio.Task[Any], None] = {}  # a dict as an ordered set
         self.threads: set[ThreadRun] = set()
-        self.subscriptions = weakref.WeakKeyDictionary[Any, bool]()  # the value says whether it has a handler
-        self.services: dict[str, Callable[[float], Coroutine[Any, Any, None]]] = {}
+        self.services = services
+        self.served: set[str] = set()  # the names that this run has served
+
+    @abc.abstractmethod
+    def add_subscription(self, subscription: Any, group: str, handler: object) -> None:
+        """Record a new subscription, and end an equal one of an earlier run."""
 
 
 owner_var: Final = contextvars.ContextVar[Owner | None]("fdn_owner", default=None)

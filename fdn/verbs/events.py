@@ -312,6 +312,7 @@ class NodeEventMethods(PoolOwner):
             Conflict: The durable group exists with another `pattern` or `ordered_by`.
         """
         check_latest(latest, is_durable=bool(durable))
+        given_handler = handler
         # `pool` holds only the limits, or None without `processes` and `threads`
         if pool := subscription_pool_limits(
             pattern, handler, processes, threads, handler_timeout, memory, recycle_after
@@ -359,7 +360,7 @@ class NodeEventMethods(PoolOwner):
                 decoder=PLAIN if payload is None else decoder_for(payload),  # type: ignore[arg-type]
             )
         if (owner := current_owner()) is not None:
-            owner.subscriptions[subscription] = handler is not None
+            owner.add_subscription(subscription, durable or queue, given_handler)
         if isinstance(subscription, Subscription):
             await self._events.announced(subscription, timeout_s)
         if pool:

@@ -1,6 +1,5 @@
 """The methods with which a node begins and ends a service: `serve` and `withdraw`."""
 
-import functools
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -32,7 +31,7 @@ class NodeServiceMethods(NodeWorkerPoolMethods, NodeConfigMethods):
     """
 
     __slots__ = ()
-    _removals: TaskSet  # tasks that remove the services that `serve` has refused
+    _removals: TaskSet  # tasks that remove the services that `serve` has refused or replaced
 
     def serve(
         self,
@@ -66,6 +65,9 @@ class NodeServiceMethods(NodeWorkerPoolMethods, NodeConfigMethods):
         capability_names = tuple(capabilities)
         pool = service_pool_limits(name, processes, threads, timeout, memory, recycle_after, handler_timeout)
         limit_s = service_timeout_s(name, handler_timeout)
+        owner = current_owner()
+        if owner is not None and name in owner.services and name not in owner.served:
+            self._retire(name, owner.services[name])
         self._add_service(
             name,
             target,
@@ -89,8 +91,9 @@ class NodeServiceMethods(NodeWorkerPoolMethods, NodeConfigMethods):
             self._removals.keep(start_task(self._dispatcher.remove(name), self._loop))
             raise
         self._compare_version(name, str(version or ""))
-        if (owner := current_owner()) is not None:
-            owner.services[name] = functools.partial(self._withdraw_when_idle, name, self._dispatcher.workers_of(name))
+        if owner is not None:
+            owner.services[name] = self._dispatcher.workers_of(name)
+            owner.served.add(name)
 
     async def withdraw(self, name: str) -> None:
         """Stop serving `name`, and cancel its running handlers.
@@ -102,20 +105,32 @@ class NodeServiceMethods(NodeWorkerPoolMethods, NodeConfigMethods):
         removal = self._dispatcher.remove(name)
         self._own_services.end(name)
         if (owner := current_owner()) is not None:
-            owner.services.pop(name, None)
+            owner.served.discard(name)
         await removal
         self._announcer.service_changed(name)
         if "_pools" in vars(self):
             # `_pools` is created on first use; the test of `vars` avoids creating it.
             await self._pools.withdraw(name)
 
-    async def _withdraw_when_idle(self, name: str, workers: "WorkerTasks | None", timeout_s: float) -> None:
-        """Withdraw the service that has these workers, once it is idle or after `timeout_s`. A successor stays."""
-        ends_at = self._loop.time() + timeout_s
-        while workers is not None and workers.busy and self._loop.time() < ends_at:
-            await self._caller.sleep(_IDLE_POLL_S)
-        if self._state == "running" and self._dispatcher.workers_of(name) is workers:
-            await self.withdraw(name)
+    def _retire(self, name: str, workers: "WorkerTasks") -> None:
+        """Free the name of a service that still has these workers. Its calls get `stop_timeout_s` to finish."""
+        if self._dispatcher.workers_of(name) is not workers:
+            return
+        closings = [self._dispatcher.remove(name), *([self._pools.withdraw(name)] if "_pools" in vars(self) else ())]
+        self._own_services.end(name)
+        ends_at = self._loop.time() + self.settings.stop_timeout_s
+
+        async def close_when_idle() -> None:
+            try:
+                while workers.busy and self._state == "running" and self._loop.time() < ends_at:
+                    await self._caller.sleep(_IDLE_POLL_S)
+            finally:
+                for closing in closings:
+                    await closing
+            if self._state == "running" and self._dispatcher.workers_of(name) is None:  # `serve` has failed
+                self._announcer.service_changed(name)
+
+        self._removals.spawn(close_when_idle())
 
     def _add_service(
         self,

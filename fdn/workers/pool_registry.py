@@ -3,7 +3,7 @@
 import asyncio
 import functools
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from typing import Any
 
 from fdn.messages.interceptors import FunctionRun
@@ -73,11 +73,11 @@ class PoolRegistry:
         """Let `node.map` run the methods of a service."""
         self._services[service.name] = service
 
-    async def withdraw(self, name: str) -> None:
-        """End the pool of a service, if it has one."""
+    def withdraw(self, name: str) -> Coroutine[Any, Any, None]:
+        """Free a service's name at once, and return the coroutine that ends its pool, if it has one."""
         if (service := self._services.pop(name, None)) is not None:
             self._functions = {key: it for key, it in self._functions.items() if it.target is not service}
-            await self._close(service.pool)
+        return self._close(service.pool if service is not None else None)
 
     def function(self, name: str, task: Any) -> MappedFunction | None:
         """Return the function for `node.map`: the pooled service method `name`, or else the function of `task`.

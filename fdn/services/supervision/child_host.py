@@ -19,9 +19,9 @@ import msgspec
 
 from fdn.errors import Error
 from fdn.runner.function_runner import Runner
-from fdn.scopes.background import as_future, cancel, cancel_all, done_within, run_all, start_task, stop_task
+from fdn.scopes.background import TaskSet, as_future, cancel, cancel_all, done_within, run_all, start_task, stop_task
 from fdn.services.supervision.declaration import ChildFunction
-from fdn.services.supervision.leftovers import track_task
+from fdn.services.supervision.leftovers import Leftovers, track_task
 from fdn.services.supervision.local_run import LocalRun
 from fdn.services.supervision.messages import ChildRun, HostReport, RunEnd
 from fdn.services.supervision.settings import SupervisionSettings
@@ -74,6 +74,8 @@ class ChildHost:
         self._runs: dict[int, LocalRun] = {}  # by run number
         self._waiters: dict[int, asyncio.Task[None]] = {}  # by run number: the task that records the run's end
         self._stragglers: dict[asyncio.Future[Any], str] = {}  # the child's path, by each task or thread that goes on
+        self._leftovers: dict[str, Leftovers] = {}  # by the child's path: what its ended runs have left on this node
+        self._closers = TaskSet("fdn-child-clean-up")
         self._hooks = ProcessHooks()
         self._ended: dict[int, RunEnd] = {}  # kept until the leader has acknowledged them
         self._changed = asyncio.Event()
@@ -115,7 +117,7 @@ class ChildHost:
         finally:
             for run in self._runs.values():
                 run.abort()
-            cancel(*self._waiters.values())
+            cancel(*self._waiters.values(), *self._closers)
             self._hooks.release()
 
     def problems(self, node: str) -> Iterator[Problem]:
@@ -179,28 +181,38 @@ class ChildHost:
     def _begin(self, number: int, wanted: ChildRun) -> None:
         if not self._is_draining:
             self._hooks.wrap_method(asyncio.get_running_loop(), "create_task", track_task)
-            self._runs[number] = LocalRun(
-                number, wanted, self.functions, self._injected, self._settings, self._runner, self._changed.set
+            earlier = self._leftovers.pop(wanted.path, None)
+            declared = self.functions.get(wanted.function)
+            leftovers = Leftovers(declared and declared.function, earlier, self._closers)
+            self._runs[number] = run = LocalRun(
+                number,
+                wanted,
+                self.functions,
+                self._injected,
+                self._settings,
+                self._runner,
+                self._changed.set,
+                leftovers,
             )
+            if earlier is not None:
+                asyncio.get_running_loop().call_later(self._settings.stop_timeout_s, self._warn_of_tasks, run)
             self._waiters[number] = start_task(self._record_end(number), context=contextvars.Context())
 
     async def _record_end(self, number: int) -> None:
         """Wait for a run, and keep its end for the next report."""
         run = self._runs[number]
-        self._ended[number] = end = await run.wait(is_draining=lambda: self._is_draining)
+        self._ended[number] = await run.wait()
         del self._runs[number], self._waiters[number]
         self._changed.set()
         for straggler in run.stragglers:
             self._stragglers[straggler] = run.wanted.path
             straggler.add_done_callback(self._stragglers.pop)
-        if (end.kind != "returned" or run.wanted.is_permanent) and run.leftovers.background_tasks():
-            asyncio.get_running_loop().call_later(self._settings.stop_timeout_s, self._warn_of_tasks, run)
+        if not run.leftovers.is_empty:
+            self._leftovers[run.wanted.path] = run.leftovers
 
     def _warn_of_tasks(self, run: LocalRun) -> None:
-        tasks = [it for it in run.leftovers.background_tasks() if it not in self._stragglers]
-        if tasks and not self._is_draining:
-            name = getattr(tasks[0].get_coro(), "__qualname__", tasks[0].get_name())
-            detail = f"its task {name} goes on after the end of the run"
+        if (name := run.leftovers.repeated_task()) and not self._is_draining:
+            detail = f"the task {name} of an ended run goes on beside that of a later run"
             self._warn(TASK_OUTLIVES_CHILD, f"the child {run.wanted.function}", detail)
 
     async def _stop_in_order(self, numbers: list[int]) -> None:

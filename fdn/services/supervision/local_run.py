@@ -1,4 +1,4 @@
-"""One run of a child on this node, from its first line to the end of what it has started."""
+"""One run of a child on this node, from its first line to its end."""
 
 import asyncio
 import contextlib
@@ -54,12 +54,13 @@ class LocalRun:
         settings: SupervisionSettings,
         runner: Runner,
         on_start: Callable[[], None],
+        leftovers: Leftovers,
     ) -> None:
         self.wanted = wanted
         self._is_starting = False
         self._stop_end: RunEnd | None = None
         self.stragglers: set[asyncio.Future[Any]] = set()
-        self.leftovers = Leftovers()
+        self.leftovers = leftovers
         self._settings = settings
         self._runner = runner
         self._on_start = on_start
@@ -89,8 +90,8 @@ class LocalRun:
         """Cancel the child again. This kills a worker process."""
         self._task.cancel()
 
-    async def wait(self, *, is_draining: Callable[[], bool]) -> RunEnd:
-        """Wait for the child's end or stop, end its leftovers, and return how the run has ended.
+    async def wait(self) -> RunEnd:
+        """Wait for the child's end or stop, then for its leftovers, and return how the run has ended.
 
         The stop and the leftovers share `supervision.stop_timeout_s`.
         """
@@ -102,22 +103,13 @@ class LocalRun:
             _log.error("%s goes on after its cancellation", self._task.get_name())
             self.abort()
         end = self._stop_end or self._end
-        if end.kind == "returned" and not self.wanted.is_permanent:
-            return end  # a set-up child leaves its subscriptions and services to the node
-        leftovers = self.leftovers
-        work = [self._task, *leftovers.cancel_branches()]
-        await self._wait_until(work, ends_at)
-        left_s = max(ends_at - self._loop.time(), _CLOSE_S_MIN)
-        # A draining node lets all calls finish, and withdraws its services by itself.
-        closers = leftovers.close_subscriptions() + ([] if is_draining() else leftovers.withdraw_services(left_s / 2))
-        work += [call.ended for call in leftovers.threads]
-        await self._wait_until([*closers, *(call.ended for call in leftovers.threads)], ends_at)
-        self.stragglers = {it for it in work if not it.done()}
+        # Neither a child that has returned nor a node that leaves waits for threads.
+        threads = [call.ended for call in self.leftovers.threads] if end.kind in ("raised", "stopped") else []
+        closers = self.leftovers.end_renewed(is_stopped=self._stop_end is not None)
+        if work := [it for it in (self._task, *threads, *closers) if not it.done()]:
+            await asyncio.wait(work, timeout=max(ends_at - self._loop.time(), _CLOSE_S_MIN))
+        self.stragglers = {it for it in (self._task, *threads) if not it.done()}
         return end
-
-    async def _wait_until(self, work: "list[asyncio.Future[Any]]", ends_at: float) -> None:
-        if unfinished := [it for it in work if not it.done()]:
-            await asyncio.wait(unfinished, timeout=max(ends_at - self._loop.time(), _CLOSE_S_MIN))
 
     def _on_task_done(self, task: "asyncio.Task[None]") -> None:
         if not task.cancelled():

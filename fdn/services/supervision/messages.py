@@ -22,7 +22,6 @@ class ChildRun(msgspec.Struct, frozen=True):
     index: int
     arguments: bytes
     headers: dict[str, str] | None = None  # the headers of the `spawn` call
-    is_permanent: bool = False
     position: tuple[int, ...] = ()  # sorts the children of a tree in start order; copies have equal positions
 
 

@@ -130,7 +130,9 @@ class SupervisionPart(Part):
             store.advance_all()
 
     async def drain(self) -> None:
-        await self._host.drain(self.kernel.settings.drain_timeout_s / 2)
+        # The children that stop last keep their whole `stop_timeout_s` within the drain.
+        drain_s = self.kernel.settings.drain_timeout_s
+        await self._host.drain(max(0.0, min(drain_s / 2, drain_s - self._settings.stop_timeout_s)))
 
     def unfinished(self) -> int:
         return len(self._host)

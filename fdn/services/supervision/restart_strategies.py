@@ -1,8 +1,7 @@
 """The restart logic of one supervision tree: which children stop and start after each death. Pure.
 
 The strategies, restart types and restart intensity are those of OTP's `supervisor`. Two rules are added for a cluster:
-restarts have exponential backoff, and the loss of a node does not count towards the intensity. A child
-may itself kill its nodes, so a series of such losses gets a backoff of its own.
+restarts have exponential backoff, and the loss of a node does not count towards the intensity.
 
 Children stop in reverse order and start in order, and no child starts while another must still stop. The copies of one
 `count` start and stop together.
@@ -31,8 +30,6 @@ from fdn.values.units import format_duration
 __all__ = ("ChildRecord", "SupervisionTree", "TreeEntry", "scaled")
 
 _LOSS_GAP_S: Final = 900.0  # the longest time between two losses of one series
-_LOSSES_FREE: Final = 3  # the losses of a series after which a child restarts at once
-_LOSS_PAUSE_S: Final = 10.0  # the pause after the next loss; it doubles up to the supervisor's `backoff_max`
 
 
 class ChildRecord(msgspec.Struct, omit_defaults=True):
@@ -150,10 +147,7 @@ class SupervisionTree:
         record = self._edit(child)
         record.losses = record.recent_losses(now) + 1
         record.lost_at = now
-        is_awaited = record.then == "waiting"
         self.on_death(child, "lost", reason, now)
-        if is_awaited and _paused_until(child) > record.due_at:  # a sibling's death has set an earlier restart
-            self._restart(child, now, counts=False)
 
     def on_death(self, child: TreeEntry, kind: DeathKind, reason: str, now: float) -> None:
         """Note the end of a run, and apply the supervisor's strategy."""
@@ -252,7 +246,6 @@ class SupervisionTree:
         backoff_s = Backoff(spec.backoff_s, spec.backoff_max_s).delay_s(len(record.recent)) if counts else 0.0
         siblings = supervisor.children
         group = {"one_for_one": [dead], "one_for_all": siblings, "rest_for_one": siblings[siblings.index(dead) :]}
-        due_at = max(now + backoff_s, *(_paused_until(leaf) for it in group[spec.strategy] for leaf in it.leaves()))
         for sibling in group[spec.strategy]:
             for leaf in sibling.leaves():
                 # A temporary sibling is never restarted. Neither is a temporary child below it that already has a run.
@@ -260,7 +253,7 @@ class SupervisionTree:
                     leaf.spec.restart == "temporary" and leaf.record.node
                 )
                 if "ended" not in (leaf.record.state, leaf.record.then):
-                    self._take_down(leaf, "ended" if is_final else "waiting", due_at)
+                    self._take_down(leaf, "ended" if is_final else "waiting", now + backoff_s)
 
     def _escalate(self, supervisor: TreeEntry, dead: TreeEntry, now: float) -> None:
         """Let a supervisor give up: stop everything below it, and apply its parent's strategy.
@@ -319,14 +312,6 @@ def scaled(spec: ChildSpec, path: str, count: int) -> ChildSpec:
         return scaled(child, rest, count) if rest else msgspec.structs.replace(child, count=count)
 
     return msgspec.structs.replace(spec, children=tuple(changed(it) if it.name == name else it for it in spec.children))
-
-
-def _paused_until(child: TreeEntry) -> float:
-    """Return the earliest restart that a child's losses allow."""
-    assert child.parent is not None
-    if (excess := child.record.losses - _LOSSES_FREE) <= 0:
-        return 0.0
-    return child.record.lost_at + Backoff(_LOSS_PAUSE_S, child.parent.spec.backoff_max_s).delay_s(excess)
 
 
 def _are_copies(one: TreeEntry, other: TreeEntry) -> bool:

@@ -261,7 +261,6 @@ class TreeStore:
             index=child.index,
             arguments=child.spec.arguments if is_new else b"",
             headers=self._headers[_name_of(child)].headers if is_new else None,
-            is_permanent=child.spec.restart == "permanent",
             position=child.position,
         )
 

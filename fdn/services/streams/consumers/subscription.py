@@ -235,6 +235,11 @@ class DurableSubscription(Generic[T]):
                 self._end_reading(refusal)  # otherwise a program that catches every error would be refused for ever
                 raise
 
+    @property
+    def _has_live_reader(self) -> bool:
+        """Whether a task or thread that has not ended iterates over the subscription."""
+        return any(not it.done() for it in self._readers)
+
     def _holds_event(self) -> bool:
         """Return whether the caller's next request would acknowledge an event."""
         caller = self._caller()

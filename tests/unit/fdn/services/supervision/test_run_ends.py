@@ -21,7 +21,7 @@ async def forever():
 
 @pytest.mark.parametrize("ending", ["raises", "returns"])
 @virtual
-async def test_a_run_ends_the_subscriptions_and_services_that_it_has_begun(ending):
+async def test_a_run_replaces_the_subscriptions_and_services_of_an_earlier_run(ending):
     app, read, handled = fdn.App("a"), [], []
 
     @app.child
@@ -48,8 +48,63 @@ async def test_a_run_ends_the_subscriptions_and_services_that_it_has_begun(endin
         assert (read, handled, await node.call("who")) == ([0, 1, 2, 3], [-1, 0, 1, 2, 3], 2)
         await tree.stop()
         assert await node.publish("n", 9) == 0
-        with pytest.raises(fdn.NotFound):
-            await node.call("who", timeout=1)
+
+
+@virtual
+async def test_what_a_program_caches_across_runs_outlasts_them(caplog):
+    app, cached, read, handled = fdn.App("a"), {}, [], []
+
+    class Cache:
+        async def on_change(self, number: int):
+            handled.append(number)
+
+        async def size(self):
+            return len(handled)
+
+    @app.child
+    async def child(node: fdn.Node, me: fdn.ChildContext):
+        await node.subscribe("n", Cache().on_change)  # each run is the first to need one more shared object
+        if not cached:
+            cached["events"] = await node.subscribe("n")
+            cached["pool"] = asyncio.create_task(forever())
+            node.serve("cache", Cache())
+        async with await node.subscribe("n"):
+            async for event in cached["events"]:
+                read.append((me.run, event.payload))
+                if event.payload < 0:
+                    raise KeyError
+
+    async with Cluster(1, app=app) as cluster:
+        node = cluster[0]
+        tree = await node.spawn(child)
+        for number in (-1, 1):
+            await cluster.advance(10)
+            await node.publish("n", number)
+        await cluster.advance(1)
+        await tree.stop()
+        await node.publish("n", 2)
+        await cluster.advance(10)
+        assert (read, handled, await node.call("cache.size")) == ([(1, -1), (2, 1)], [-1, 1, 1, 2, 2], 5)
+        assert "task_outlives_child" not in caplog.text
+        cached["pool"].cancel()
+
+
+@virtual
+async def test_the_branches_of_a_failed_gather_finish_their_work():
+    app, written = fdn.App("a"), []
+
+    async def write(delay_s):
+        await asyncio.sleep(delay_s)
+        written.append(1 / delay_s)
+
+    @app.child
+    async def child():
+        await asyncio.gather(write(0), write(1))
+
+    async with Cluster(1, app=app) as cluster:
+        await cluster[0].spawn(child, restart="temporary")
+        await cluster.advance(5)
+        assert written == [1]
 
 
 @virtual
@@ -79,28 +134,52 @@ async def test_a_set_up_child_and_a_called_handler_leave_their_subscriptions_to_
 
 
 @virtual
-async def test_a_stop_lets_the_handlers_of_a_child_finish():
-    app, handled = fdn.App("a"), []
-
-    async def slow(number: int):
-        await asyncio.sleep(0.5)
-        handled.append(number)
-        return number
+async def test_replaced_handlers_finish_their_work_once():
+    app, handled, must_fail = fdn.App("a"), [], asyncio.Event()
 
     @app.child
     async def child(node: fdn.Node):
+        async def slow(number: int):
+            await asyncio.sleep(2)
+            handled.append(number)
+            return number
+
         node.serve("slow", slow)
         await node.subscribe("n", slow)
-        await forever()
+        await must_fail.wait()
+        must_fail.clear()
+        raise KeyError
 
     async with Cluster(1, app=app) as cluster:
         node = cluster[0]
-        tree = await node.spawn(child)
+        await node.spawn(child)
         await cluster.advance(1)
         for number in range(3):
             await node.publish("n", number)
-        assert await asyncio.gather(node.call("slow", 3), tree.stop()) == [3, None]
-        assert sorted(handled) == [0, 1, 2, 3]
+        must_fail.set()
+        assert await node.call("slow", 3) == 3
+        await node.publish("n", 4)
+        await cluster.advance(10)
+        assert sorted(handled) == [0, 1, 2, 3, 4]
+
+
+@pytest.mark.long
+def test_a_run_replaces_a_service_that_has_worker_processes():
+    app, is_replaced = fdn.App("a"), threading.Event()
+
+    @app.child
+    async def child(node: fdn.Node, me: fdn.ChildContext):
+        run = me.run
+        node.serve("who", lambda: run, processes=1)
+        if await node.call("who", timeout=30) == 1:
+            raise KeyError
+        is_replaced.set()
+        await forever()
+
+    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node:
+        node.spawn(child)
+        assert is_replaced.wait(30)
+        assert node.call("who") == 2
 
 
 @virtual
@@ -125,35 +204,27 @@ async def test_the_durable_event_at_which_a_child_raises_comes_again(tmp_path):
 
 
 @virtual
-async def test_a_failed_gather_ends_with_its_run_and_any_other_task_goes_on_with_a_warning(caplog):
-    app, polling, shared = fdn.App("a"), set(), []
+async def test_a_task_that_runs_beside_its_successor_gets_a_warning(caplog):
+    app, polling = fdn.App("a"), []
 
-    async def poll(run):
-        polling.add(run)
-        try:
-            await forever()
-        finally:
-            await asyncio.sleep(1)
-            polling.remove(run)
+    async def poll():
+        polling.append(asyncio.current_task())
+        await forever()
 
     async def fail(run):
-        await asyncio.sleep(1)
         if run == 1:
             raise KeyError
 
     @app.child
     async def child(me: fdn.ChildContext):
-        assert not polling
-        shared[:] = shared or [asyncio.create_task(forever())]
-        await asyncio.gather(poll(me.run), fail(me.run))
+        await asyncio.gather(poll(), fail(me.run))
 
     async with Cluster(1, app=app) as cluster:
         await cluster[0].spawn(child)
         await cluster.advance(10)
-        assert (polling, shared[0].done()) == ({2}, False)
         [warning] = [it for it in caplog.messages if "task_outlives_child" in it]
-        assert "forever" in warning
-        shared[0].cancel()
+        assert "poll" in warning
+        polling[0].cancel()
 
 
 @virtual
@@ -250,6 +321,23 @@ async def test_a_drain_stops_children_in_reverse_order_also_after_a_restart():
         crew.log.clear()
         assert await cluster[0].drain()
         assert crew.log == ["flushed", "flushed", "-b", "-a"]
+
+
+@virtual
+async def test_the_order_of_a_short_drain_leaves_each_child_its_time():
+    app = fdn.App("a")
+
+    @app.child
+    async def child():
+        try:
+            await forever()
+        finally:
+            await asyncio.sleep(3)
+
+    async with Cluster(1, app=app, drain_timeout_s=4) as cluster:
+        await cluster[0].spawn(fdn.Supervisor("t", fdn.Supervisor("a", child), fdn.Supervisor("b", child)))
+        await cluster.advance(1)
+        assert await cluster[0].drain()
 
 
 @pytest.mark.long

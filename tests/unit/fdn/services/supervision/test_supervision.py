@@ -377,7 +377,7 @@ async def test_a_child_that_always_raises_is_a_problem_although_its_pauses_excee
 
 
 @virtual
-async def test_a_child_whose_nodes_keep_dying_is_a_problem_and_restarts_ever_later(tmp_path):
+async def test_a_child_whose_nodes_keep_dying_is_a_problem_and_restarts_at_once(tmp_path):
     crew, pauses = Crew(), []
     async with Cluster() as cluster:
         node = await cluster.start("n1", crew.app, data_dir=tmp_path)
@@ -391,7 +391,7 @@ async def test_a_child_whose_nodes_keep_dying_is_a_problem_and_restarts_ever_lat
             while "+b" not in crew.log:
                 await cluster.advance(1)
                 pauses[-1] += 1
-        assert [it // 10 for it in pauses] == [0, 0, 0, 1, 2]
+        assert [it // 10 for it in pauses] == [0] * 5
         assert "child_loses_nodes:t/a" in await kinds(node)
 
 
