@@ -81,7 +81,7 @@ def _call_on_thread(threads: WorkerThreads, build: Callable[[], Any], *, lends_l
             asyncio._set_running_loop(None)
             _building.waiter = _building.calls = None
 
-    with _without_thread_checks(loop), _signal_calls_forwarded():
+    with _without_thread_checks(loop), _signal_calls_forwarded(loop):
         threads.submit(run, lambda: calls.put(None))
         for call in iter(calls.get, None):
             call()
@@ -110,7 +110,7 @@ def _without_thread_checks(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _signal_calls_forwarded() -> Iterator[None]:
+def _signal_calls_forwarded(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
     """Let the waiting main thread set a constructor's signal handlers, which Python allows no other thread."""
     with contextlib.ExitStack() as stack:
         if threading.current_thread() is threading.main_thread():
@@ -119,6 +119,11 @@ def _signal_calls_forwarded() -> Iterator[None]:
                 function = getattr(module, name)
                 setattr(module, name, functools.partial(_call_on_waiting_thread, function))
                 stack.callback(setattr, module, name, function)
+            # uvloop checks the thread itself.
+            for name in ("add_signal_handler", "remove_signal_handler"):
+                if name not in getattr(loop, "__dict__", (name,)):
+                    setattr(loop, name, functools.partial(_call_on_waiting_thread, getattr(loop, name)))
+                    stack.callback(delattr, loop, name)
         yield
 
 

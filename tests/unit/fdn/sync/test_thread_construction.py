@@ -87,6 +87,23 @@ def test_a_constructor_that_needs_the_loop_or_the_main_thread_runs_once(need, de
     assert (read(Needy), len(runs)) == (7, 1)
 
 
+def test_a_constructor_that_adds_a_signal_handler_runs_once_on_a_loop_that_checks_the_thread(monkeypatch):
+    runs = []
+
+    def add_signal_handler(loop, number, callback):  # as in uvloop
+        if threading.current_thread() is not threading.main_thread():
+            raise ValueError("add_signal_handler() can only be called from the main thread")
+
+    class Needy(Device):
+        def __init__(self) -> None:
+            runs.append(None)
+            handle_signal(None)
+            super().__init__()
+
+    monkeypatch.setattr(asyncio.SelectorEventLoop, "add_signal_handler", add_signal_handler)
+    assert (read(Needy), len(runs)) == (7, 1)
+
+
 def test_a_constructor_that_insists_on_the_main_thread_runs_there_with_a_warning(caplog):
     class Strict:
         def __init__(self) -> None:
