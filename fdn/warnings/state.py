@@ -42,9 +42,10 @@ LOOP_ACKNOWLEDGES: Final = WarningKind(
 )
 FAILURE_WITHOUT_EVENT: Final = WarningKind(
     id="failure_without_event",
-    harm="A helper task or thread has called `mark_failed` of a durable subscription, but has no unfinished event. "
+    harm="A task or thread has called `mark_failed` of a durable subscription, but has no unfinished event. "
     "The event counts as handled, so it gets no retry and no dead letter.",
     remedy="start the helper after reading the event, and await it before the next read; "
+    "in tasks that share the subscription, replace asyncio.wait_for with asyncio.timeout; "
     "or subscribe with a handler and concurrency=",
 )
 STREAM_OPTION_REPLACED: Final = WarningKind(

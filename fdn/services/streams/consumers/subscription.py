@@ -99,13 +99,15 @@ class _Request:
 
     Attributes:
         reader: The reading task, while it holds the event.
+        is_taken_over: Whether another owner's request has acknowledged the event, as if the owners took turns.
     """
 
-    __slots__ = ("reader", "subscription")
+    __slots__ = ("is_taken_over", "reader", "subscription")
 
     def __init__(self, subscription: object) -> None:
         self.subscription = weakref.ref(subscription)
         self.reader: Reader | None = None
+        self.is_taken_over = False
 
 
 # the last request of this context to each subscription
@@ -258,6 +260,9 @@ class DurableSubscription(Generic[T]):
         reader = asyncio.current_task()
         if self._waiting and not self._is_shared:
             self._is_shared = any(it is not owner for it in self._waiting.values())
+        if self._owners and not self._is_shared:
+            for earlier, its_owner in self._owners.items():
+                self._held[earlier].is_taken_over = its_owner is not owner
         self._end_reading(None, (owner, reader))
         if self._owners:
             self._passed_over.update(self._owners)
@@ -330,22 +335,28 @@ class DurableSubscription(Generic[T]):
         """End the event of the caller, or of the task whose helper the caller is."""
         request = next((it for it in _requests.get() if it.subscription() is self), None)
         if asyncio._get_running_loop() is not self._loop and self._loop.is_running():
-            if request is None and len(held := list(self._held.values())) == 1:  # a plain thread inherits no context
+            # A plain thread inherits no context. It may be late, so it may cause a retry, but acknowledges nothing.
+            if request is None and error is not None and len(held := list(self._held.values())) == 1:
                 request = held[0]
             with contextlib.suppress(RuntimeError):  # the loop has closed
-                self._loop.call_soon_threadsafe(self._mark_for_helper, request, error)
-        elif self._caller() in self._readers:
-            self._end_reading(error)
+                self._loop.call_soon_threadsafe(self._mark_request, request, error)
+        elif self._caller() not in self._readers:
+            failed = self.failed
+            if request is None or request.reader is None:
+                self._end_reading(error, is_helper=True)
+            if self.failed == failed:
+                self._mark_request(request, error)
+        elif request is not None and request.is_taken_over and error is not None:
+            self._is_shared = True  # the owners work side by side after all
+            self._mark_request(request, error)
         else:
-            self._mark_for_helper(request, error)
+            self._end_reading(error)
 
-    def _mark_for_helper(self, request: _Request | None, error: BaseException | None) -> None:
+    def _mark_request(self, request: _Request | None, error: BaseException | None) -> None:
+        """End the event of a request, or warn of a failure that comes too late."""
         if request is not None and request.reader is not None:
             self._end_read(request.reader, "handled" if error is None else "failed", error)
-            return
-        failed = self.failed
-        self._end_reading(error, is_helper=True)
-        if error is not None and self.failed == failed and not self.closed:
+        elif error is not None and not self.closed:
             detail = f"mark_failed has found no event for a {type(error).__name__}"
             self._port.warnings.warn(FAILURE_WITHOUT_EVENT, f"the loop over the durable group {self.durable}", detail)
 

@@ -210,3 +210,42 @@ async def test_a_thread_without_the_context_fails_the_only_event_and_a_late_help
         await anext(events)
         await asyncio.to_thread(late.run, fail)
         assert (events.failed, "failure_without_event" in caplog.text) == (1, True)
+
+
+@pytest.mark.parametrize("has_context", [False, True])
+@pytest.mark.parametrize("read", [anext, lambda events: asyncio.create_task(anext(events))])
+@virtual
+async def test_a_late_thread_acknowledges_no_later_event(read, has_context):
+    async with (
+        ordering(events=range(2)) as cluster,
+        await cluster[0].subscribe("orders.>", durable="billing", retries=0) as events,
+    ):
+        await read(events)
+        late = contextvars.copy_context() if has_context else contextvars.Context()
+        events.mark_failed(TimeoutError())
+        await read(events)
+        await asyncio.to_thread(late.run, events.mark_handled)
+        events.mark_failed(ValueError("no card"))
+        assert (events.handled, events.failed) == (0, 2)
+
+
+@virtual
+async def test_a_task_that_fails_an_event_after_a_takeover_gets_a_warning_and_keeps_its_later_events(caplog):
+    async with (
+        ordering(events=range(4)) as cluster,
+        await cluster[0].subscribe("orders.>", durable="billing", retries=0) as events,
+    ):
+
+        async def read():
+            await asyncio.sleep(1)
+            for _ in range(2):
+                await asyncio.create_task(anext(events))
+                await asyncio.sleep(4)
+
+        other = asyncio.create_task(read())
+        for failed in range(2):
+            await asyncio.create_task(anext(events))
+            await asyncio.sleep(3)
+            events.mark_failed(ValueError("no card"))
+            assert (events.failed, "failure_without_event" in caplog.text) == (failed, True)
+        await other
