@@ -11,7 +11,6 @@ A signal that arrives before the node has started aborts the start, and the exit
 """
 
 import asyncio
-import atexit
 import contextlib
 import dataclasses
 import errno
@@ -23,7 +22,7 @@ import threading
 import time
 import types
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import Error
 from fdn.hosting.init_process import leave_pid_1
@@ -33,7 +32,7 @@ from fdn.hosting.stop_signals import StopSignals, ignore_sigterm_at_exit
 from fdn.node import Node
 from fdn.runtime.diagnostics.log_limit import LIBRARY_LOGGERS, LogLimit
 from fdn.runtime.loops.fork import ForkGuard
-from fdn.scopes.background import TaskSet, cancel, start_task
+from fdn.scopes.background import TaskSet, start_task
 from fdn.scopes.process_exits import run_loop
 from fdn.values.pinned_release import RELEASE
 from fdn.values.process_hooks import ProcessHooks
@@ -76,39 +75,7 @@ def run_node(
     # `RESTARTERS` is the process-wide table in which `fdn restart` finds a node's restarter.
     restarter = RESTARTERS[node] = restarter or ProcessRestarter(may_exec=False)
     RELEASE.pin(_UNTIL_EXIT)  # the steps after the node's stop may import too
-
-    async def main() -> int:
-        status = await _NodeMain(node, on_ready, on_hangup, notify).run()
-        if await _has_unstoppable_task(node):
-            _exit_now(_finish(status, restarter))
-        return status
-
-    return _finish(run_loop(main()), restarter)
-
-
-async def _has_unstoppable_task(node: Node) -> bool:
-    """Return whether a task that has outlived two cancellations also ignores the one at the loop's end."""
-    others = asyncio.all_tasks() - {asyncio.current_task()}
-    if not (suspects := [task for task in others if task.cancelling() > 1]):
-        return False
-    cancel(*others)
-    await asyncio.wait(others, timeout=node.settings.stop_timeout_s)
-    if names := [task.get_name() for task in suspects if not task.done()]:
-        _log.error("the process exits although %s ignores its cancellation", ", ".join(names))
-    return bool(names)
-
-
-def _exit_now(status: int) -> NoReturn:
-    """Run the exit handlers, and exit. asyncio would wait for an unstoppable task for ever."""
-    try:
-        atexit._run_exitfuncs()
-        sys.stdout.flush()
-    finally:
-        os._exit(status)
-
-
-def _finish(status: int, restarter: ProcessRestarter) -> int:
-    """Restart the process if that was requested. Return the exit status."""
+    status = run_loop(_NodeMain(node, on_ready, on_hangup, notify).run())
     _discard_output_to_closed_terminal()
     if not restarter.is_wanted:
         return status

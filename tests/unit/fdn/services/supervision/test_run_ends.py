@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import signal
 import subprocess
 import sys
 import threading
@@ -268,23 +267,24 @@ def test_a_thread_that_outlives_its_run_is_a_problem():
     assert "child_not_stopped:t/child@n1" in found
 
 
-_DEAF_PROGRAM = """
-import asyncio, atexit, fdn
+_COMMITTING_PROGRAM = """
+import asyncio, os, signal, time, fdn
 app = fdn.App("a")
-atexit.register(print, "exit handler")
 
 @app.child
-async def deaf():
-    print("runs", flush=True)
-    while True:
+async def committing():
+    job = asyncio.get_running_loop().run_in_executor(None, time.sleep, 3)
+    os.kill(os.getpid(), signal.SIGTERM)
+    while not job.done():
         try:
-            await asyncio.sleep(1)
-        except:
+            await asyncio.shield(job)
+        except asyncio.CancelledError:
             pass
+    print("committed")
 
 @app.lifespan
 async def spawning(node):
-    await node.spawn(deaf)
+    await node.spawn(committing)
     yield
 
 app.run(bind="tcp://127.0.0.1:0", stop_timeout_s=0.5, parts={"supervision": {"stop_timeout_s": 0.1}})
@@ -292,14 +292,9 @@ app.run(bind="tcp://127.0.0.1:0", stop_timeout_s=0.5, parts={"supervision": {"st
 
 
 @pytest.mark.long
-def test_sigterm_ends_a_node_whose_child_ignores_its_cancellation():
-    with subprocess.Popen([sys.executable, "-c", _DEAF_PROGRAM], stdout=subprocess.PIPE, text=True) as process:
-        try:
-            assert process.stdout.readline() == "runs\n"
-            process.send_signal(signal.SIGTERM)
-            assert (process.wait(30), process.stdout.read()) == (0, "exit handler\n")
-        finally:
-            process.kill()
+def test_the_process_waits_for_a_child_that_defers_its_cancellation():
+    ended = subprocess.run([sys.executable, "-c", _COMMITTING_PROGRAM], capture_output=True, timeout=60, check=True)
+    assert ended.stdout == b"committed\n"
 
 
 @virtual
