@@ -15,7 +15,9 @@ async def test_concurrent_searches_share_one_pass():
         ids = [await n1.call("order", 0) for _ in range(5)]
         with mock.patch.object(search, "_matching", wraps=search._matching) as passes:
             found = await asyncio.gather(*(ask(n2, "trace.spans", keys=[bytes.fromhex(it)]) for it in ids))
-        assert passes.call_count == 1
+        # The patch also sees the searches of every other node in this process.
+        wanted = {bytes.fromhex(it) for it in ids}
+        assert [it.args[1] for it in passes.call_args_list if it.args[1] & wanted] == [wanted]
         assert [[record[0] for record in records] for records, _ in found] == [[it, it] for it in ids]
 
 
