@@ -43,7 +43,7 @@ from fdn.transports.memory import MemoryTransport
 from fdn.values.durations import Duration, to_seconds
 from fdn.warnings.kinds import WarningKind
 from fdn.warnings.log import WarningLog
-from fdn.warnings.testing import TEST_REAL_DATE, TEST_REAL_TIME
+from fdn.warnings.testing import REAL_DATE_IN_TEST, REAL_TIME_IN_TEST
 
 __all__ = ("Cluster", "Which")
 
@@ -442,7 +442,7 @@ class Cluster(Hardware):
 
     def _warn_of_real_time(self, method: str, seconds: float) -> None:
         if seconds > _REAL_WAIT_S_MAX and not isinstance(asyncio.get_running_loop(), VirtualLoop):
-            self._warn(TEST_REAL_TIME, f"{method}({seconds:.0f})", "this event loop waits in real time")
+            self._warn(REAL_TIME_IN_TEST, f"{method}({seconds:.0f})", "this event loop waits in real time")
 
     def _warn_of_real_dates(self) -> None:
         """Warn of each task that waits for a time which real nodes would have reached during this test."""
@@ -457,7 +457,7 @@ class Cluster(Hardware):
                     if max(now + 3600, self._really_began_at - 60) < due_at <= reached_at and due_at % 60:
                         due = datetime.datetime.fromtimestamp(due_at, datetime.UTC)
                         detail = f"it waits until {due:%F %T}, but the nodes' clock shows {self.now:%F %T}"
-                        self._warn(TEST_REAL_DATE, f"task {store.name}", detail)
+                        self._warn(REAL_DATE_IN_TEST, f"task {store.name}", detail)
 
     def _wall(self, loop: asyncio.AbstractEventLoop) -> float:
         return _MIDNIGHT + loop.time() - STARTS_AT + self._skipped_s

@@ -13,7 +13,7 @@ from fdn.runtime.diagnostics.inspection import await_chain
 from fdn.testing.machine import OwnedTask, SimulatedMachine
 from fdn.transports.task_start import is_guarded
 from fdn.warnings.kinds import Warn
-from fdn.warnings.testing import TEST_CLEANUP_RAN
+from fdn.warnings.testing import CLEANUP_AFTER_KILL
 
 __all__ = ("ProcessEnd",)
 
@@ -37,7 +37,7 @@ class ProcessEnd:
             is_cancelled = task.cancelling() and not task._must_cancel  # type: ignore[attr-defined]
             if is_cancelled and (frame := _cleaning_frame(task)) is not None:
                 place = f"{frame.f_code.co_qualname} ({frame.f_code.co_filename}:{frame.f_lineno})"
-                warn(TEST_CLEANUP_RAN, place, "this cleanup runs after its node's death, but not in a real process")
+                warn(CLEANUP_AFTER_KILL, place, "this cleanup runs after its node's death, but not in a real process")
 
         self._machine.after_step = after_step
 

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from fdn.scopes.context import current_scope
 from fdn.testing.machine import END_OF_SLEEP, OwnedTask, SimulatedMachine
-from fdn.warnings.testing import TEST_FAULT_MISSED, TEST_LIMIT_MISSED
+from fdn.warnings.testing import FAULT_MISSED_THREAD, LIMIT_MISSED_THREAD
 
 __all__ = ("ThreadWait", "warn_of_missed_fault")
 
@@ -41,7 +41,7 @@ class ThreadWait:
         limit_s = min((at - self._began_at for at in self._limits(timers) if at > self._began_at), default=took_s)
         if limit_s < took_s:
             detail = f"it took {took_s:.2f} s, but its time limit of {limit_s:.2f} s has not expired in virtual time"
-            machine.warn(TEST_LIMIT_MISSED, self._name, detail)
+            machine.warn(LIMIT_MISSED_THREAD, self._name, detail)
         # A timer without a machine is the test's.
         if any(type(it) is asyncio.TimerHandle and it._callback is END_OF_SLEEP for it in timers):  # type: ignore[attr-defined]
             machine.slow_thread = self._name, self._began_at, took_s
@@ -68,5 +68,5 @@ def warn_of_missed_fault(machine: SimulatedMachine) -> None:
         name, began_at, took_s = machine.slow_thread
         if _POLL_S_MAX < (passed_s := asyncio.get_running_loop().time() - began_at) < took_s:
             detail = f"its node dies {passed_s:.2f} s into a run of {took_s:.2f} s, but that run has ended already"
-            machine.warn(TEST_FAULT_MISSED, name, detail)
+            machine.warn(FAULT_MISSED_THREAD, name, detail)
         machine.slow_thread = None

@@ -200,7 +200,7 @@ async def test_cleanup_that_a_dead_process_could_not_do_gets_a_warning(how, clea
         await until(lambda: began)
         await end(cluster, how, 0)
         await cluster.advance(1)
-    assert of_tests(caplog) == ["test_cleanup_ran"] * (cleanup == "compensates" and how != "stop")
+    assert of_tests(caplog) == ["cleanup_after_kill"] * (cleanup == "compensates" and how != "stop")
 
 
 @pytest.mark.parametrize("limit", ["call", "wait_for", "timeout"])
@@ -224,7 +224,7 @@ async def test_a_thread_that_outlasts_a_time_limit_gets_a_warning(limit, seconds
 
     async with Cluster(1, app=app) as cluster:
         await cluster.client().call(limit, timeout=seconds if limit == "call" else 100)
-    assert of_tests(caplog) == ["test_limit_missed"] * (seconds < 1)
+    assert of_tests(caplog) == ["limit_missed_thread"] * (seconds < 1)
 
 
 @pytest.mark.parametrize("awaits_result", [False, True])
@@ -242,7 +242,7 @@ async def test_a_kill_that_misses_a_thread_gets_a_warning(awaits_result, caplog)
             await run.result()
         await asyncio.sleep(0.3)
         cluster.kill(0)
-    assert of_tests(caplog) == ["test_fault_missed"] * (not awaits_result)
+    assert of_tests(caplog) == ["fault_missed_thread"] * (not awaits_result)
 
 
 @pytest.mark.parametrize("name", ["remind", "wait"])
@@ -262,7 +262,7 @@ async def test_a_time_of_the_real_clock_that_never_comes_gets_a_warning(name, cl
         at = (datetime.datetime.now(datetime.UTC) if clock == "real" else cluster.now) + datetime.timedelta(0, after_s)
         await cluster[0].submit(name, at=at if name == "remind" else None)
         await cluster.advance(10)
-    assert of_tests(caplog) == ["test_real_date"] * ((clock, after_s) == ("real", 5))
+    assert of_tests(caplog) == ["real_date_in_test"] * ((clock, after_s) == ("real", 5))
 
 
 @pytest.mark.parametrize("verb", ["advance", "skip"])
@@ -275,7 +275,7 @@ def test_a_long_wait_in_real_time_gets_a_warning(verb, caplog):
                 await asyncio.wait_for(getattr(cluster, verb)("1d"), 0.01)
 
     asyncio.run(wait())
-    assert of_tests(caplog) == ["test_real_time"]
+    assert of_tests(caplog) == ["real_time_in_test"]
 
 
 @virtual
