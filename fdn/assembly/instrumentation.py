@@ -41,13 +41,14 @@ def install_hooks(
 
 def _run_in_executor(run_in_executor: Callable[..., Any], executor: Any, func: Callable[..., Any], *args: Any) -> Any:
     """Carry the scope into an executor. In a task, step or child, also track a thread that may outlive the run."""
+    if executor is not None and type(executor) is not concurrent.futures.ThreadPoolExecutor:
+        return carry_into_executor(run_in_executor, executor, func, *args)
     if executor is None and "django.db" in sys.modules:
         from fdn.runner.django_connections import call_with_usable_connections
 
         func = functools.partial(call_with_usable_connections, func)
-    is_thread_pool = executor is None or type(executor) is concurrent.futures.ThreadPoolExecutor
     run = current_run_var.get() or current_owner()
-    if run is None or not is_thread_pool or asyncio._get_running_loop() is None:
+    if run is None or asyncio._get_running_loop() is None:
         return carry_into_executor(run_in_executor, executor, func, *args)
     from fdn.runner.thread_run import track_thread
 

@@ -18,7 +18,6 @@ from typing import Any, Final, Self, TypeAlias
 from fdn.errors import ConfigError, Error
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
-from fdn.runner.django_connections import close_broken_async_connections, close_stale_connections
 from fdn.scopes.context import get_scope
 
 __all__ = (
@@ -142,6 +141,8 @@ def call_off_loop(
     """Do `call_with_hooks` on a thread or in a worker process, between two clean-ups of Django's connections."""
     if "django.db" not in sys.modules:
         return call_with_hooks(hooks, run, function, args, kwargs)
+    from fdn.runner.django_connections import close_broken_async_connections, close_stale_connections
+
     close_stale_connections()
     try:
         result = call_with_hooks(hooks, run, function, args, kwargs)
