@@ -12,6 +12,7 @@ import pytest
 
 import fdn
 from fdn.testing import Cluster, eventually, under_faults, until, virtual
+from fdn.warnings import testing
 
 
 def warnings_of(caplog):
@@ -21,7 +22,8 @@ def warnings_of(caplog):
 
 
 def of_tests(caplog):
-    return [it for it in warnings_of(caplog) if it.startswith("test_")]
+    ids = {getattr(testing, name).id for name in testing.__all__}
+    return [it for it in warnings_of(caplog) if it in ids]
 
 
 @virtual
