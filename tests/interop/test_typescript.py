@@ -12,6 +12,7 @@ import pytest
 
 import fdn.sync
 from fdn.hosting.processes.launcher import launch
+from fdn.hosting.processes.ports import free_port
 from fdn.testing import ProcessCluster, eventually
 from tests.interop.peers import HERE, PATIENCE_S, PATIENT, ROOT, why_not
 from tools.clients.typescript_build import PACKAGE, TSC
@@ -253,8 +254,8 @@ def test_a_write_outlasts_a_cluster_that_has_forgotten_its_session(project):
     wait = 'await new Promise((resolve) => client.on("connect", resolve));'
     (project / "forgotten.mjs").write_text(f"{PRELUDE}{write}{wait}{write}await client.close();")
     with contextlib.ExitStack() as stack:
-        first = stack.enter_context(fdn.sync.Node(cluster="test", bind="tcp://127.0.0.1:0"))
-        endpoint = first.endpoint
+        endpoint = f"tcp://127.0.0.1:{free_port(4)}"  # any connection could take an ephemeral port between the nodes
+        first = stack.enter_context(fdn.sync.Node(cluster="test", bind=endpoint))
         command = ["node", project / "forgotten.mjs"]
         program = stack.enter_context(launch(command, env=environment(first), stdout=subprocess.PIPE))
         assert program.stdout.readline() == b"1\n"

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import fdn.sync
+from fdn.testing import eventually
 from tools.testing.hosts import missing
 
 PEER = str(Path(__file__).with_name("exit_peer.py"))
@@ -49,6 +50,12 @@ class Peer:
             found = self._changed.wait_for(lambda: [it for it in self.lines if it.startswith(start)], WAIT_S)
         assert found, self.log
         return found[0]
+
+    def is_polling(self):
+        """Return whether the main thread sleeps, and not for a lock such as the GIL."""
+        folder = Path(f"/proc/{self.process.pid}")
+        state = (folder / "stat").read_text().rpartition(")")[2].split()[0]
+        return state == "S" and "futex" not in (folder / "wchan").read_text()
 
     def go_on(self):
         self.process.stdin.write("\n")
@@ -163,7 +170,9 @@ def test_ctrl_c_stops_in_order_and_a_second_one_ends_the_wait(pair, how):
     sender.go_on()
     sender.wait_exit()
     receiver.process.send_signal(signal.SIGINT)
-    receiver.wait_for("DEBUG drain of node receiver: members")
+    receiver.wait_for("DEBUG drain of node receiver: timers")
+    if how == "run":  # asyncio raises the second interrupt at any line, and one inside `create_task` loses that task
+        eventually("the loop waits", receiver.is_polling)
     receiver.process.send_signal(signal.SIGINT)
     receiver.wait_exit()
     assert receiver.dropped == 20
