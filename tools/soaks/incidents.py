@@ -120,7 +120,7 @@ FAULTS: Final = {
     "backup_fails": _of_work(
         "backup_failed",
         "backup .* has failed|setting backup.dir .* will fail",
-        also="backup_old|backup_dir_vanished:.*|setting_unusable:backup.dir@.*",
+        also="backup_old|setting_unusable:backup.dir@.*",
         cost_s=110,
     ),
     "long_job": _of_work(

@@ -275,7 +275,7 @@ class BackupSchedule:
         return written | {"holds": export.entry_counts(), "was_empty": False, "target": target}
 
     async def _check_target(self, target: BackupTarget | None, folder: Path) -> None:
-        """Note if this node's last backup has vanished with `folder`. Any backup is better than none, so go on."""
+        """Note if this node's last backup has vanished with the mount of `folder`. Any backup is better than none, so go on."""
         if self._vanished or target is None or target.node != self._name or Path(target.file).parent != folder:
             return
         if await offload(_has_vanished, target):
@@ -301,9 +301,8 @@ def _mount_point(folder: Path) -> str:
 
 
 def _has_vanished(target: BackupTarget) -> bool:
-    """Return whether a backup is gone with its folder or its mount. A script may move the files alone."""
-    has_place = os.path.isdir(os.path.dirname(target.file)) and os.path.ismount(target.mount)
-    return not has_place and not os.path.exists(target.file)
+    """Return whether a backup is gone with its mount. A script may move the files or their folder."""
+    return not os.path.ismount(target.mount) and not os.path.exists(target.file)
 
 
 def _prune(folder: Path, prefix: str, keep: int, newest: Path | None = None) -> None:

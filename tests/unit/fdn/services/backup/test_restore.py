@@ -310,7 +310,6 @@ async def test_one_node_makes_each_scheduled_backup_old_files_go_and_failures_ar
             "setting_unusable:backup.dir@n1",
         }
         folder.unlink()
-        (tmp_path / "moved").rename(folder)
         await asyncio.sleep(30)
         assert await problem_ids(cluster[0]) == {}
 

@@ -48,7 +48,7 @@ async def test_a_url_as_the_directory_is_a_problem(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("loss", ["folder", "mount", "files"])
 @virtual
-async def test_a_vanished_directory_is_a_problem_until_it_returns(tmp_path, monkeypatch, loss):
+async def test_a_vanished_mount_is_a_problem_until_it_returns(tmp_path, monkeypatch, loss):
     folder, mounts = tmp_path / "nas", {"/", str(tmp_path / "nas")} if loss != "folder" else {"/"}
     monkeypatch.setattr(os.path, "ismount", lambda path: str(path) in mounts)
     async with Cluster(1, parts=every_20_s(folder)) as cluster:
@@ -60,10 +60,10 @@ async def test_a_vanished_directory_is_a_problem_until_it_returns(tmp_path, monk
         if loss == "mount":
             mounts.remove(str(folder))
         await asyncio.sleep(60)
-        # A script may move the files to another place.
-        assert await problem_ids(cluster[0]) == ({} if loss == "files" else {"backup_dir_vanished:n1": "warning"})
+        # A script may move the files or their folder to another place.
+        assert await problem_ids(cluster[0]) == ({"backup_dir_vanished:n1": "warning"} if loss == "mount" else {})
         assert len(list(folder.glob("*.fdn"))) == 3
-        if loss != "files":
+        if loss == "mount":
             shutil.rmtree(folder)
             (tmp_path / "away").rename(folder)
             mounts.add(str(folder))
