@@ -30,6 +30,9 @@ DIFFERENCES = {
     "44a80b53": {
         **_FULL_REGISTERS,
         **_GRACE_OF_STEPS,
+        "`once` ran a function that returns None, refused its result, and ran it again for each later caller.": [
+            "test_typed_rows.py::test_nodes_and_clients_refuse_wrong_types_with_the_same_message",
+        ],
         "The test looks for a test of each runbook, and one that uses inner names is left out.": [
             "test_runbooks.py::test_every_runbook_has_a_test",
         ],
