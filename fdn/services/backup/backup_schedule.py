@@ -275,7 +275,7 @@ class BackupSchedule:
         return written | {"holds": export.entry_counts(), "was_empty": False, "target": target}
 
     async def _check_target(self, target: BackupTarget | None, folder: Path) -> None:
-        """Note if this node's last backup has vanished with the mount of `folder`. Any backup is better than none, so go on."""
+        """Note if this node's last backup has vanished with its mount. Any backup is better than none, so go on."""
         if self._vanished or target is None or target.node != self._name or Path(target.file).parent != folder:
             return
         if await offload(_has_vanished, target):
