@@ -1,4 +1,4 @@
-"""What a schedule of backups does when its node, its directory or its cluster's data is lost."""
+"""A schedule of backups reports the loss of its node or its directory."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""What ends with a child's run, and how a run is stopped."""
+"""A child's run stops in order, and a later run replaces its subscriptions and services."""
 
 import asyncio
 import os
