@@ -36,9 +36,9 @@ if behave == "fail":
 if behave == "crash":
     raise RuntimeError("no such luck")
 if behave == "chatty":
-    print("x" * 2_000_000 + "\\n{}\\nloading the model", end="")
+    print("x" * 2_000_000 + "\\n{}\\nloading the model", end="", flush=True)
 ready = {"event": "ready", "name": name, "pid": os.getpid(), "endpoint": "tcp://" + name, "joins": joins}
-print(json.dumps(ready) + "\\nprinted by the app", flush=True)
+os.write(1, (json.dumps(ready) + "\\nprinted by the app\\n").encode())  # one write: a kill may follow the report
 if behave == "die":
     sys.exit(3)
 sys.stdin.read()
