@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from fdn.calls.caller import Caller
+from fdn.calls.client_notices import CLIENT_MOVED, RESUBSCRIBED
 from fdn.calls.overtaken_messages import LostConnection, OvertakenMessages
 from fdn.calls.send_barrier import SendBarrier
 from fdn.errors import Error
@@ -35,10 +36,8 @@ if TYPE_CHECKING:
     from fdn.calls.flow_queues import FlowQueues
     from fdn.events.flows import EventFlows
 
-__all__ = ("CLIENT_MOVED", "RESUBSCRIBED", "ClientHandover")
+__all__ = ("ClientHandover",)
 
-CLIENT_MOVED: Final = "fdn.moved"  # the `to` of the CORE that names a client's lost connection, and of its reply
-RESUBSCRIBED: Final = "fdn.resubscribed"  # the `to` of the CORE that ends a subscription of a lost connection
 _RESUBSCRIBED_SINCE: Final = (0, 6)
 # the timeout of the former node's reply; a frozen node fences its clients by itself
 _FORMER_NODE_TIMEOUT_S: Final = 0.25

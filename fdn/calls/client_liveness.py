@@ -11,14 +11,14 @@ import contextvars
 from collections.abc import Callable, Coroutine, Sized
 from typing import Any, Final
 
+from fdn.calls.client_notices import BEGUN
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.errors import Error
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import cancel, start_task
 
-__all__ = ("BEGUN", "ClientLiveness")
+__all__ = ("ClientLiveness",)
 
-BEGUN: Final = "begun"  # the feature in a client's HELLO, and the `to` of the ACK that announces a run
 _PING: Final = "fdn.client.ping"
 # The shortest interval of the periodic check. It pings a client that has been silent for half as long.
 _SILENCE_S: Final = 1.0

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from fdn.calls.client_notices import OVERTAKES
 from fdn.errors import Error
 from fdn.messages.payloads import encode
 from fdn.runtime.data.data_plane import DataPlane, Origin, Ticket
@@ -27,9 +28,8 @@ from fdn.scopes.background import TaskSet, cancel_all
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind
 
-__all__ = ("OVERTAKES", "LostConnection", "OvertakenMessages")
+__all__ = ("LostConnection", "OvertakenMessages")
 
-OVERTAKES: Final = "fdn.overtakes"  # the `to` of the CORE that announces a target
 _SILENT_S: Final = 3.0  # a member that has sent anything since is only slow; a client moves after 5 s of silence
 _IN_FLIGHT_S_MAX: Final = 60.0  # above the silence after which a connection between members breaks
 _THAW_S_MAX: Final = 1.0  # from a thawed node's first message to the end of the dropping, if its reply is lost

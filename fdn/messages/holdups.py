@@ -8,8 +8,6 @@ same. The module imports nothing heavy, so clients use it too.
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from fdn.values.units import format_duration
-
 __all__ = ("GAP", "HOLDUP", "HURRY", "LASTING_S", "MARK", "MARKS", "OPEN_MARK", "Holdup", "HoldupClock", "describe")
 
 LASTING_S: Final = 20.0  # the duration from which a holdup is reported
@@ -63,6 +61,8 @@ class HoldupClock:
 
 def describe(receiver: str, waiting: int, held_s: float, line: str) -> str:
     """Return the sentence for a lasting holdup of a receiver, such as "service orders on n1"."""
+    from fdn.values.units import format_duration  # imported lazily, to keep the start of a client fast
+
     messages = "1 message" if waiting == 1 else f"{waiting:,} messages"
     sentence = f"the handler of {receiver} has held up {messages} for {format_duration(round(held_s))}"
     return f"{sentence}, in {line}" if line else sentence
