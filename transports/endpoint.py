@@ -10,6 +10,7 @@ from typing import Self
 
 from fdn.transports.channel import Channel
 from fdn.transports.errors import EndpointInvalid
+from fdn.transports.lazy_dataclass import dataclass
 
 __all__ = ("Endpoint",)
 
@@ -19,7 +20,7 @@ _IPC_PATH_BYTES_MAX = 107  # sockaddr_un holds 108 with the terminating zero
 _WILDCARDS = frozenset({"*", "0.0.0.0", "::"})
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Endpoint:
     """One address that can be bound or dialled.
 

@@ -3,6 +3,8 @@
 import dataclasses
 import math
 
+from fdn.transports.lazy_dataclass import dataclass
+
 __all__ = ("FRAME_SLACK_BYTES", "Limits")
 
 KIB = 1024
@@ -17,7 +19,7 @@ FRAME_SLACK_BYTES = 128 * KIB
 _MAY_BE_ZERO = ("spin_s", "io_nice")
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True)
 class Limits:
     """The limits of one transport. The defaults meet the budgets of DESIGN.md section 7 on two cores.
 
