@@ -8,7 +8,7 @@ no access checks.
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import msgspec
@@ -31,6 +31,7 @@ from fdn.settings import Settings
 from fdn.transports.offload import offload
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import RefusedCode, Role
+from fdn.warnings.problems import Problem
 
 __all__ = ("AccessControl",)
 
@@ -53,6 +54,7 @@ class AccessControl:
     Attributes:
         keyring: The node's keys, and the authorised set.
         permissions: Checks peers' requests against the permission rules.
+        replicator: Follows and replaces the cluster's authorised set. `attach` creates it.
 
     Raises:
         ConfigError: The keys cannot be used, or belong to another node.
@@ -78,6 +80,7 @@ class AccessControl:
             )
         self._audit = AuditLog(settings.audit_file, self.keyring.name, wall) if settings.audit_file else None
         self.permissions = Permissions(self.keyring, self.audit)
+        self.replicator: AuthorizedSetReplicator
         self._logged_refusals = PeerLogSuppressor()
 
         def on_changed(difference: str) -> None:
@@ -142,7 +145,7 @@ class AccessControl:
 
         control.links.on_client = on_client
         watch = KeyWatch(self.keyring, loop, recheck_keys)
-        key_sync = AuthorizedSetReplicator(
+        key_sync = self.replicator = AuthorizedSetReplicator(
             self.keyring,
             MetadataStore(consensus.request_store),
             # The stored identity may hold a cluster id before `LazyConsensus` has started.
@@ -150,8 +153,13 @@ class AccessControl:
             lambda: consensus.members,
             loop,
             recheck_keys,
+            control.send_request,
         )
-        control.requests.handlers |= {"fdn.keys.get": key_sync.get, "fdn.keys.put": key_sync.put}
+        control.requests.handlers |= {
+            "fdn.keys.get": key_sync.get,
+            "fdn.keys.put": key_sync.put,
+            "fdn.keys.undone": key_sync.undone,
+        }
         control.requests.authorise = self._authorise
         control.requests.authorise_reply = self._authorise_reply
         # `checker_for_member` gives the permission check for one member.
@@ -162,6 +170,10 @@ class AccessControl:
             key_sync.close()
 
         return detach
+
+    def problems(self) -> Iterator[Problem]:
+        """Yield this node's problems with its keys. Call this method on the control plane's loop."""
+        yield from self.replicator.problems()
 
     async def close(self) -> None:
         """Write the authorised set to disk, and close the audit log."""

@@ -1,5 +1,6 @@
 """`fdn keys`: manages the keys that let nodes and clients connect."""
 
+import contextlib
 import math
 import time
 from pathlib import Path
@@ -12,8 +13,8 @@ from fdn.cli.connection import connected, send_request
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, UserPath, cluster_options, output_options
 from fdn.cli.output import Column, note
-from fdn.errors import ConfigError
-from fdn.keys.authorized import Authorized, AuthorizedKey, utc
+from fdn.errors import ConfigError, Denied, NotFound
+from fdn.keys.authorized import Authorized, AuthorizedKey, differences, utc
 from fdn.keys.key_files import AUTHORIZED, KeyFolder, write_authorized
 from fdn.values.units import parse_long_duration
 
@@ -187,7 +188,14 @@ def push(invocation: Invocation, /, folder: Path | None) -> None:
     refuse_bad_lines(keys)
     entries = keys.authorized()
     with connected(invocation) as client:
+        undone = []
+        with contextlib.suppress(NotFound, Denied):  # a node before 0.6.0 lacks the request, and a rule may deny it
+            undone = send_request(client, "fdn.keys.undone", str(entries))
         revision = send_request(client, "fdn.keys.put", str(entries))
+    for change in undone:
+        note(
+            f"warning: this push undoes a revocation that was in force: it has {change}; revoke it here, and push again"
+        )
     write_authorized(keys.path, Authorized(entries.entries, revision, entries.rules.all))
     keys.forget_former_keys(entries)
     invocation.emit({"revision": revision, "keys": len(entries.entries)})
@@ -201,10 +209,16 @@ def push(invocation: Invocation, /, folder: Path | None) -> None:
 def pull(invocation: Invocation, /, folder: Path | None) -> None:
     """Copy the cluster's authorised keys and rules into this folder."""
     keys = key_folder(invocation, folder)
-    keys.authorized()  # raises unless this is a readable key folder
+    before = keys.authorized()
     with connected(invocation) as client:
         authorized = Authorized.parse(send_request(client, "fdn.keys.get"))
     write_authorized(keys.path, authorized)
+    if changes := "; ".join(differences(before.lines, authorized.lines)):
+        # With a newer revision, the folder's own changes cannot be told from those of another operator.
+        if authorized.revision <= before.revision:
+            note(f"warning: this pull drops the folder's unpushed changes: it has {changes}")
+        else:
+            note(f"this pull has {changes}\nif that undoes an unpushed change of yours, make the change again")
     invocation.emit({"revision": authorized.revision, "keys": len(authorized.entries)})
 
 

@@ -34,7 +34,8 @@ from fdn.coordination.key_value.metadata_store import MetadataStore
 from fdn.coordination.key_value.paging import pages
 from fdn.coordination.requests.awaiting import execute_operation
 from fdn.errors import BadRequest, Conflict, NoQuorum, NotFound
-from fdn.keys.authorized import Authorized
+from fdn.keys.authorized import Authorized, differences
+from fdn.keys.authorized_replication import KEY as AUTHORIZED_KEY
 from fdn.keys.request_permissions import owners_of
 from fdn.runtime.parts.backup_hooks import KEYS, BackupRecord, BackupRow, BackupRun, PartBackup, lost_in_restore, paged
 from fdn.system_requests.reason_codes import reason_of
@@ -43,6 +44,8 @@ from fdn.values.text import first_names
 __all__ = ("ConsensusBackup", "MetadataBackup", "store_of")
 
 _PERMISSIONS: Final = "permissions"
+# The first line of saved permissions that no operator has edited since their push.
+_AS_PUSHED: Final = "# as pushed\n"
 _KERNEL_KEYS: Final = "fdn/"
 _TIMER_KEYS: Final = "fdn.every/"  # a new cluster's timers write these keys by themselves
 _OPERATIONS_MAX: Final = 128  # per transaction
@@ -213,7 +216,10 @@ class ConsensusBackup(_StoreWriter):
                 yield _decode_record(record)
         if self.kernel.access is not None:
             authorized = self.kernel.access.keyring.authorized
-            yield BackupRecord(self.part, _PERMISSIONS, "", [("", str(authorized).encode())], len(authorized.lines))
+            text = str(authorized)
+            if authorized.revision and (await store_of(self.run).read(AUTHORIZED_KEY)).value == text.encode():
+                text = _AS_PUSHED + text
+            yield BackupRecord(self.part, _PERMISSIONS, "", [("", text.encode())], len(authorized.lines))
 
     async def handle_request(self, verb: str, payload: Any) -> Any:
         if verb == "mark":
@@ -360,14 +366,25 @@ class ConsensusBackup(_StoreWriter):
             return ""
         if requester is not None and not keyring.may_change(requester):
             return "only a node's key may change them; repeat with such a key and `--only permissions`"
-        if present.revision > saved.revision and _PERMISSIONS not in self.run.only:
+        is_forced = _PERMISSIONS in self.run.only
+        if not is_forced and (present.revision > saved.revision or await self._is_edit_of(saved, present)):
             return "this cluster has newer ones; `--only permissions` restores them anyway"
         names = {member.name for member in self.kernel.view().members.values()}
         kept = [it for it in present.entries if it.name in names or it == present.owner(requester or b"")]
         entries = [*kept, *(it for it in saved.entries if it.name not in {each.name for each in kept})]
-        wanted = str(Authorized(entries, present.revision, saved.rules.all))
-        await self.kernel.host.run(self.kernel.control.requests.handle_locally("fdn.keys.put", wanted))
+        wanted = Authorized(entries, present.revision, saved.rules.all)
+        await self.kernel.host.run(self.kernel.access.replicator.put(str(wanted), overtakes=is_forced))
+        # With equal revisions, either set may be the newer one.
+        if present.revision == saved.revision and (changes := differences(present.lines, wanted.lines)):
+            self.run.notes.append(f"the backup's permissions may be the older ones, and have {'; '.join(changes)}")
         return ""
+
+    async def _is_edit_of(self, saved: Authorized, present: Authorized) -> bool:
+        """Return whether an operator has made `present` by editing the file of `saved`, which keeps the revision."""
+        if present.revision != saved.revision or not self._authorized.startswith(_AS_PUSHED):
+            return False
+        # A new cluster's own pushes can reach the same revision with another set.
+        return (await store_of(self.run).read(AUTHORIZED_KEY)).value in (None, str(saved).encode())
 
     async def _existing_keys(self) -> AsyncIterator[list[str]]:
         """Yield pages of this cluster's keys that the restore selects, without ephemeral keys."""

@@ -16,11 +16,12 @@ from fdn.keys.rule_validation import corrections, rule_error
 from fdn.keys.rules import EVERYTHING, Rule, Rules, split_comment
 from fdn.values.text import check_encoding, unquote
 
-__all__ = ("ROLES", "Authorized", "AuthorizedKey", "utc")
+__all__ = ("ROLES", "Authorized", "AuthorizedKey", "differences", "utc")
 
 ROLES: Final = ("node", "client")
 _NAME: Final = re.compile(r"[a-z0-9._-]{1,64}")
 _KEY: Final = re.compile(r"[0-9a-f]{64}")
+_KEY_TAIL: Final = re.compile(r"(?<= [0-9a-f]{16})[0-9a-f]{48}")  # the digits of a key after the 16 that logs show
 _ENTRIES_MAX: Final = 100_000
 _REVISION: Final = re.compile(r"^[ \t]*#[ \t]+revision[ \t]+(\d{1,18})[ \t\r]*$", re.MULTILINE)
 _RULES_MAX: Final = 10_000
@@ -201,6 +202,15 @@ class Authorized:
         role = theirs[0].role
         rules = self.rules.applying_to(role, name)
         return role == "node" or any(rule.effect == "allow" and rule.act in (*acts, EVERYTHING) for rule in rules)
+
+
+def differences(before: frozenset[str], after: frozenset[str]) -> list[str]:
+    """Describe each key or rule that differs between the `Authorized.lines` of two sets."""
+    return [
+        f"{word} {_KEY_TAIL.sub('...', line)}"
+        for word, some in (("added", after - before), ("revoked", before - after))
+        for line in sorted(some)
+    ]
 
 
 def utc(at: float) -> str:

@@ -4,19 +4,25 @@ Each node also keeps a copy on disk beside its key, because it must know the acc
 peer. The copy carries the set's revision, which never decreases. A node that is cut off from the majority uses its own
 copy.
 
+A node's set in force can differ from the stored one: an operator has edited the node's file, or the store has lost
+revisions with its data. So a push first reads the set of each member, and takes a revision above all of theirs.
+
 The watch starts only once the Raft group exists for another reason, so that the use of keys does not bootstrap it.
 """
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Mapping
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from fdn.errors import BadRequest, Conflict
-from fdn.keys.authorized import Authorized
+from fdn.errors import BadRequest, Conflict, Error
+from fdn.keys.authorized import Authorized, differences
 from fdn.keys.keyring import Keyring
 from fdn.scopes.background import cancel, start_task
 from fdn.transports.offload import offload
+from fdn.values.text import first_names
+from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
     from fdn.coordination.key_value.metadata_store import MetadataStore, StoredEntry
@@ -24,10 +30,13 @@ if TYPE_CHECKING:
 
 __all__ = ("KEY", "AuthorizedSetReplicator", "changes_authorized_set")
 
+_log = logging.getLogger("fdn.keys.keyring")
 KEY: Final = "fdn/authorized"
 # A write to any key with this prefix counts as a change of the authorised set.
 _RESERVED: Final = "fdn/"
 _POLL_S: Final = 1.0  # the interval between two checks whether the Raft group exists
+_MEMBER_TIMEOUT_S: Final = 1.0  # for a member's reply with its set
+_NAMES_SHOWN: Final = 5
 
 
 def changes_authorized_set(request: str, payload: Any) -> bool:
@@ -58,6 +67,8 @@ class AuthorizedSetReplicator:
         members: Returns the members, by node id.
         loop: The control plane's loop.
         on_changed: Called when a different set comes into force.
+        send: Sends a system request to a member, given its id, the request, the payload and a timeout. Without it, no
+            member's set is read.
     """
 
     def __init__(
@@ -68,6 +79,7 @@ class AuthorizedSetReplicator:
         members: Callable[[], Mapping[str, "Member"]],
         loop: asyncio.AbstractEventLoop,
         on_changed: Callable[[], None],
+        send: Callable[[str, str, Any, float], Awaitable[Any]] | None = None,
     ) -> None:
         self._keyring = keyring
         self._store = store
@@ -75,6 +87,9 @@ class AuthorizedSetReplicator:
         self._members = members
         self._loop = loop
         self._on_changed = on_changed
+        self._send = send
+        self._at_start = keyring.authorized
+        self._ignored: Authorized | None = None  # the stored set, while this node has another with a higher revision
         self._watch_task: asyncio.Task[None] | None = None
         self._timer = loop.call_later(_POLL_S, self._watch_once_bootstrapped)
 
@@ -82,27 +97,27 @@ class AuthorizedSetReplicator:
         """Return the set that is in force on this node, as text."""
         return str(self._keyring.authorized)
 
-    async def put(self, text: Any) -> int:
+    async def put(self, text: Any, *, overtakes: bool = True) -> int:
         """Replace the cluster's set by compare-and-swap, and return the new revision.
 
         Args:
             text: The new set in the format of the file `authorized`, with the revision on which it is based.
+            overtakes: Whether the set also replaces that of a member with a higher revision.
 
         Raises:
             BadRequest: The text is invalid, or the set would lock out this node or a majority of the voters.
             Conflict: The set is based on an older revision than the one in force.
             NoQuorum: The cluster cannot agree now.
         """
-        try:
-            wanted = Authorized.parse(str(text), strict=True)
-        except ValueError as error:
-            raise BadRequest(f"this is not a valid authorised set: {error}") from None
+        wanted = _parse_pushed(text)
         self._check_no_lockout(wanted)
+        in_force = await self._sets_in_force(self._members() if overtakes else ())
+        highest = max(it.revision for it in (wanted, *in_force.values()))
         entry = await self._store.read(KEY)
         # The revision of the set in the store; 0 if none is stored.
         held = 0 if entry.value is None else Authorized.parse(entry.value.decode()).revision
         newest = max(held, self._keyring.authorized.revision)
-        agreed = Authorized(wanted.entries, newest + 1, wanted.rules.all)
+        agreed = Authorized(wanted.entries, max(newest, highest) + 1, wanted.rules.all)
         # `replace` returns 0 if the entry has changed since it was read.
         if wanted.revision < newest or not await self._store.replace([entry], {KEY: str(agreed).encode()}):
             raise Conflict(
@@ -111,6 +126,59 @@ class AuthorizedSetReplicator:
             )
         await self._adopt(agreed)
         return agreed.revision
+
+    async def undone(self, text: Any) -> list[str]:
+        """Describe the revocations that a push of this set would undo: those that are in force, but were not pushed.
+
+        Raises:
+            BadRequest: The text is invalid.
+            NoQuorum: The stored set cannot be read now.
+        """
+        wanted = _parse_pushed(text)
+        base = await self._read_stored() or self._at_start
+        names_by_change: dict[str, list[str]] = {}
+        for name, in_force in (await self._sets_in_force(self._members())).items():
+            if in_force.revision >= base.revision:  # a lower revision only lags behind
+                for change in _undone(base.lines, in_force.lines, wanted.lines):
+                    names_by_change.setdefault(change, []).append(name)
+        return [f"{change} (on {first_names(sorted(it), _NAMES_SHOWN)})" for change, it in names_by_change.items()]
+
+    def problems(self) -> Iterator[Problem]:
+        """Yield a problem if this node ignores the stored set, because its own set has a higher revision."""
+        name, own = self._keyring.name, self._keyring.authorized
+        if self._ignored is not None and self._ignored.lines != own.lines:
+            yield Problem(
+                kind="keys_ignored",
+                subject=name,
+                level="critical",
+                sentence=f"{name} ignores the pushed keys and rules, and so every revocation among them",
+                reason=f"it has revision {own.revision}, and the cluster has {self._ignored.revision}; "
+                "run `fdn keys push` while this node runs",
+                look="fdn doctor --all",
+                node=name,
+            )
+
+    async def _read_stored(self) -> Authorized | None:
+        """Return the set in the store, or None if there is no valid one."""
+        entry = await self._store.read(KEY)
+        with contextlib.suppress(ValueError):
+            return None if entry.value is None else Authorized.parse(entry.value.decode())
+        return None
+
+    async def _sets_in_force(self, nodes: Iterable[str]) -> dict[str, Authorized]:
+        """Return, by name, the set in force on this node and on each of these members that is alive and replies."""
+        members, found = self._members(), {self._keyring.name: self._keyring.authorized}
+        parsed: dict[str, Authorized] = {}  # by text, because most members have the same set
+
+        async def fetch(node: str, name: str) -> None:
+            if self._send is not None:
+                with contextlib.suppress(Error, ValueError):
+                    text = str(await self._send(node, "fdn.keys.get", None, _MEMBER_TIMEOUT_S))
+                    found[name] = parsed[text] = parsed.get(text) or Authorized.parse(text)
+
+        others = (members[node] for node in nodes)
+        await asyncio.gather(*(fetch(it.node, it.name) for it in others if it.status == "alive" and not it.me))
+        return found
 
     def _check_no_lockout(self, wanted: Authorized) -> None:
         """Refuse a set that would lock out this node, or leave no living majority of the voters."""
@@ -145,10 +213,36 @@ class AuthorizedSetReplicator:
     async def _on_entry(self, entry: "StoredEntry") -> None:
         with contextlib.suppress(ValueError):  # a member has written a value that is not a valid set
             if entry.value is not None:
-                await self._adopt(Authorized.parse(entry.value.decode()))
+                stored = Authorized.parse(entry.value.decode())
+                await self._adopt(stored)
+                await self._check_not_ahead(stored)
+
+    async def _check_not_ahead(self, stored: Authorized) -> None:
+        """Record whether the store has a lower revision than this node, and log the problem."""
+        self._ignored = None
+        revision = self._keyring.authorized.revision
+        # A watch can deliver an entry late, so a fresh read decides.
+        if stored.revision < revision and (fresh := await self._read_stored()) and fresh.revision < revision:
+            self._ignored = fresh
+        for problem in self.problems():
+            _log.error("%s: %s", problem.sentence, problem.reason)
 
     async def _adopt(self, agreed: Authorized) -> None:
         if self._keyring.adopt_agreed(agreed):
             self._on_changed()
         # On another thread: heartbeats must not wait for a slow disk.
         await offload(self._keyring.persist)
+
+
+def _parse_pushed(text: Any) -> Authorized:
+    try:
+        return Authorized.parse(str(text), strict=True)
+    except ValueError as error:
+        raise BadRequest(f"this is not a valid authorised set: {error}") from None
+
+
+def _undone(base: frozenset[str], in_force: frozenset[str], wanted: frozenset[str]) -> list[str]:
+    """Describe each restriction that `in_force` has added to `base`, and that `wanted` lacks."""
+    denials = frozenset(line for line in in_force - base - wanted if line.startswith("deny "))
+    grants = frozenset(line for line in (base - in_force) & wanted if not line.startswith("deny "))
+    return differences(denials, grants)

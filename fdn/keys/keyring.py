@@ -23,7 +23,6 @@ import asyncio
 import contextlib
 import logging
 import os
-import re
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -31,7 +30,7 @@ from pathlib import Path
 from typing import Final
 
 from fdn.errors import ConfigError
-from fdn.keys.authorized import Authorized, AuthorizedKey
+from fdn.keys.authorized import Authorized, AuthorizedKey, differences
 from fdn.keys.failed_handshakes import FailedHandshakes
 from fdn.keys.key_files import AUTHORIZED, read_authorized, read_key, write_authorized
 from fdn.keys.log_suppression import PeerLogSuppressor
@@ -43,8 +42,8 @@ __all__ = ("KeyWatch", "Keyring", "name_of")
 
 _log = logging.getLogger(__name__)
 _POLL_S: Final = 0.5  # the interval between two checks of the file
+_CHANGES_SHOWN_MAX: Final = 20
 _POLLS_PER_RETRY: Final = 20  # a failed write is repeated at every 20th check
-_KEY: Final = re.compile(r"(?<= [0-9a-f]{16})[0-9a-f]{48}")  # matches the digits of a key after the 16 that logs show
 
 
 class Keyring:
@@ -303,7 +302,7 @@ class Keyring:
         self._expired_count = self._count_expired()
         if before.lines == after.lines:
             return False
-        difference = _difference(before, after)
+        difference = "; ".join(differences(before.lines, after.lines)[:_CHANGES_SHOWN_MAX])
         _log.info("the authorised set has changed: %s", difference)
         self.on_changed(difference)
         if after.owner(self.public) is None:
@@ -359,13 +358,3 @@ class KeyWatch:
 def name_of(node: str) -> str:
     """Return the key name in a node or client id: the text before the last dash."""
     return node.rpartition("-")[0]
-
-
-def _difference(before: Authorized, after: Authorized) -> str:
-    words = [
-        f"{word} {_KEY.sub('...', line)}"
-        for word, some in (("added", after.lines - before.lines), ("revoked", before.lines - after.lines))
-        for line in sorted(some)
-    ]
-    # At most 20 changes are listed.
-    return "; ".join(words[:20])

@@ -15,7 +15,7 @@ _CLAIM_KINDS: Final = ("lock", "election", "semaphore", "barrier", "queue")
 _ACTS_WITH_PLAIN_NAMES: Final = ("call", "serve", "admin")  # acts whose names have only letters, digits, - and _
 # The admin requests that no part declares, by group: "keys" with "get" is `keys.get`.
 _KERNEL_REQUESTS: Final = {
-    "keys": "get put",
+    "keys": "get put undone",
     "node": "channels checks deregister hold join leave loop register resume rtt services stacks stats ways why work",
     "raft": "aside",
     "topology": "history plan set show",

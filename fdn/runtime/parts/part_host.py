@@ -160,6 +160,7 @@ class PartHost:
         if plane == "control":
             found += problems_of_shortage(kernel.identity.name)
             found += kernel.control.dial_back.problems(kernel.identity.name)
+            found += kernel.access.problems() if kernel.access else ()
         for name, part in self._started.items():
             if part.declared.plane == plane and name not in self._closed:
                 try:
