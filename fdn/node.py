@@ -223,7 +223,9 @@ class Node(
             self._consensus.note_purpose(has_app=bool(self._apps), is_command=self._loaded is not None)
             self._closers += [self._close_pools, self._lifespans.leave]
             # Without lifespans, the declarations need not wait, and are added before the join.
-            if not self._lifespans:
+            # A deny rule for this node may be outdated, so it decides only after the join.
+            is_restricted = self._access is not None and self._access.permissions.checker_for_member(self.id)
+            if not (self._lifespans or (is_restricted and self.settings.joins)):
                 await self._add_declared(classes=not has_sections())
             # `joins` is true if seeds or discovery are configured.
             if self.settings.joins or self._identity.cluster_id:
@@ -242,6 +244,8 @@ class Node(
                 await self._start_and_join()
                 self._has_joined.set()
                 self._changes.on_joined(self.name, written, self._apps)
+                if self._access is not None:
+                    await self._host.run(self._access.catch_up(self._control))
                 await self._fetch_release()
                 await self._start_apps()
             except Exception:

@@ -36,6 +36,7 @@ from fdn.warnings.problems import Problem
 __all__ = ("AccessControl",)
 
 _log = logging.getLogger("fdn.access")
+_HOLD_S_MAX: Final = 5.0  # a node that cannot join answers clients after this time, by its own authorised set
 _NODE_KEYS: Final = "node_keys"  # the feature of a client that learns the cluster's node keys
 
 
@@ -81,6 +82,7 @@ class AccessControl:
         self._audit = AuditLog(settings.audit_file, self.keyring.name, wall) if settings.audit_file else None
         self.permissions = Permissions(self.keyring, self.audit)
         self.replicator: AuthorizedSetReplicator
+        self._joins = settings.joins
         self._logged_refusals = PeerLogSuppressor()
 
         def on_changed(difference: str) -> None:
@@ -144,6 +146,9 @@ class AccessControl:
                 self._loop.call_soon_threadsafe(on_changed)
 
         control.links.on_client = on_client
+        # The set of a joining node may be outdated, so clients wait for `catch_up`.
+        control.links.hold_clients(self._joins)
+        hold_timer = loop.call_later(_HOLD_S_MAX, control.links.hold_clients, False)
         watch = KeyWatch(self.keyring, loop, recheck_keys)
         key_sync = self.replicator = AuthorizedSetReplicator(
             self.keyring,
@@ -166,10 +171,16 @@ class AccessControl:
         consensus.restrict = self.permissions.checker_for_member
 
         def detach() -> None:
+            hold_timer.cancel()
             watch.close()
             key_sync.close()
 
         return detach
+
+    async def catch_up(self, control: ControlPlane) -> None:
+        """Fetch the cluster's set after the join, then answer the waiting clients. Run it on the loop of `control`."""
+        await self.replicator.catch_up()
+        control.links.hold_clients(False)
 
     def problems(self) -> Iterator[Problem]:
         """Yield this node's problems with its keys. Call this method on the control plane's loop."""

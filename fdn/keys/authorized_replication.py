@@ -36,6 +36,7 @@ KEY: Final = "fdn/authorized"
 _RESERVED: Final = "fdn/"
 _POLL_S: Final = 1.0  # the interval between two checks whether the Raft group exists
 _MEMBER_TIMEOUT_S: Final = 1.0  # for a member's reply with its set
+_CATCH_UP_MEMBERS: Final = 3  # the members with which a joining node compares its revision
 _NAMES_SHOWN: Final = 5
 
 
@@ -142,6 +143,17 @@ class AuthorizedSetReplicator:
                 for change in _undone(base.lines, in_force.lines, wanted.lines):
                     names_by_change.setdefault(change, []).append(name)
         return [f"{change} (on {first_names(sorted(it), _NAMES_SHOWN)})" for change, it in names_by_change.items()]
+
+    async def catch_up(self) -> None:
+        """Adopt the stored set if a member has a higher revision. Without a majority, leave that to the watch."""
+        others = [it for it in self._members().values() if it.status == "alive" and not it.me]
+        others.sort(key=lambda it: it.is_stateless)
+        # The members reply without a majority, so an up-to-date node does not wait for an election.
+        in_force = await self._sets_in_force(it.node for it in others[:_CATCH_UP_MEMBERS])
+        if any(it.revision > self._keyring.authorized.revision for it in in_force.values()) and self._is_bootstrapped():
+            with contextlib.suppress(Error):
+                if stored := await self._read_stored():
+                    await self._adopt(stored)
 
     def problems(self) -> Iterator[Problem]:
         """Yield a problem if this node ignores the stored set, because its own set has a higher revision."""

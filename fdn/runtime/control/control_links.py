@@ -467,6 +467,10 @@ class ControlLinks:
         sessions = [it for it in self._sessions.open_sessions() if it.is_client and it.peer in clients]
         return {it.peer for it in sessions if it.listener.send(it.source, probe) or not it.listener.gone}
 
+    def hold_clients(self, holds: bool) -> None:
+        """Postpone the answer to each client's HELLO, or give the postponed answers."""
+        self._sessions.hold_clients(holds)
+
     def recheck_keys(self) -> None:
         """End the sessions and connections whose key is not authorised any more. Call it when the keys change."""
         self._sessions.recheck_keys()

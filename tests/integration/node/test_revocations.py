@@ -8,10 +8,12 @@ import pytest
 
 import fdn
 import fdn.sync
+from fdn.assembly import access_control
 from fdn.cli.root import run
 from fdn.errors import Denied
 from fdn.keys.authorized import Authorized
 from fdn.keys.key_files import AUTHORIZED, KeyFolder, read_authorized, write_authorized
+from fdn.keys.rules import Rule
 from tests.integration.node.keyed import Keys, until
 
 
@@ -131,3 +133,50 @@ def test_a_restore_keeps_a_later_revocation_or_names_the_key(site: Site, was_pus
         warning = site.run(one, "restore", backup)
         assert ("has newer ones" if was_pushed else "added client shop") in warning
         assert site.admits_shop(one) is not was_pushed
+
+
+def test_a_worker_with_an_outdated_file_starts_with_the_pushed_set(site: Site):
+    site.keys.set_rule(Rule("deny", "n2", "serve", "echo"))
+    site.ship("n2")
+    site.keys.set_rule(Rule("deny", "n2", "serve", "echo"), remove=True)
+    site.keys.revoke("shop")
+    app = fdn.App()
+    app.service("echo")(lambda text: text)
+    with site.node("n1") as one:
+        site.run(one, "keys", "push")
+        with site.worker(one, app) as two:
+            assert not site.admits_shop(two)
+
+
+def test_a_joining_node_welcomes_no_client_before_it_has_the_pushed_set(site: Site, monkeypatch: pytest.MonkeyPatch):
+    catch_up = access_control.AccessControl.catch_up
+    has_joined, may_catch_up = asyncio.Event(), asyncio.Event()
+
+    async def late(access: access_control.AccessControl, control) -> None:
+        has_joined.set()
+        await may_catch_up.wait()
+        await catch_up(access, control)
+
+    async def scenario(seed: str) -> None:
+        two = fdn.Node(key_file=str(site.path / "n2/n2.key"), join=[seed], stateless=True)
+        starting = asyncio.create_task(two.start())
+        await has_joined.wait()
+        shop = fdn.Client(two.endpoint, key_file=site.keys.of("shop"), timeout=40)
+        connecting = asyncio.create_task(shop.connect())
+        await until(lambda: connecting.done() or two._control.links._sessions._held, "the client has said HELLO")
+        may_catch_up.set()
+        await starting
+        try:
+            with pytest.raises(Denied):
+                await connecting
+        finally:
+            await shop.close()
+            await two.stop()
+
+    with site.node("n1") as one:
+        site.keys.revoke("shop")
+        site.run(one, "keys", "push")
+        monkeypatch.setattr(access_control.AccessControl, "catch_up", late)
+        monkeypatch.setattr(access_control, "_HOLD_S_MAX", 600.0)
+        monkeypatch.setattr("fdn.keys.authorized_replication._POLL_S", 600.0)
+        asyncio.run(scenario(one.endpoint))
