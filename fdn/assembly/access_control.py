@@ -86,10 +86,15 @@ class AccessControl:
         self._logged_refusals = PeerLogSuppressor()
 
         def on_changed(difference: str) -> None:
-            self.audit("authorised set in force", self.keyring.name, difference, always=True)
+            self._record_set()
             on_keys(difference)
 
         self.keyring.on_changed = on_changed
+        self._record_set()
+
+    def _record_set(self) -> None:
+        if self._audit is not None:
+            self._audit.record_set(self.keyring.authorized)
 
     def check_key(self, key: bytes | None, node: str, role: Role, name: str) -> str:
         """Return why a peer's key does not match the id, role or name that it claims; empty if it matches.
@@ -184,7 +189,17 @@ class AccessControl:
 
     def problems(self) -> Iterator[Problem]:
         """Yield this node's problems with its keys. Call this method on the control plane's loop."""
+        name = self.keyring.name
         yield from self.replicator.problems()
+        if self._audit is not None and (lost := self._audit.lost):
+            yield Problem(
+                kind="store_full",
+                subject=f"audit@{name}",
+                sentence=f"{name} cannot write its audit log, and has lost {lost} entries",
+                reason="free or repair the disk of audit_file; the next written entry ends this problem",
+                numbers={"lost_entries": lost},
+                node=name,
+            )
 
     async def close(self) -> None:
         """Write the authorised set to disk, and close the audit log."""

@@ -1,15 +1,16 @@
 """`fdn audit`: read a node's audit log, and check it for tampering."""
 
 import collections
+from collections.abc import Iterable
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
 
 from fdn.cli.examples import examples
 from fdn.cli.exit_codes import ExitCode
 from fdn.cli.options import Invocation, UserPath, output_options
-from fdn.cli.output import Column
+from fdn.cli.output import Column, note, printable
 from fdn.errors import BadRequest
 
 __all__ = ("command",)
@@ -40,7 +41,9 @@ def tail(invocation: Invocation, /, file: Path | None, count: int) -> None:
     """Show the newest entries of FILE (default: audit_file of the settings)."""
     from fdn.keys.audit import entries
 
-    invocation.emit(list(collections.deque(entries(_path(invocation, file)), count)), *_COLUMNS)
+    newest = list(collections.deque(entries(_path(invocation, file)), count))
+    invocation.emit(newest, *_COLUMNS)
+    _warn_of_gaps(newest)
 
 
 @examples("fdn audit verify", "fdn audit verify audit.log --json")
@@ -53,12 +56,19 @@ def verify(invocation: Invocation, /, file: Path | None) -> int:
 
     This check cannot detect a truncated end. Compare `newest` with a value that you stored elsewhere.
     """
-    from fdn.keys.audit import check
+    from fdn.keys.audit import check, entries
 
     path = _path(invocation, file)
     good, damaged, newest = check(path)
     invocation.emit({"file": str(path), "entries": good, "damaged_line": damaged or None, "newest": newest})
+    _warn_of_gaps(entries(path))
     return ExitCode.DEGRADED if damaged else ExitCode.OK
+
+
+def _warn_of_gaps(entries: Iterable[dict[str, Any]]) -> None:
+    for entry in entries:
+        if "lost" in entry:
+            note(printable(f"warning: the node could not write {entry['lost']} entries before {entry.get('at')}"))
 
 
 def _path(invocation: Invocation, file: Path | None) -> Path:

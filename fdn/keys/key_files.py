@@ -32,6 +32,7 @@ __all__ = (
     "read_authorized",
     "read_former_keys",
     "read_key",
+    "write_atomically",
     "write_authorized",
 )
 
@@ -134,7 +135,7 @@ def write_authorized(folder: Path, authorized: Authorized, mode: int = 0o644) ->
         text = authorized.merged_into(decode(path.read_bytes()))
     except (FileNotFoundError, PermissionError):
         text = str(authorized)
-    _write_atomically(path, text, mode)
+    write_atomically(path, text, mode)
 
 
 class KeyFolder:
@@ -197,7 +198,7 @@ class KeyFolder:
         path = self.path / f"{name}{_SUFFIX}"
         try:
             self._keep_former_keys(name, {each.key for each in theirs})
-            _write_atomically(
+            write_atomically(
                 # The key file has no expiry: only the authorised set states it.
                 path,
                 f"{_HEAD.format(name=name)}{entry._replace(until='')} {secret.hex()}\n{storage}",
@@ -215,7 +216,7 @@ class KeyFolder:
             pairs.insert(0, (current.entry.key, current.secret))
         path = self.path / f"{name}{_FORMER_SUFFIX}"
         if lines := [f"{public.hex()} {secret.hex()}\n" for public, secret in pairs if public in authorized]:
-            _write_atomically(path, _HEAD.format(name=name) + "".join(lines), 0o600)
+            write_atomically(path, _HEAD.format(name=name) + "".join(lines), 0o600)
         else:
             path.unlink(missing_ok=True)
 
@@ -242,7 +243,7 @@ class KeyFolder:
                 self._add_storage_key(key for path in texts for key in read_key(path).storage_keys)
                 storage = _storage_lines(self._storage_keys())
                 for path, text in texts.items():
-                    _write_atomically(path, f"{_STORAGE_KEY.sub('', text).rstrip()}\n{storage}", 0o600)
+                    write_atomically(path, f"{_STORAGE_KEY.sub('', text).rstrip()}\n{storage}", 0o600)
             except OSError as error:
                 raise _unusable(self.path, error) from error
         return list(texts)
@@ -257,7 +258,7 @@ class KeyFolder:
     def _add_storage_key(self, others: Iterable[StorageKey] = ()) -> None:
         keys = sorted({*self._storage_keys(), *others})
         keys.append(StorageKey(keys[-1].number + 1 if keys else 1, os.urandom(32)))
-        _write_atomically(self.path / _STORAGE_KEYS, _STORAGE_HEAD + _storage_lines(keys), 0o600)
+        write_atomically(self.path / _STORAGE_KEYS, _STORAGE_HEAD + _storage_lines(keys), 0o600)
 
     def authorize(self, entry: AuthorizedKey) -> None:
         """Authorise a public key that was generated elsewhere.
@@ -364,7 +365,7 @@ def _unusable(path: Path, error: OSError) -> ConfigError:
     )
 
 
-def _write_atomically(path: Path, text: str, mode: int) -> None:
+def write_atomically(path: Path, text: str, mode: int) -> None:
     """Replace a file atomically. A failure leaves no temporary file, and the file's mode never exceeds `mode`."""
     fresh = path.with_name(f".{path.name}.{os.urandom(8).hex()}")
     descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)

@@ -11,6 +11,7 @@ import fdn.sync
 from fdn.assembly import access_control
 from fdn.cli.root import run
 from fdn.errors import Denied
+from fdn.keys.audit import entries
 from fdn.keys.authorized import Authorized
 from fdn.keys.key_files import AUTHORIZED, KeyFolder, read_authorized, write_authorized
 from fdn.keys.rules import Rule
@@ -180,3 +181,14 @@ def test_a_joining_node_welcomes_no_client_before_it_has_the_pushed_set(site: Si
         monkeypatch.setattr(access_control, "_HOLD_S_MAX", 600.0)
         monkeypatch.setattr("fdn.keys.authorized_replication._POLL_S", 600.0)
         asyncio.run(scenario(one.endpoint))
+
+
+def test_the_audit_log_records_a_change_made_while_the_node_was_stopped(site: Site):
+    audit = site.path / "audit.log"
+    for is_revoked in (False, True, False):
+        if is_revoked:
+            site.keys.revoke("shop")
+            site.ship("n1")
+        with site.node("n1", audit_file=str(audit)):
+            pass
+    assert [it["why"][:19] for it in entries(audit)] == ["revoked client shop"]

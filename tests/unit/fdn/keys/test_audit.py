@@ -8,6 +8,7 @@ import pytest
 
 from fdn.errors import ConfigError
 from fdn.keys.audit import AuditLog, check, entries
+from fdn.keys.authorized import Authorized, AuthorizedKey
 
 
 def written(path: Path, *whys: str) -> Path:
@@ -142,3 +143,37 @@ def test_a_write_lost_to_a_full_disk_is_not_corruption(
     assert [entry["why"] for entry in entries(tmp_path / "audit.log")] == ["one", "four"]
     assert check(tmp_path / "audit.log")[:2] == (2, 0)
     assert caplog.text.count("an entry of the audit log is lost") == 2
+
+
+def test_a_log_that_was_copied_and_emptied_begins_a_new_chain(tmp_path: Path):
+    path = written(tmp_path / "audit.log", "one")
+    log, newest = AuditLog(str(path), "n1", lambda: 0.0), check(path)[2]
+    path.write_text("")
+    log.write("connection refused", "10.0.0.9", "two")
+    log.close()
+    assert newest in next(entries(path))["why"]
+    assert check(path)[:2] == (2, 0)
+
+
+def test_lost_entries_leave_a_mark_and_every_lost_revocation_is_repeated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    def fail(descriptor: int, text: bytes) -> int:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    path = tmp_path / "audit.log"
+    log = AuditLog(str(path), "n1", lambda: 0.0)
+    log.record_set(Authorized(AuthorizedKey("client", f"c{it}", bytes([it]) * 32) for it in range(100)))
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "write", fail)
+        log.record_set(Authorized())
+        log.write("connection refused", "10.0.0.9", "one")
+        log._writer.submit(int).result()
+    assert log.lost == 2
+    log.write("connection refused", "10.0.0.9", "two")
+    log.close()
+    first, *others = entries(path)
+    assert (first["why"], first["lost"], log.lost) == ("two", 2, 0)
+    assert sum(it["why"].count("revoked client") for it in others) == 100
+    assert not any("lost" in it for it in others)
+    assert check(path)[1] == 0
