@@ -108,7 +108,11 @@ def rotate(invocation: Invocation, /, name: str, folder: Path | None, days: floa
 
     To rotate without downtime, distribute `authorized`, restart NAME with the new key, then revoke the old key.
     """
-    for former in _issue(invocation, folder, name, days, client=False, rotate=True):
+    formers = _issue(invocation, folder, name, days, client=False, rotate=True)
+    is_default = click.get_current_context().get_parameter_source("days") is click.core.ParameterSource.DEFAULT
+    if is_default and (until := formers[-1].until):
+        note(f"warning: the new key never expires, and the old key expires at {until}; pass --days for an expiry")
+    for former in formers:
         note(f"once {name} runs with it, revoke the old key: fdn keys revoke {former.key.hex()[:16]}")
 
 

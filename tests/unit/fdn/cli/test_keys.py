@@ -54,3 +54,11 @@ def test_a_repeated_rotation_names_each_key_to_revoke(capsys: pytest.CaptureFixt
     former = [keys(capsys, command, "n1")["key"][:16] for command in ("issue", "rotate")]
     assert run(["keys", "rotate", "n1"]) == 0
     assert [line.partition("fdn keys revoke ")[2] for line in capsys.readouterr().err.splitlines()] == former
+
+
+@pytest.mark.parametrize(("days", "warns"), [((), True), (("--days", "30"), False), (("--days", "inf"), False)])
+def test_a_rotation_warns_if_it_drops_the_expiry(capsys: pytest.CaptureFixture[str], days: tuple[str], warns: bool):
+    keys(capsys, "init")
+    keys(capsys, "issue", "guest", "--client", "--days", "30")
+    assert run(["keys", "rotate", "guest", *days]) == 0
+    assert ("never expires" in capsys.readouterr().err) is warns
