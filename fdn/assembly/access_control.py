@@ -191,6 +191,8 @@ class AccessControl:
         """Yield this node's problems with its keys. Call this method on the control plane's loop."""
         name = self.keyring.name
         yield from self.replicator.problems()
+        if expiry := self.keyring.expiry_problem():
+            yield expiry
         if self._audit is not None and (lost := self._audit.lost):
             yield Problem(
                 kind="store_full",

@@ -563,6 +563,10 @@ class ClientSockets:
                 channel_socket.other_keys = self._keys.nodes(
                     [each.key for each in self._open.values() if each.key is not None]
                 )
+                if not channel_socket.other_keys:
+                    channel_socket.close()
+                    self._connections[channel].on_lost(self._links[channel].name, self._clock(), _no_node_key(endpoint))
+                    return
         try:
             channel_socket.connect()
         except zmq.ZMQError as error:
@@ -622,7 +626,14 @@ def _explain(channel_socket: _ChannelSocket, event: int) -> Error | None:
         return Unreachable(f"{channel_socket.endpoint} runs without keys", hint=hint)
     return Unreachable(
         f"{channel_socket.endpoint} hung up on every key that nodes are authorised to listen with",
-        hint="is `authorized`, beside our key, that of the cluster?",
+        hint="is `authorized`, beside our key, that of the cluster? Has the node's key expired?",
+    )
+
+
+def _no_node_key(endpoint: str) -> Unreachable:
+    return Unreachable(
+        f"{endpoint} cannot be dialled: `authorized`, beside our key, has no unexpired key of a node",
+        hint="renew an expired key with `fdn keys rotate NAME --days N`, and copy the new `authorized` here",
     )
 
 

@@ -26,8 +26,9 @@ import os
 import threading
 import time
 from collections.abc import Callable, Sequence
+from datetime import datetime
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal
 
 from fdn.errors import ConfigError
 from fdn.keys.authorized import Authorized, AuthorizedKey, differences
@@ -37,11 +38,16 @@ from fdn.keys.log_suppression import PeerLogSuppressor
 from fdn.transports.keys import OTHER_KEY
 from fdn.transports.offload import offload
 from fdn.transports.wire.handshake import Role
+from fdn.warnings.problems import Problem
 
 __all__ = ("KeyWatch", "Keyring", "name_of")
 
 _log = logging.getLogger(__name__)
 _POLL_S: Final = 0.5  # the interval between two checks of the file
+_EXPIRY_NOTICE_S: Final = 14 * 86_400.0
+# A warning precedes the expiry of the node's key by this time, and by at most this share of the node's possible run.
+_EXPIRY_WARNING_S: Final = 3 * 86_400.0
+_EXPIRY_WARNING_SHARE: Final = 0.25
 _CHANGES_SHOWN_MAX: Final = 20
 _POLLS_PER_RETRY: Final = 20  # a failed write is repeated at every 20th check
 
@@ -75,6 +81,8 @@ class Keyring:
         self._folder = own.folder
         self._on_refusal = on_refusal
         self._wall = wall
+        self._started_at = wall()
+        self._logged_expiry = ""  # the sentence of the last log line about the expiry of this node's key
         self._suppressor = PeerLogSuppressor()
         self.on_changed: Callable[[str], None] = lambda difference: None
         self._file_stamp = self._read_file_stamp()
@@ -182,6 +190,34 @@ class Keyring:
     def is_member(self, entry: AuthorizedKey) -> bool:
         """Return whether an entry is an unexpired node key."""
         return entry.role == "node" and not entry.is_expired(self._wall())
+
+    def expiry_problem(self) -> Problem | None:
+        """Return the problem that this node's key expires soon or has expired, or None."""
+        own = self._authorized.owner(self.public)
+        if own is None or not own.until:
+            return None
+        expires_at = datetime.fromisoformat(own.until).timestamp()
+        left_s = expires_at - self._wall()
+        if left_s > _EXPIRY_NOTICE_S:
+            return None
+        is_near = left_s <= min(_EXPIRY_WARNING_S, _EXPIRY_WARNING_SHARE * (expires_at - self._started_at))
+        level: Literal["critical", "warning", "notice"] = "warning" if is_near else "notice"
+        return Problem(
+            kind="key_expiring",
+            subject=self.name,
+            level=level if left_s > 0 else "critical",
+            sentence=f"The key of {self.name} {'expires' if left_s > 0 else 'has expired'} at {own.until}",
+            reason=f"peers refuse an expired key; run `fdn keys rotate {self.name} --days N`, push, and restart it",
+            look="fdn keys ls",
+            node=self.name,
+        )
+
+    def log_expiry(self) -> None:
+        """Log one warning shortly before this node's key expires, and one afterwards."""
+        problem = self.expiry_problem()
+        if problem is not None and problem.level != "notice" and problem.sentence != self._logged_expiry:
+            self._logged_expiry = problem.sentence
+            _log.warning("%s: %s", problem.sentence, problem.reason)
 
     # -- changes
 
@@ -348,6 +384,7 @@ class KeyWatch:
     def _poll(self) -> None:
         self._timer = self._loop.call_later(_POLL_S, self._poll)
         self._keyring.report_failed_handshakes()
+        self._keyring.log_expiry()
         if self._keyring.reload():
             self._on_changed()
         self._polls += 1

@@ -36,7 +36,7 @@ KINDS: Final = (
     *("restart_storm", "tree_failed", "child_without_node", "child_not_stopped", "child_loses_nodes"),
     *("actor_mailbox_full", "actor_state_full", "actor_state_unreadable", "actor_node_full", "actor_alarm_failing"),
     *("actor_state_inexact", "actor_state_undeclared"),
-    *("consensus_full", "keys_ignored"),
+    *("consensus_full", "keys_ignored", "key_expiring"),
     *("queue_backlog", "queue_failed_items", "lock_held", "timer_failing", "events_dropped", "subscription_failing"),
 )
 

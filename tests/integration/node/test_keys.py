@@ -330,3 +330,11 @@ def test_a_routing_id_is_worth_nothing_over_another_connection(keys: Keys) -> No
                 thief.close()
 
     asyncio.run(scenario())
+
+
+def test_a_client_says_that_every_node_key_has_expired(keys: Keys) -> None:
+    file = keys.path / AUTHORIZED
+    lines = file.read_text().splitlines()
+    file.write_text("".join(f"{it} until {utc(0)}\n" if it.startswith("node") else f"{it}\n" for it in lines))
+    with pytest.raises(Unreachable, match="no unexpired key of a node"):
+        fdn.sync.Client("tcp://127.0.0.1:1", key_file=keys.of("shop")).connect()

@@ -188,3 +188,17 @@ async def test_a_failed_write_is_logged_once_and_repeated_but_spares_a_later_edi
     await asyncio.sleep(60)
     watch.close()
     assert read_authorized(rig.folder.path).lines == read_authorized(tmp_path).lines == newest.lines
+
+
+def test_the_expiry_of_the_own_key_is_announced(tmp_path: Path, caplog: pytest.LogCaptureFixture):
+    day = 0
+    folder = KeyFolder(tmp_path / "keys")
+    folder.init()
+    path = folder.issue(AuthorizedKey("node", "n1", ONE, utc(30 * 86_400)), b"s" * 32)
+    ring = Keyring(str(path), lambda who, reason: None, lambda: day * 86_400.0)
+    levels = []
+    for day in (15, 17, 28, 29, 30, 31):  # noqa: B007 - the clock reads it
+        ring.log_expiry()
+        levels.append((problem := ring.expiry_problem()) and problem.level)
+    assert levels == [None, "notice", "warning", "warning", "critical", "critical"]
+    assert len(caplog.records) == 2
