@@ -468,7 +468,7 @@ class ControlLinks:
         return {it.peer for it in sessions if it.listener.send(it.source, probe) or not it.listener.gone}
 
     def hold_clients(self, holds: bool) -> None:
-        """Postpone the answer to each client's HELLO, or give the postponed answers."""
+        """Postpone the reply to each client's HELLO, or send the postponed replies."""
         self._sessions.hold_clients(holds)
 
     def recheck_keys(self) -> None:

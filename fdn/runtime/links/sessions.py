@@ -188,7 +188,7 @@ class Sessions:
         self._count_by_owner: collections.Counter[bytes | str] = collections.Counter()  # sessions, by `Session.owner`
         # An ordered set of the connections, by channel and routing id, that are still owed a BYE; see `give_up`.
         self._unsent_byes: collections.OrderedDict[tuple[Channel, bytes], None] = collections.OrderedDict()
-        # While clients are held: the answer to each one's HELLO, by channel and routing id.
+        # While clients are held: the reply to each one's HELLO, by channel and routing id.
         self._held: dict[tuple[Channel, bytes], Callable[[], object]] | None = None
         self._admitted = self._refused = self._unintroduced = self._evicted = 0
 
@@ -234,10 +234,10 @@ class Sessions:
             self.give_up(session, "you are held dead, or have left")
 
     def hold_clients(self, holds: bool) -> None:
-        """Postpone the answer to each client's HELLO, or give the postponed answers."""
+        """Postpone the reply to each client's HELLO, or send the postponed replies."""
         held, self._held = self._held or {}, {} if holds else None
-        for answer in held.values():
-            answer()
+        for reply in held.values():
+            reply()
 
     def recheck_keys(self) -> None:
         """End the sessions whose key is not authorised any more. Call it when the keys change.
@@ -326,11 +326,11 @@ class Sessions:
             listener.send(batch.source, _reply(Kind.REFUSED, refused))
             return None
         if hello.role is Role.CLIENT and self._held is not None:
-            self._held[channel, batch.source] = functools.partial(self._answer, channel, listener, batch, hello)
+            self._held[channel, batch.source] = functools.partial(self._reply_to_hello, channel, listener, batch, hello)
             return None
-        return self._answer(channel, listener, batch, hello)
+        return self._reply_to_hello(channel, listener, batch, hello)
 
-    def _answer(self, channel: Channel, listener: Listener, batch: Batch, hello: Hello) -> Session | None:
+    def _reply_to_hello(self, channel: Channel, listener: Listener, batch: Batch, hello: Hello) -> Session | None:
         """Admit or refuse a peer. Return the new session, or send REFUSED and return None."""
         reply = self._greeter.reply_to(hello, channel, batch.key)
         if hello.role is Role.CLIENT and isinstance(reply, Welcome) and (why := descriptor_shortage()):
