@@ -5,7 +5,8 @@ queued event of its *series*, which has the same origin, subject and conflation 
 
 An at-least-once event has a sequence number. The client reports that number to the node as a cumulative acknowledgement
 (HANDLED) when the reader has finished the event. Each connection numbers its events from 1, and the inbox continues its
-own numbers across connections.
+own numbers across connections. A report can be lost with its connection, so the inbox remembers the ids of the
+effectively-once events that its reader has taken.
 """
 
 import collections
@@ -32,6 +33,7 @@ _DRAINING_MAX: Final = 262_144  # the capacity of a draining iterator. Half of i
 # The value of `missed` after a reconnect, when the number of lost events is unknown.
 _UNKNOWN: Final = -1
 _STAMPS_MAX: Final = 65_536
+_TAKEN_IDS_MAX: Final = 16_384  # more than a full queue and the node's window, whose reports one connection can lose
 _BEHIND_MARKS: Final = 4  # the unreturned marks from which the node's window may be closed
 _NO_HEADERS: Final[Mapping[str, str]] = types.MappingProxyType({})
 
@@ -62,6 +64,7 @@ class ClientEvent(_EventFields[Decoded]):
     # These attributes are outside the tuple, so that an event unpacks into six values.
     attempt = 1
     _number = 0  # the sequence number for HANDLED; 0 if the node expects no report
+    _dedup_id = b""  # identifies an effectively-once event of a queue group
     _series: Series | None = None
     _trace_meta: Mapping[int, Any] = types.MappingProxyType({})  # the envelope's meta, if it holds a trace or headers
 
@@ -105,6 +108,8 @@ def event_of(received: ReceivedEnvelope) -> ClientEvent:
         event.attempt += earlier_attempts
     if Meta.SEQUENCE in meta and isinstance(number := meta[Meta.SEQUENCE], int):
         event._number = number
+        if isinstance(dedup_id := meta.get(Meta.DEDUP_ID), bytes):
+            event._dedup_id = dedup_id
     if headers or Meta.TRACE in meta:
         event._trace_meta = meta
     # An at-least-once event is never replaced.
@@ -201,6 +206,7 @@ class Inbox:
         self._is_in_gap = False  # from the loss of a node until the next node's confirmation
         self._numberings: list[_Numbering] = []  # oldest first; all but the last still await a report
         self._last_number = self._reported = 0
+        self._taken_ids: collections.OrderedDict[bytes, None] | None = None  # None until an event has an id
         # The last stamp, by origin and stamp. For the events of a series, the key is that series instead.
         self._stamps: collections.OrderedDict[tuple[str, object], int] = collections.OrderedDict()
         self.has_new_stamps = False
@@ -305,6 +311,23 @@ class Inbox:
         if not self._numberings or self._numberings[-1][:2] != (link, link.epoch):
             self._numberings.append(_Numbering(link, link.epoch, self._last_number))
         event._number = self._last_number = self._numberings[-1].base + event._number
+        if event._dedup_id and self._taken_ids is None:
+            self._taken_ids = collections.OrderedDict()
+
+    def skip_duplicate(self, event: ClientEvent) -> bool:
+        """Return whether the reader has taken this effectively-once event before. Otherwise remember its id."""
+        if self._taken_ids is None or not event._dedup_id:
+            return False
+        if event._dedup_id not in self._taken_ids:
+            self._taken_ids[event._dedup_id] = None
+            if len(self._taken_ids) > _TAKEN_IDS_MAX:
+                self._taken_ids.popitem(last=False)
+            return False
+        if self._waiting:
+            self._waiting[0] = self._waiting[0]._copy_with(missed=_sum(event.missed, self._waiting[0].missed))
+        else:
+            self._missed = _sum(event.missed, self._missed)
+        return True
 
     def reports(self, number: int) -> "Iterator[tuple[ClientLink, int]]":
         """Yield each link that must learn that the events up to `number` are handled, with its own number for them."""
@@ -491,8 +514,8 @@ class Inbox:
         return self.capacity <= 2 * len(self._waiting) < 2 * self.capacity
 
     def take_if_any(self) -> ClientEvent | None:
-        """Take the oldest event. Return None if there is none, or if the previous event is still unreported."""
-        if not self._waiting or self.unreported:
+        """Take the oldest event. Return None if there is none, if it may be a duplicate, or if a report is due."""
+        if not self._waiting or self.unreported or self._taken_ids is not None:
             return None
         # Without placeholders and marks, `_pop` has nothing to add to `popleft`.
         event = self._pop() if self._newest or self.backlog else self._waiting.popleft()

@@ -337,7 +337,9 @@ class BaseSubscription(EventReader[ClientEvent[Decoded]]):
         until = client._clock() + timeout_s
         client._core.receivers.report_handled(inbox)
         while isinstance(event := (yield from client._operations.next_event(inbox, until)), ClientEvent):
-            if (typed := self._convert_payload(event)) is not None:
+            if inbox.skip_duplicate(event):
+                client._core.receivers.report_handled(inbox)
+            elif (typed := self._convert_payload(event)) is not None:
                 return typed
         # after a drain, the node keeps the subscription until now, to receive the last reports
         if event is END and not inbox.has_handler and not inbox.is_discarding:

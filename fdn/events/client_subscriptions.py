@@ -30,7 +30,7 @@ from fdn.calls.client_window import ClientWindow
 from fdn.errors import BadRequest, Error, Overloaded, Unreachable, to_wire
 from fdn.events.client_queue import ClientEventQueue
 from fdn.events.client_receipts import ClientReceipts
-from fdn.events.delivery.wire_format import HANDLED
+from fdn.events.delivery.wire_format import HANDLED, read_message_id
 from fdn.events.event_runs import CLIENT_RUN_BYTES_MAX, SharedRun
 from fdn.events.pubsub import Events
 from fdn.events.queue import Delivery, Gap, OverflowPolicy
@@ -419,6 +419,9 @@ class ClientSubscriptions:
                 meta[int(MetaKey.ATTEMPT)] = event.attempt - 1
             if reports_handled and (receipt := subscription._take_receipt()) is not None:
                 meta[int(MetaKey.SEQUENCE)] = self._receipts_of(session, number).add(receipt)
+                # A lost HANDLED brings the event back, and only the client knows that it has run.
+                if (identity := read_message_id(receipt.envelope.meta or {})) is not None:
+                    meta[int(MetaKey.DEDUP_ID)] = f"{identity.origin}/{identity.sequence}".encode()
             elif subscription.queue:  # outside a group, no other subscriber could take the event over
                 subscription._warn_of_receipt("a client without the feature `handled`")
             # An event published with `latest=` belongs to a series, in which it supersedes older events.
