@@ -16,10 +16,13 @@ each call judges the reply to the previous query:
 
 - The client has replied: its report counts if the holdup has lasted `LASTING_S`.
 - The client has not replied: it counts as blocked, and the node estimates the waiting messages from those it has sent.
+
+A returned mark and a reply to a query both confirm the arrival of all earlier messages.
 """
 
 import asyncio
 import collections
+import logging
 import math
 from collections.abc import Callable
 from typing import Final
@@ -38,8 +41,9 @@ from fdn.scopes.context import DEADLINE_S_MAX
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
-__all__ = ("ClientWindow",)
+__all__ = ("ClientWindow", "warn_of_unconfirmed")
 
+_log = logging.getLogger(__name__)
 _STEP_BYTES_MAX: Final = 1024 * 1024
 _ENVELOPE_BYTES: Final = 64  # counted in addition to each body, so that the window bounds tiny messages too
 # The counted messages of a window. One step and one run more still fit into the client's queue.
@@ -70,6 +74,8 @@ class ClientWindow:
         is_closed: Whether further messages must wait at the node.
         is_stuck: Whether the client has reported a lasting holdup.
         is_silent: Whether the client has left a holdup query unanswered until the next one.
+        sent_messages: The number of messages that have left for the client.
+        on_arrived: Called with the number of messages whose arrival the client has confirmed.
         on_taken: Called when the client has returned a mark, or the count is waived.
         on_stuck: Called at each change of `is_stuck` or `is_silent`.
     """
@@ -77,6 +83,8 @@ class ClientWindow:
     def __init__(self, session: Session, number: int, bytes_max: int, loop: asyncio.AbstractEventLoop) -> None:
         self.has_marks = MARKS in session.hello.features
         self.is_closed = self.is_stuck = self.is_silent = False
+        self.sent_messages = 0
+        self.on_arrived: Callable[[int], None] = lambda total: None
         self.on_taken: Callable[[], None] = lambda: None
         self.on_stuck: Callable[[], None] = lambda: None
         self._session = session
@@ -96,7 +104,9 @@ class ClientWindow:
         self._is_count_waived = False  # until the next returned mark
         self._limits_count = True
         self._counts_until = 0  # `_sent` after the last message that the client must not drop
-        self._marks: collections.deque[tuple[int, int]] = collections.deque()  # `_sent` and `_counted` of open marks
+        # `_sent`, `_counted` and `sent_messages` at each open mark
+        self._marks: collections.deque[tuple[int, int, int]] = collections.deque()
+        self._queries: collections.deque[int] = collections.deque()  # `sent_messages` at each unanswered query
         self._progress_at = loop.time()
         self._paced: list[Ticket] = []
         self._pace_timer: asyncio.TimerHandle | None = None
@@ -144,6 +154,7 @@ class ClientWindow:
     def on_sent(self, size: int, messages: int = 1, is_counted: bool = False) -> None:
         """Count messages that have left for the client. `is_counted` says that the client must not drop them."""
         self._messages += messages
+        self.sent_messages += messages
         self._sent += size + messages * _ENVELOPE_BYTES
         if is_counted:
             self._counts_until = self._sent
@@ -198,7 +209,8 @@ class ClientWindow:
         elif not self.is_silent:
             self.is_silent = True
             self.on_stuck()
-        self._send(HOLDUP, waiting_here)
+        if self._send(HOLDUP, waiting_here):
+            self._queries.append(self.sent_messages)
         if self.is_silent:
             waiting = max(waiting, waiting_here + self._messages - 1)  # the first message may be the one that runs
             return Holdup(self, waiting, lambda: _SILENT) if waiting > 0 else None
@@ -227,7 +239,7 @@ class ClientWindow:
         if self._send(MARK, self._sent, {int(MetaKey.DELIVERY): [0]} if is_reliable else None):
             self._marked = self._sent
             self._mark_at_count = self._counted + self._counted_max // _MARKS_PER_WINDOW
-            self._marks.append((self._sent, self._counted))
+            self._marks.append((self._sent, self._counted, self.sent_messages))
         else:
             self._retry = self._loop.call_later(_RETRY_S, self._mark)
 
@@ -243,7 +255,8 @@ class ClientWindow:
             self._taken = total
             self._is_count_waived = False
             while self._marks and self._marks[0][0] <= total:
-                self._counted_taken = self._marks.popleft()[1]
+                _, self._counted_taken, messages = self._marks.popleft()
+                self.on_arrived(messages)
             self.is_closed = self._is_full()
             self._progress_at = self._loop.time()
             if self._counted - self._counted_taken < _PACED_FROM:
@@ -251,6 +264,8 @@ class ClientWindow:
             self.on_taken()
 
     def _on_report(self, waiting: int, held_s: float, line: str) -> None:
+        if self._queries:
+            self.on_arrived(self._queries.popleft())
         self._messages -= self._messages_at_query or 0
         self._messages_at_query = None
         self._last_report = waiting, held_s if 0 <= held_s < DEADLINE_S_MAX else 0.0, line[:_LINE_CHARACTERS_MAX]
@@ -260,3 +275,16 @@ class ClientWindow:
             self.is_silent = False
             self.is_stuck = self._last_report[1] >= LASTING_S
             self.on_stuck()
+
+
+def warn_of_unconfirmed(count: int, kind: str, target: str, client: str) -> None:
+    """Log the casts or events that were on their way to a client when its connection was lost."""
+    if count:
+        _log.warning(
+            "%d %s(s) for %r may be lost: the connection of client %s has ended before it confirmed them",
+            count,
+            kind,
+            target,
+            client,
+            extra={"peer": client, "target": target, "unconfirmed": count},
+        )

@@ -574,6 +574,8 @@ class Core(CoreJobs, ConnectionListener):
                 self._on_undecodable(link, received, now)
 
     def _on_events(self, link: ClientLink, inbox: Inbox, received: ReceivedEnvelope, now: float) -> None:
+        if link is self.connection.links["events"]:
+            inbox.arrived += len(received.body) if received.kind == Kind.RUN and type(received.body) is list else 1
         if inbox.is_discarding:
             self.receivers.discard_events(inbox, received, CLOSED)
             return
@@ -617,6 +619,7 @@ class Core(CoreJobs, ConnectionListener):
         else:
             self.notices.warn_once(f"dropped a message for {received.to!r}: {error.message}")
             if kind == Kind.EVENT and received.id in self._inboxes:
+                self._inboxes[received.id].arrived += link is self.connection.links["events"]
                 self._inboxes[received.id].skip(received.meta.get(Meta.MISSED))
             elif kind == Kind.CAST and received.to in self._services:
                 self._services[received.to].dropped += 1

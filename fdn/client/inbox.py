@@ -155,6 +155,7 @@ class Inbox:
         unaware: The names of the members that had not confirmed when the node replied.
         error: The error with which the subscription has ended, or None.
         signal: Fires when the subscription is confirmed, drained or ended, and for each queued event.
+        arrived: The number of events that the node has sent since the last SUBSCRIBE.
         dropped: The number of events that a full queue has dropped.
         superseded: The number of events that a newer event of their series has replaced.
         has_handler: Whether a handler reads the events. A program that iterates decides itself when to stop.
@@ -188,6 +189,7 @@ class Inbox:
         self.error: Error | None = None
         self.closed = False
         self.has_handler = False
+        self.arrived = 0
         self.dropped = self.superseded = 0
         self.unreported = 0
         self.is_draining = self.is_drained = self.is_discarding = self.was_idle = False
@@ -395,6 +397,10 @@ class Inbox:
         self.unaware = tuple(name for name in unaware if isinstance(name, str)) if isinstance(unaware, list) else ()
         self.end_gap()
         self.signal.fire()
+
+    def on_resent(self) -> None:
+        """Mark a gap behind the events that the node has repeated from a lost connection."""
+        self._missed = _UNKNOWN
 
     def on_ended(self, error: Any) -> None:
         """Handle an ERROR with which the node refuses or ends the subscription. `error` is its body."""

@@ -291,6 +291,8 @@ class ReceiverTable:
         elif received.kind == Kind.END:  # the node stops, and its notice has not been read yet
             receiver.on_left()
         elif received.kind == Kind.REPLY and isinstance(receiver, Inbox):
+            for reader in receiver.readers if receiver.arrived else ():
+                reader.on_resent()
             receiver.on_confirmed(received.body)
         elif received.kind == Kind.REPLY and isinstance(receiver, ServedName):
             receiver.on_confirmed()
@@ -384,6 +386,10 @@ class ReceiverTable:
         body: dict[str, Any] = {"queue": inbox.queue, "timeout_ms": inbox.timeout_ms}
         if lost is not None and inbox.queue:  # its node may not have noticed the loss, and still give it a share
             body["former"] = lost
+        elif lost is not None and lost[0] == self._connection.node["node"] and inbox.number not in self.held:
+            body["former"] = lost
+            body["received"] = inbox.arrived
+        inbox.arrived = 0
         if any(former.sends_for(inbox.number) for former in self._formers):
             body["moved"] = True
         if inbox.is_latest:

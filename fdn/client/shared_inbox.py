@@ -69,6 +69,7 @@ class SharedInbox(Inbox):
         super().__init__(first.pattern, "", first.number, first.timeout_ms)
         self.confirmed = first.confirmed
         self.unaware = first.unaware
+        self.arrived = first.arrived
         self.received = 0
         self.has_barrier = False
         self.barriers_begun = self.barriers_passed = 0

@@ -35,6 +35,7 @@ from fdn.events.event_runs import CLIENT_RUN_BYTES_MAX, SharedRun
 from fdn.events.pubsub import Events
 from fdn.events.queue import Delivery, Gap, OverflowPolicy
 from fdn.events.subscriptions import Subscription, meta_to_forward
+from fdn.events.unconfirmed_events import LostSubscriptions, SentEvents, UnconfirmedEvents
 from fdn.handlers.holdup_watch import Bottleneck, WatchedReceiver
 from fdn.messages.conflation import LATEST
 from fdn.messages.holdups import Holdup
@@ -72,6 +73,7 @@ class SubscribeBody(msgspec.Struct, frozen=True):
         moved: Whether the client still has this subscription at a draining node.
         latest: Whether a newer at-most-once event replaces the waiting event of its subject.
         former: The node id and the epoch of a lost connection that had this subscription, or None.
+        received: The number of events that the client has got for this subscription on that connection, or None.
     """
 
     queue: str = ""
@@ -79,6 +81,7 @@ class SubscribeBody(msgspec.Struct, frozen=True):
     moved: bool = False
     latest: bool = False
     former: tuple[str, int] | None = None
+    received: int | None = None
 
 
 _subscribe_decoder = msgspec.msgpack.Decoder(SubscribeBody | None)
@@ -149,6 +152,8 @@ class ClientSubscriptions:
         self._subscriptions: dict[tuple[Session, int], Subscription[Any]] = {}  # same keys as `_forwarding`
         self._windows: dict[tuple[Session, int], ClientWindow] = {}  # same keys as `_forwarding`
         self._queues: dict[tuple[Session, int], ClientEventQueue] = {}  # same keys as `_forwarding`
+        self._unconfirmed: dict[tuple[Session, int], UnconfirmedEvents] = {}  # only outside queue groups
+        self._lost = LostSubscriptions(settings.delivery.member_wait_s, loop)
         self._window_bytes = settings.data.client_window_bytes
         self._drain_timeout_s = settings.drain_timeout_s
         self._draining: set[tuple[Session, int]] = set()
@@ -159,6 +164,8 @@ class ClientSubscriptions:
 
     async def close(self) -> None:
         """End all subscriptions."""
+        self._unconfirmed.clear()
+        self._lost.close()
         await cancel_all(*self._tasks)
 
     def interests(self) -> set[Interest]:
@@ -256,12 +263,21 @@ class ClientSubscriptions:
         task.add_done_callback(lambda _: self._forget(key, subscription))
         if request.former is not None:
             self.on_resubscribed(origin, envelope.id, *request.former)
+        if not request.queue and self._windows[key].has_marks:
+            self._unconfirmed[key] = self._resume(origin, envelope, request)
+            self._windows[key].on_arrived = self._unconfirmed[key].confirm
+
+    def _resume(self, session: Session, envelope: Envelope, request: SubscribeBody) -> UnconfirmedEvents:
+        """Return the events that a repeated subscription has missed on its lost connection to this node."""
+        if request.former is None or request.former[0] != self._node or request.received is None:
+            return UnconfirmedEvents()
+        return self._lost.resume((session.peer, request.former[1], envelope.id), envelope.to, request.received)
 
     def end_lost(self, client: str, epoch: int, number: int) -> None:
         """End a subscription of a connection that its client has lost. The subscription goes on at a newer one."""
-        for (session, each), task in self._forwarding.items():
+        for session, each in self._forwarding:
             if (session.peer, session.hello.epoch, each) == (client, epoch, number):
-                task.cancel()
+                self._end_with_connection(session, number)
 
     def on_unsubscribe(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Handle a client's UNSUBSCRIBE: cancel the subscription, or drain it if `to` is "drain"."""
@@ -270,6 +286,7 @@ class ClientSubscriptions:
         if envelope.to == "drain":
             self._drain(key)
         else:
+            self._unconfirmed.pop(key, None)
             self._subscriptions[key]._take_run = None  # nothing may follow the reply to the client's next ping
             self._forwarding[key].cancel()
 
@@ -305,7 +322,7 @@ class ClientSubscriptions:
     def session_closed(self, session: Session) -> None:
         """End the subscriptions of a client whose session has ended."""
         for key in [key for key in self._forwarding if key[0] is session]:
-            self._forwarding[key].cancel()
+            self._end_with_connection(*key)
 
     def recheck_permissions(self, check_permission: Callable[[str, str, str], Error | None]) -> None:
         """End the subscriptions that the changed permission rules deny."""
@@ -313,6 +330,12 @@ class ClientSubscriptions:
             if denied := check_permission(session.peer, "subscribe", subscription.pattern):
                 self._forwarding[session, number].cancel()
                 self._fail(session, number, denied)
+
+    def _end_with_connection(self, session: Session, number: int) -> None:
+        self._forwarding[session, number].cancel()
+        if (unconfirmed := self._unconfirmed.pop((session, number), None)) and not session.has_sent_bye:
+            pattern = self._subscriptions[session, number].pattern
+            self._lost.keep((session.peer, session.hello.epoch, number), pattern, unconfirmed)
 
     def _drain(self, key: tuple[Session, int]) -> None:
         if key not in self._draining:
@@ -322,6 +345,7 @@ class ClientSubscriptions:
     def _forget(self, key: tuple[Session, int], subscription: Subscription[Any]) -> None:
         del self._forwarding[key], self._subscriptions[key], self._queues[key]
         self._windows.pop(key).close()
+        self._unconfirmed.pop(key, None)
         self._draining.discard(key)
         if not subscription.closed:  # its task was cancelled before the first step
             self._start(subscription.close())
@@ -340,6 +364,7 @@ class ClientSubscriptions:
             deliver: For a moved subscription, its own `deliver`, which `_skip` has replaced.
         """
         try:
+            await self._resend(session, number)
             if deliver is not None:
                 await self._skip_unstamped(subscription, deliver)
             await self._events.announced(subscription, timeout_s)
@@ -359,6 +384,15 @@ class ClientSubscriptions:
                 self._probe.release(session)
                 receipts.give_back()
             await subscription.close()
+
+    async def _resend(self, session: Session, number: int) -> None:
+        """Send the events of a lost connection. They precede the REPLY, at which the client marks its gap."""
+        window = self._windows[session, number]
+        for envelope, events, _ in tuple(self._unconfirmed.get((session, number), ())):
+            outlet = session.outlet()
+            while not outlet.try_send(envelope):
+                await window.wait_capacity(outlet)
+            window.on_sent(len(envelope.body), events, is_counted=True)
 
     async def _skip_unstamped(self, subscription: Subscription[Any], deliver: _Deliver) -> None:
         """Wait for the events that were published before the former node's drain, and pass none on.
@@ -381,6 +415,7 @@ class ClientSubscriptions:
         takes_headers = takes_runs and HEADER_RUNS in session.hello.features
         is_waiting = False  # true while an event has left the queue and waits for capacity
         window = self._windows[session, number]
+        unconfirmed = self._unconfirmed.get((session, number))
         grace = _SlowClientGrace(queue, window, self._loop)
 
         def try_send(run: SharedRun) -> bool:
@@ -459,6 +494,8 @@ class ClientSubscriptions:
             else:
                 missed = 0
                 window.on_sent(len(envelope.body), count, queue.has_acknowledged)
+                if queue.has_acknowledged and unconfirmed is not None:
+                    unconfirmed.append(SentEvents(envelope, count, window.sent_messages))
                 if not queue.count:
                     queue.has_acknowledged = False
             if window.is_closed or grace.is_lagging:

@@ -45,3 +45,65 @@ async def test_an_effectively_once_event_runs_once_although_its_report_was_lost(
         await cluster[0].subscribe("doses", dispense, queue="pumps")
         await asyncio.sleep(10)
         assert begun == runs
+
+
+async def publish(node, numbers):
+    for number in numbers:
+        assert await node.publish("commands", number, delivery="at_least_once", confirm=True)
+
+
+@pytest.mark.parametrize("readers", [1, 2])
+@pytest.mark.parametrize("cut_s", [0, 30])
+@virtual
+async def test_a_client_that_returns_to_its_node_gets_each_event_of_the_lost_connection_once(cut_s, readers, caplog):
+    events = []
+    async with Cluster(1) as cluster, cluster.client() as client:
+        await client.subscribe("commands", events.append)
+        for first in (0, 20):
+            await publish(cluster[0], range(first, first + 5))
+            await asyncio.sleep(0.1)
+            for _ in range(readers - 1):
+                await client.subscribe("commands", lambda _: None)
+            notice = break_connection(client)
+            await publish(cluster[0], range(first + 5, first + 19))
+            cluster.cut(client, 0)
+            notice()
+            await asyncio.sleep(cut_s)
+            cluster.heal()
+            await asyncio.sleep(15)
+            await publish(cluster[0], [first + 19])
+        await asyncio.sleep(90)
+        assert [event.payload for event in events] == list(range(40))
+        assert events[19].missed == -1  # events without a subscriber may be missing just before it
+    assert "may be lost" not in caplog.text
+
+
+@pytest.mark.parametrize("count", [1, 2], ids=["stays away", "moves"])
+@virtual
+async def test_a_node_names_the_events_that_a_lost_client_has_not_confirmed(count, caplog):
+    async with Cluster(count) as cluster, cluster.client(0) as client:
+        await client.subscribe("commands", lambda _: None)
+        await publish(cluster[-1], range(5))
+        await asyncio.sleep(10)
+        notice = break_connection(client)
+        await publish(cluster[-1], range(15))
+        await asyncio.sleep(0.1)
+        notice()
+        await asyncio.sleep(0)
+        cluster.cut(client, 0)
+        await until(lambda: "15 event(s) for 'commands' may be lost" in caplog.text, timeout_s=120)
+
+
+@pytest.mark.parametrize("first", ["node", "client"])
+@virtual
+async def test_an_orderly_end_names_no_loss(first, caplog):
+    events = []
+    async with Cluster(1) as cluster, cluster.client() as client:
+        await client.subscribe("commands", events.append)
+        await client.serve("motor", events.append)
+        await publish(cluster[0], [1])
+        await cluster[0].cast("motor", 1)
+        await until(lambda: len(events) == 2)
+        await (cluster.stop(0) if first == "node" else client.close())
+        await asyncio.sleep(90)
+    assert "may be lost" not in caplog.text
