@@ -21,7 +21,7 @@ import msgspec
 from fdn.calls.client_jobs import ClientJobs
 from fdn.calls.client_liveness import ClientLiveness
 from fdn.calls.client_probe import ClientProbe
-from fdn.calls.client_window import ClientWindow
+from fdn.calls.client_window import ClientWindow, warn_of_unconfirmed
 from fdn.calls.serving_clients import ServingClient, ServingClients
 from fdn.calls.stream_calls import StreamCaller
 from fdn.errors import BadRequest, Error, Overloaded, Unreachable, to_wire
@@ -218,6 +218,10 @@ class ClientServices:
         if (liveness := self._liveness.pop(session, None)) is not None:
             liveness.close()
         for key in [key for key in self._by_number if key[0] is session]:
+            if not session.has_sent_bye:
+                window = self._windows[key]
+                unconfirmed = window.sent_messages - window.arrived_messages
+                warn_of_unconfirmed(unconfirmed, "cast", self._by_number[key], session.peer)
             self._remove(*key)
         for worker in self._workers.of(session) if self._workers else ():
             worker.on_lost()

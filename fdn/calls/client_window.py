@@ -58,7 +58,10 @@ _RETRY_S: Final = 0.05  # for a notice that has found the connection full
 _LINE_CHARACTERS_MAX: Final = 1000
 # Queries after a client's last message. One can miss a message that a thread is moving between two queues.
 _LATE_QUERIES: Final = 4
-_SILENT: Final = "a line that its client cannot tell, because its event loop is blocked or its process is stopped"
+_SILENT: Final = (
+    "a line that its client cannot tell, because its host is unreachable, its process is stopped, "
+    "or its event loop is blocked"
+)
 _total_decoder = msgspec.msgpack.Decoder(int)
 _report_decoder = msgspec.msgpack.Decoder(tuple[int, float, str])
 
@@ -74,8 +77,9 @@ class ClientWindow:
         is_closed: Whether further messages must wait at the node.
         is_stuck: Whether the client has reported a lasting holdup.
         is_silent: Whether the client has left a holdup query unanswered until the next one.
-        sent_messages: The number of messages that have left for the client.
-        on_arrived: Called with the number of messages whose arrival the client has confirmed.
+        sent_messages: The number of casts or events that have left for the client.
+        arrived_messages: The number of those whose arrival the client has confirmed.
+        on_arrived: Called with `arrived_messages` at each confirmation.
         on_taken: Called when the client has returned a mark, or the count is waived.
         on_stuck: Called at each change of `is_stuck` or `is_silent`.
     """
@@ -83,11 +87,12 @@ class ClientWindow:
     def __init__(self, session: Session, number: int, bytes_max: int, loop: asyncio.AbstractEventLoop) -> None:
         self.has_marks = MARKS in session.hello.features
         self.is_closed = self.is_stuck = self.is_silent = False
-        self.sent_messages = 0
+        self.sent_messages = self.arrived_messages = 0
         self.on_arrived: Callable[[int], None] = lambda total: None
         self.on_taken: Callable[[], None] = lambda: None
         self.on_stuck: Callable[[], None] = lambda: None
         self._session = session
+        self._is_for_events = session.channel is Channel.EVENTS
         self._number = number
         self._loop = loop
         self._bytes_max = bytes_max
@@ -97,7 +102,7 @@ class ClientWindow:
         # Totals of bytes: sent to the client, named in the last mark, and acknowledged by a returned mark.
         self._sent = self._marked = self._taken = 0
         casts_max = _CASTS_WITH_PROGRESS_MAX if PROGRESS in session.hello.features else _CASTS_MAX
-        self._counted_max = _EVENTS_MAX if session.channel is Channel.EVENTS else casts_max
+        self._counted_max = _EVENTS_MAX if self._is_for_events else casts_max
         # Totals of counted messages: sent to the client, acknowledged, and at which the next mark is due.
         self._counted = self._counted_taken = 0
         self._mark_at_count = self._counted_max // _MARKS_PER_WINDOW
@@ -154,7 +159,8 @@ class ClientWindow:
     def on_sent(self, size: int, messages: int = 1, is_counted: bool = False) -> None:
         """Count messages that have left for the client. `is_counted` says that the client must not drop them."""
         self._messages += messages
-        self.sent_messages += messages
+        if is_counted or self._is_for_events:
+            self.sent_messages += messages
         self._sent += size + messages * _ENVELOPE_BYTES
         if is_counted:
             self._counts_until = self._sent
@@ -235,7 +241,7 @@ class ClientWindow:
     def _mark(self) -> None:
         self._retry = None
         # A client's subscriptions may share this window, and must learn that a slow one may drop nothing.
-        is_reliable = self._counts_until > self._marked and self._session.channel is Channel.EVENTS
+        is_reliable = self._counts_until > self._marked and self._is_for_events
         if self._send(MARK, self._sent, {int(MetaKey.DELIVERY): [0]} if is_reliable else None):
             self._marked = self._sent
             self._mark_at_count = self._counted + self._counted_max // _MARKS_PER_WINDOW
@@ -256,16 +262,20 @@ class ClientWindow:
             self._is_count_waived = False
             while self._marks and self._marks[0][0] <= total:
                 _, self._counted_taken, messages = self._marks.popleft()
-                self.on_arrived(messages)
+                self._confirm_arrival(messages)
             self.is_closed = self._is_full()
             self._progress_at = self._loop.time()
             if self._counted - self._counted_taken < _PACED_FROM:
                 self._release_paced()
             self.on_taken()
 
+    def _confirm_arrival(self, messages: int) -> None:
+        self.arrived_messages = max(self.arrived_messages, messages)
+        self.on_arrived(self.arrived_messages)
+
     def _on_report(self, waiting: int, held_s: float, line: str) -> None:
         if self._queries:
-            self.on_arrived(self._queries.popleft())
+            self._confirm_arrival(self._queries.popleft())
         self._messages -= self._messages_at_query or 0
         self._messages_at_query = None
         self._last_report = waiting, held_s if 0 <= held_s < DEADLINE_S_MAX else 0.0, line[:_LINE_CHARACTERS_MAX]

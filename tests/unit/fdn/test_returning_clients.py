@@ -107,3 +107,18 @@ async def test_an_orderly_end_names_no_loss(first, caplog):
         await (cluster.stop(0) if first == "node" else client.close())
         await asyncio.sleep(90)
     assert "may be lost" not in caplog.text
+
+
+@virtual
+async def test_a_node_names_the_casts_for_a_client_that_was_switched_off(caplog):
+    async with Cluster(1) as cluster, cluster.client() as client:
+        await client.serve("motor", abs)
+        await cluster[0].cast("motor", 1)
+        await asyncio.sleep(10)
+        await cluster[0].call("motor", 1)
+        notice = break_connection(client)
+        for number in range(7):
+            await cluster[0].cast("motor", number)
+        await until(lambda: "its host is unreachable" in caplog.text, timeout_s=60)
+        notice()
+        await until(lambda: "7 cast(s) for 'motor' may be lost" in caplog.text, timeout_s=60)
