@@ -239,6 +239,8 @@ class Core(CoreJobs, ConnectionListener):
             self.receivers.offer_retry_at = 0.0
             if not moves.begin(now, "refuses a service"):
                 self.receivers.retry_offers()
+        if self.receivers.subscribe_retry_at and now >= self.receivers.subscribe_retry_at:
+            self.receivers.retry_subscriptions(lambda: moves.begin(now, "refuses a subscription"))
         if self.receivers.checks_grace_at and now >= self.receivers.checks_grace_at:
             self.receivers.check_grace(now)
         if moves.reason or moves.wedged_members:
@@ -260,6 +262,7 @@ class Core(CoreJobs, ConnectionListener):
             self.connection.next_deadline(),
             self.moves.polls_at,
             self.receivers.offer_retry_at,
+            self.receivers.subscribe_retry_at,
             self.receivers.checks_grace_at,
             self.failover.due_at,
         ]
@@ -299,6 +302,7 @@ class Core(CoreJobs, ConnectionListener):
         self.receivers.closed_inboxes.clear()
         self.notices.flush()
         self.receivers.offer_retry_at = self.reads_paused_until = self._throttle.ends_at = 0.0
+        self.receivers.subscribe_retry_at = 0.0
         self.moves.on_disconnected()
         self._send_queues["data"].is_throttled = False
         self.failover.reset()

@@ -155,6 +155,7 @@ class Inbox:
         unaware: The names of the members that had not confirmed when the node replied.
         error: The error with which the subscription has ended, or None.
         signal: Fires when the subscription is confirmed, drained or ended, and for each queued event.
+        refusals: How often nodes have refused the subscription since its last confirmation.
         arrived: The number of events that the node has sent since the last SUBSCRIBE.
         dropped: The number of events that a full queue has dropped.
         superseded: The number of events that a newer event of their series has replaced.
@@ -189,6 +190,7 @@ class Inbox:
         self.error: Error | None = None
         self.closed = False
         self.has_handler = False
+        self.refusals = 0
         self.arrived = 0
         self.dropped = self.superseded = 0
         self.unreported = 0
@@ -228,6 +230,11 @@ class Inbox:
     def expects_messages(self) -> bool:
         """Whether further events may arrive."""
         return not (self.closed or self.is_drained) and self.error is None
+
+    @property
+    def is_resuming(self) -> bool:
+        """Whether an earlier connection has confirmed the subscription, and the program waits for further events."""
+        return self._was_confirmed and not self.confirmed and not self.is_draining
 
     @property
     def readers(self) -> "Collection[Inbox]":
@@ -394,6 +401,7 @@ class Inbox:
     def on_confirmed(self, unaware: Any) -> None:
         """Handle the node's confirmation. `unaware` lists the members that have not confirmed."""
         self.confirmed = self._was_confirmed = True
+        self.refusals = 0
         self.unaware = tuple(name for name in unaware if isinstance(name, str)) if isinstance(unaware, list) else ()
         self.end_gap()
         self.signal.fire()

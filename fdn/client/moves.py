@@ -2,8 +2,8 @@
 
 The client leaves a live node in three ways:
 
-- If the node drains or refuses a service, the client *moves*: it connects to the next node, and keeps the former
-  connection until that has finished its work. See `fdn.client.former_node`.
+- If the node drains, or refuses a service or subscription, the client *moves*: it connects to the next node, and keeps
+  the former connection until that has finished its work. See `fdn.client.former_node`.
 - If a network partition has cut the node off, `fdn.client.partition_failover` decides on the move.
 - If the node's event loop is wedged, `fdn.client.wedge_failover` decides.
 """

@@ -14,7 +14,7 @@ from fdn.client.connection import ClientConnection
 from fdn.client.core_notices import CLOSED, TOO_SLOW, UNSUBSCRIBED, CoreNotices
 from fdn.client.inbox import Inbox
 from fdn.client.serving import ServedName
-from fdn.errors import Conflict, Error, Unreachable, from_wire
+from fdn.errors import Conflict, Error, Overloaded, Unreachable, from_wire
 from fdn.messages.holdups import LASTING_S, MARK
 from fdn.values.backoff import Backoff
 
@@ -25,6 +25,7 @@ __all__ = ("ReceiverTable", "closed_meanwhile")
 
 _OFFER_BACKOFF_S: Final = 0.1  # the first backoff before a refused service is offered again; it doubles
 _OFFER_BACKOFF_S_MAX: Final = 5.0
+_SUBSCRIBE_BACKOFF: Final = Backoff(0.5, 30.0)  # long, because each move is a gap for the other subscriptions
 _GRACE_POLL_S: Final = 0.1
 _CLOSED_INBOXES_MAX: Final = 256  # closed subscriptions whose late events are still counted
 
@@ -54,6 +55,7 @@ class ReceiverTable:
         closed_inboxes: By id, the closed subscriptions whose late events are still counted.
         held: By id, the messages that wait for those of a former node, for a subscription or service.
         offer_retry_at: The end of the backoff after a node has refused a service or a worker; 0 without one.
+        subscribe_retry_at: The end of the backoff after a node has refused a subscription; 0 without one.
         checks_grace_at: The time at which the core must call `check_grace`; 0 without a grace period.
     """
 
@@ -77,6 +79,8 @@ class ReceiverTable:
         self.closed_inboxes: dict[int, Inbox] = {}
         self.held: dict[int, HeldMessages] = {}
         self.offer_retry_at = 0.0
+        self.subscribe_retry_at = 0.0
+        self._refused: set[int] = set()  # the ids of the subscriptions that wait for that time
         self.checks_grace_at = 0.0
 
     def all(self) -> list[Inbox | ServedName]:
@@ -106,6 +110,14 @@ class ReceiverTable:
         for number in numbers if self._connection.links["events"].ready else ():
             if (inbox := self.inboxes.get(number)) is not None and not inbox.is_draining:
                 self._send_subscribe(inbox)
+
+    def retry_subscriptions(self, move: Callable[[], bool]) -> None:
+        """Repeat the refused subscriptions. If another member is known, `move` takes the client there instead."""
+        self.subscribe_retry_at = 0.0
+        refused = sorted(self._refused & self.inboxes.keys())
+        self._refused.clear()
+        if refused and not (len(self._connection.addresses.remembered) > 1 and move()):
+            self.resubscribe(refused)
 
     def share(self, twin: Inbox, inbox: Inbox) -> None:
         """Make a new subscription a reader of the one that `twin_of` has returned."""
@@ -198,7 +210,7 @@ class ReceiverTable:
         else:
             receiver.is_draining = True
         link = self._connection.links[receiver.channel]
-        if not link.ready or self.is_delayed(receiver):
+        if not link.ready or self.is_delayed(receiver) or receiver.number in self._refused:
             self.end_drain(receiver, now)
         elif link.has_handover or isinstance(receiver, Inbox):
             link.send_queue.put(QueuedEnvelope(Kind.UNSUBSCRIBE, "drain", receiver.number))
@@ -249,6 +261,7 @@ class ReceiverTable:
                 if not service.is_draining:
                     self._send_offer(service)
         else:
+            self._refused.clear()
             lost = None if self._formers else self._events_link
             self._events_link = self._connection.node["node"], self._connection.links["events"].epoch
             for inbox in self.inboxes.values():
@@ -299,11 +312,23 @@ class ReceiverTable:
             link = self._connection.links["data"]
             link.called_at = link.called_at or now  # a silence begins with the first service
         elif received.kind == Kind.ERROR and isinstance(receiver, Inbox):
-            del self.inboxes[receiver.number]
-            self._end_at_formers(receiver)
-            receiver.on_ended(received.body)
+            self._on_subscription_refused(receiver, received.body, now)
         elif received.kind == Kind.ERROR and isinstance(receiver, ServedName):
             self._on_refused(receiver, from_wire(received.body), now)
+
+    def _on_subscription_refused(self, inbox: Inbox, refusal: Any, now: float) -> None:
+        """End a subscription, or schedule a retry if it has run before, and this node has no space for it."""
+        error = from_wire(refusal)
+        if not (inbox.is_resuming and isinstance(error, Overloaded)):
+            del self.inboxes[inbox.number]
+            self._end_at_formers(inbox)
+            inbox.on_ended(refusal)
+            return
+        inbox.refusals += 1
+        if inbox.refusals == 1:
+            self._notices.warn(f"{inbox.title} is refused, and tries again: {error}")
+        self._refused.add(inbox.number)
+        self.subscribe_retry_at = now + _SUBSCRIBE_BACKOFF.delay_s(inbox.refusals)
 
     def _on_refused(self, service: ServedName, error: Error, now: float) -> None:
         """Handle a node's refusal of a service: end the service, or schedule a retry with backoff."""

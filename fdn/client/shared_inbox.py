@@ -68,6 +68,7 @@ class SharedInbox(Inbox):
     def __init__(self, first: Inbox) -> None:
         super().__init__(first.pattern, "", first.number, first.timeout_ms)
         self.confirmed = first.confirmed
+        self._was_confirmed = first._was_confirmed
         self.unaware = first.unaware
         self.arrived = first.arrived
         self.received = 0

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+import fdn
 from fdn.testing import Cluster, until, virtual
 
 
@@ -122,3 +123,41 @@ async def test_a_node_names_the_casts_for_a_client_that_was_switched_off(caplog)
         await until(lambda: "its host is unreachable" in caplog.text, timeout_s=60)
         notice()
         await until(lambda: "7 cast(s) for 'motor' may be lost" in caplog.text, timeout_s=60)
+
+
+def refuse(*_, **__):
+    raise fdn.Overloaded("this node is full")
+
+
+@pytest.mark.parametrize("readers", [1, 2])
+@pytest.mark.parametrize("remedy", ["space", "restart"])
+@virtual
+async def test_a_subscription_that_the_next_node_has_no_space_for_tries_again(remedy, readers, caplog, monkeypatch):
+    async with Cluster(2) as cluster, cluster.client(1, 0) as client:
+        subscriptions = [await client.subscribe("commands") for _ in range(readers)]
+        await asyncio.sleep(2)
+        monkeypatch.setattr("fdn.registry.announcer.OFFERS_BYTES_MAX", 1)
+        await cluster.stop(1)
+        await until(lambda: "members accept" in caplog.text)
+        await asyncio.sleep(20)
+        assert client.connections <= 3
+        monkeypatch.undo()
+        if remedy == "restart":
+            monkeypatch.setattr(cluster[0]._kernel.events, "add", refuse)
+            await cluster.start(1)
+        await asyncio.sleep(90)
+        await cluster[0].publish("commands", 1)
+        for subscription in subscriptions:
+            event = await subscription.next(timeout=1)
+            assert (event.payload, event.missed) == (1, -1)
+
+
+@virtual
+async def test_a_refused_subscription_drains_at_once(monkeypatch):
+    async with Cluster(2) as cluster, cluster.client(1, 0) as client:
+        subscription = await client.subscribe("commands", print)
+        monkeypatch.setattr("fdn.registry.announcer.OFFERS_BYTES_MAX", 1)
+        await cluster.stop(1)
+        await asyncio.sleep(20)
+        async with asyncio.timeout(1):
+            await subscription.drain()
