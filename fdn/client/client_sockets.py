@@ -29,6 +29,7 @@ from fdn.client.connection import (
     SetAside,
 )
 from fdn.client.core import CancelJob, Core, StartJob
+from fdn.client.dial_errors import missing_route
 from fdn.errors import Denied, Error, Unreachable
 
 if TYPE_CHECKING:
@@ -409,7 +410,9 @@ class ClientSockets:
                 return
             else:
                 self._receive_all(channel_socket, name)
-                self._connections[name].on_lost(link.name, self._clock(), _explain(channel_socket, event))
+                is_failed_dial = event == zmq.EVENT_CLOSED and is_remote(channel_socket.endpoint)
+                cause = missing_route(channel_socket.endpoint) if is_failed_dial else ""
+                self._connections[name].on_lost(link.name, self._clock(), _explain(channel_socket, event), cause)
                 self._run_effects()  # an abandoned socket's events must not count against its link's next dial
                 return
 

@@ -378,10 +378,11 @@ class ClientConnection:
             else:
                 self._listener.on_envelope(link, received, now)
 
-    def on_lost(self, channel: str, now: float, error: Error | None = None) -> None:
+    def on_lost(self, channel: str, now: float, error: Error | None = None, cause: str = "") -> None:
         """Handle a TCP connection that was refused or has ended.
 
-        `error` gives a more specific reason for a failed handshake, such as a rejected key.
+        `error` gives a more specific reason for a failed handshake, such as a rejected key. `cause` says why a dial
+        has failed, if the node has not refused it.
         """
         link = self.links[channel]
         if link.is_dormant:
@@ -392,7 +393,8 @@ class ClientConnection:
             if error is not None:
                 self._refused(link, error, now)
             else:
-                self._attempt_failed(link, dial_errors.silence(link.endpoint, ": the connection was refused"), now)
+                why = f": {cause or 'the connection was refused'}"
+                self._attempt_failed(link, dial_errors.silence(link.endpoint, why), now)
 
     def on_sockets_drained(self, now: float) -> None:
         """Act on the loss of the connection, now that the driver has read all received messages."""

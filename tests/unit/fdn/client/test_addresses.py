@@ -1,7 +1,11 @@
+import errno
 import random
 from typing import Any
 
+import pytest
+
 from fdn.client.addresses import SeedAddresses
+from fdn.client.dial_errors import missing_route
 
 
 def row(endpoint: str, **changes: Any) -> dict[str, Any]:
@@ -74,3 +78,20 @@ def test_whether_there_is_another():
     assert not known.has_other_than("tcp://n1:1")
     known.on_members([row("tcp://n1:1"), row("tcp://n2:1")])
     assert known.has_other_than("tcp://n1:1")
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "code", "expected"),
+    [
+        ("tcp://127.0.0.2:7400", errno.ENETUNREACH, "the network is unreachable: this host has no route to 127.0.0.2"),
+        ("tcp://127.0.0.2:7400", errno.EPERM, ""),
+        ("tcp://localhost:7400", errno.ENETUNREACH, ""),
+        ("ipc:///run/fdn", errno.ENETUNREACH, ""),
+    ],
+)
+def test_a_missing_route_is_named(endpoint, code, expected, monkeypatch):
+    def connect(*_):
+        raise OSError(code, "")
+
+    monkeypatch.setattr("socket.socket.connect", connect)
+    assert missing_route(endpoint) == expected
