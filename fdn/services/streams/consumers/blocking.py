@@ -326,4 +326,13 @@ class _ThreadedPort(ClientPort):
 def _threaded(handler: Any, threads: WorkerThreads) -> Callable[..., Awaitable[Any]] | None:
     if handler is not None and (inspect.iscoroutinefunction(handler) or not callable(handler)):
         raise ConfigError(f"handler={handler!r}", hint="pass a plain function: it runs on a thread")
-    return None if handler is None else functools.partial(on_thread, threads, handler)
+    return None if handler is None else functools.partial(on_thread, threads, _run_handler, handler)
+
+
+def _run_handler(handler: Callable[[DurableEvent[Any]], object], event: DurableEvent[Any]) -> None:
+    result = handler(event)
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError("the handler has returned a coroutine, which nothing awaits; pass a plain function")
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise TypeError("the handler is a generator, so its body has not run")

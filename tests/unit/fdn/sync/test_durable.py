@@ -1,5 +1,8 @@
+import asyncio
+import contextlib
 import itertools
 import queue
+import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -117,3 +120,17 @@ def test_a_thread_takes_over_from_an_idle_one_that_has_left_its_loop(shop, overl
         leave.set()
         assert second.result(20) == [2, 3]
         assert one.submit(job).result(20) == [4, 5]
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize("kind", ["generator", "coroutine"])
+def test_a_handler_whose_body_has_not_run_fails_its_event(shop, kind):
+    called = threading.Event()
+
+    def handle(event):
+        called.set()
+        return (it for it in [event]) if kind == "generator" else asyncio.sleep(0)
+
+    with shop.subscribe("orders", handle, durable=kind) as events:
+        called.wait()
+    assert (events.handled, events.failed > 0) == (0, True)
