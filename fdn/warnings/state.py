@@ -16,6 +16,7 @@ __all__ = (
     "EVENT_ID_REUSED",
     "FAILURE_WITHOUT_EVENT",
     "GROUP_SKIPS_EVENTS",
+    "GROUP_SPLITS_EVENTS",
     "JOBLIB_IGNORES_THREADS",
     "KEY_FIELD_RENAMED",
     "LOOP_ACKNOWLEDGES",
@@ -47,6 +48,12 @@ FAILURE_WITHOUT_EVENT: Final = WarningKind(
     remedy="start the helper after reading the event, and await it before the next read; "
     "in tasks that share the subscription, replace asyncio.wait_for with asyncio.timeout; "
     "or subscribe with a handler and concurrency=",
+)
+GROUP_SPLITS_EVENTS: Final = WarningKind(
+    id="group_splits_events",
+    harm="A node's apps declare two different handlers with one `durable` name and one pattern. "
+    "They form one group, so each event reaches only one of them.",
+    remedy="give each handler its own durable name",
 )
 STREAM_OPTION_REPLACED: Final = WarningKind(
     id="stream_option_replaced",

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import inspect
 import itertools
 import math
 from collections.abc import Callable, Iterable, Sequence
@@ -36,6 +37,7 @@ from fdn.services.streams.part import StreamsPart
 from fdn.system_requests.typed import A, Port, Request
 from fdn.values.durations import Duration, to_seconds
 from fdn.warnings.problems import Problem
+from fdn.warnings.state import GROUP_SPLITS_EVENTS
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
@@ -80,8 +82,15 @@ class ConsumersPart(Part):
 
     async def declare(self, declarations: Sequence[DeclaredSubscription]) -> tuple[()]:
         """Add the apps' subscriptions. Each starts when the node is ready, and waits for its stream."""
+        handlers: dict[tuple[str, str], object] = {}
         for declaration in declarations:
-            self._unstarted.append(self._add(is_declared=True, **self.kernel.node._subscription_options(declaration)))
+            added = self._add(is_declared=True, **self.kernel.node._subscription_options(declaration))
+            self._unstarted.append(added)
+            function = inspect.unwrap(declaration.handler)
+            code = getattr(function, "__code__", type(function))  # the closures of one `def` may share the work
+            if handlers.setdefault((added.durable, added.pattern), code) is not code:
+                detail = f"two different handlers of {added.pattern} each get only a part of the events"
+                self.kernel.warnings.warn(GROUP_SPLITS_EVENTS, f"the durable group {added.durable}", detail)
         return ()
 
     async def on_declared(self) -> None:
