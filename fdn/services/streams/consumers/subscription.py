@@ -170,7 +170,8 @@ class DurableSubscription(Generic[T]):
         self._has_tried = self._has_joined = False
         self._is_noticed = False  # whether the program has closed the subscription, or has seen its error
         self._is_paused = False
-        self._has_looped = False  # whether the program has begun a `for` loop
+        self._has_looped = False  # whether the program has begun a `for` loop, or has read more than once
+        self._has_read = False
         self._watchers = 0  # tasks in `wait_closed`
         self._joins = itertools.count()
         # wakes `_join_forever`; `ConsumersPart` also sets it when a stream begins to store matching subjects
@@ -258,6 +259,8 @@ class DurableSubscription(Generic[T]):
         if self._handler is not None:
             raise TypeError(f"the events of {self.pattern!r} go to its handler; subscribe without one to iterate")
         reader = asyncio.current_task()
+        self._has_looped |= self._has_read
+        self._has_read = True
         if self._waiting and not self._is_shared:
             self._is_shared = any(it is not owner for it in self._waiting.values())
         if self._owners and not self._is_shared:

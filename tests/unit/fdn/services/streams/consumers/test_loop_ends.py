@@ -12,3 +12,14 @@ from tests.unit.fdn.services.streams.consumers.orders import group, ordering
 async def publish_keyed(node, count):
     for order in range(count):
         await node.publish("orders.new", order, key="customer")
+
+
+@pytest.mark.parametrize("marks", [False, True])
+@virtual
+async def test_the_end_of_a_loop_over_next_warns_of_an_unmarked_event(marks, caplog):
+    async with ordering(events=range(2)) as cluster, await cluster[0].subscribe("orders.>", durable="g") as events:
+        while (await events.next(5)).payload != 1:
+            pass
+        if marks:
+            events.mark_handled()
+    assert ("loop_acknowledges" in caplog.text) != marks
