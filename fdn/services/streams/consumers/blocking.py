@@ -11,6 +11,8 @@ import sys
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures.thread import _WorkItem
+from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
 from fdn.client.port import ClientPort
@@ -32,38 +34,54 @@ _local = threading.local()
 
 
 class _ThreadReader:
-    """A thread as a subscription's `Reader`."""
+    """A thread as a subscription's `Reader`. Each job of a `ThreadPoolExecutor` counts as a thread of its own."""
 
-    def __init__(self) -> None:
+    def __init__(self, job: "concurrent.futures.Future[Any] | None") -> None:
+        self._error: BaseException | None = None
+        self._callbacks: dict[Callable[[Any], object], asyncio.AbstractEventLoop] = {}
+        self._is_job = job is not None
+        if job is not None:
+            self._token: weakref.ref[Any] = weakref.ref(job)
+            job.add_done_callback(self._on_job_done)
+            return
         thread = threading.current_thread()
         _local.token = set()  # Python frees it when the thread ends
         self._token = weakref.ref(_local.token, lambda _: self._notify())
-        self._error: BaseException | None = None
-        self._callbacks: dict[Callable[[Any], object], asyncio.AbstractEventLoop] = {}
         # `threading.excepthook` would not do, because the program may replace it.
         if (report := getattr(thread, "_invoke_excepthook", None)) is not None:
             vars(thread)["_invoke_excepthook"] = functools.partial(self._on_raised, report)
 
     @classmethod
     def current(cls) -> "_ThreadReader":
-        reader: _ThreadReader = getattr(_local, "reader", None) or cls()
-        _local.reader = reader
+        reader: _ThreadReader | None = getattr(_local, "reader", None)
+        if reader is None or (reader._is_job and reader.done()):
+            reader = _local.reader = cls(_current_job())
         return reader
 
     def done(self) -> bool:
-        return self._error is not None or self._token() is None
+        return self._error is not None or self._token() is None or self._finished_job() is not None
 
     def cancelled(self) -> bool:
-        return self._error is not None and not isinstance(self._error, Exception)
+        return not isinstance(self.exception(), Exception | None)
 
     def exception(self) -> BaseException | None:
-        return self._error
+        job = self._finished_job()
+        return self._error if job is None else job.exception()
 
     def add_done_callback(self, callback: Callable[[Any], object], /) -> None:
         self._callbacks[callback] = asyncio.get_running_loop()
 
     def remove_done_callback(self, callback: Callable[[Any], object], /) -> None:
         self._callbacks.pop(callback, None)
+
+    def _finished_job(self) -> "concurrent.futures.Future[Any] | None":
+        # A future wakes its waiters before it runs `_on_job_done`.
+        job = self._token() if self._is_job else None
+        return job if job is not None and job.done() else None
+
+    def _on_job_done(self, job: "concurrent.futures.Future[Any]") -> None:
+        self._error = job.exception()
+        self._notify()
 
     def _on_raised(self, report: Callable[[threading.Thread], None], thread: threading.Thread) -> None:
         self._error = sys.exception()
@@ -74,6 +92,14 @@ class _ThreadReader:
         for callback, loop in self._callbacks.copy().items():
             with contextlib.suppress(RuntimeError):  # the loop has closed
                 loop.call_soon_threadsafe(callback, self)
+
+
+def _current_job() -> "concurrent.futures.Future[Any] | None":
+    """Return the future of the `ThreadPoolExecutor` job that this thread runs. Only the pool's own frame knows it."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame.f_code is not _WorkItem.run.__code__:
+        frame = frame.f_back
+    return getattr(frame and frame.f_locals.get("self"), "future", None)
 
 
 class _LoopIterator(Generic[T]):

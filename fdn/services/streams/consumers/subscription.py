@@ -703,21 +703,21 @@ class DurableSubscription(Generic[T]):
             elif reader is not None and reader is not done and reader.done():
                 self._release(reader)
 
-    def _release(self, reader: Reader | None) -> bool:
-        """Let any request acknowledge an event that its owner has left. Return whether a waiting request has done so.
+    def _release(self, reader: Reader | None) -> None:
+        """Let any request acknowledge an event that its owner has left, even a request that already waits.
 
         The waiting request may need the next event of the same key, so no further request may ever come.
         """
         if reader in self._passed_over and self._waiting:
             self._end_read(reader, "handled")
-            return True
-        if reader in self._reading:
+        elif reader in self._reading:
             self._released.add(reader)
-        return False
 
     def _on_loop_left(self, reader: Reader | None) -> None:
         """Release the last event of a thread's `for` loop."""
-        if self._release(reader):
+        is_exposed = self._is_shared and reader in self._reading and not self.closed
+        self._release(reader)
+        if is_exposed:
             detail = "another thread acknowledges the event at which a loop was left"
             self._port.warnings.warn(LOOP_ACKNOWLEDGES, f"the loop over the durable group {self.durable}", detail)
 

@@ -134,3 +134,25 @@ def test_a_handler_whose_body_has_not_run_fails_its_event(shop, kind):
     with shop.subscribe("orders", handle, durable=kind) as events:
         called.wait()
     assert (events.handled, events.failed > 0) == (0, True)
+
+
+@pytest.mark.timeout(120)
+def test_a_job_of_a_pool_that_raises_fails_its_event(shop):
+    def read():
+        for _ in events:
+            raise ValueError("no card")
+
+    with ThreadPoolExecutor(1) as pool, shop.subscribe("orders", durable="jobs") as events:
+        assert pool.submit(read).exception()
+        next(events)
+        assert (events.handled, events.failed) == (0, 1)
+
+
+@pytest.mark.timeout(120)
+def test_a_job_of_a_pool_that_returns_keeps_no_event_after_two_readers_have_overlapped(shop):
+    with ThreadPoolExecutor(1) as pool, shop.subscribe("orders", durable="returned") as events:
+        for _ in events:
+            pool.submit(next, events).result()
+            break
+        next(events)
+        assert events.handled == 2
