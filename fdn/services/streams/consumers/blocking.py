@@ -151,7 +151,7 @@ class BlockingDurableSubscription(Generic[T]):
         self._has_ended = False
         # The calls for which threads wait. A signal's exception could leave the lock of a future taken.
         self._calls: set[queue.SimpleQueue[asyncio.Task[Any] | None]] = set()
-        self._last_reads: dict[object, asyncio.Task[Any] | None] = {}  # the last reading task of each open `for` loop
+        self._last_reads = subscription._last_reads
         self._watching = as_future(subscription._ended.wait())
         self._watching.add_done_callback(lambda _: threads.end())
         self._watching.add_done_callback(self._on_ended)

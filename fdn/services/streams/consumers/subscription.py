@@ -45,7 +45,7 @@ from fdn.scopes.background import cancel, cancel_all, done_within, start_task
 from fdn.scopes.context import scope_var
 from fdn.scopes.process_exits import ends_task
 from fdn.services.log.records import StoredEvent
-from fdn.services.streams.consumers.event import DurableEvent, decode_event
+from fdn.services.streams.consumers.event import DurableEvent, decode_event, order_key
 from fdn.services.streams.consumers.feed import UNSTARTED_S, ConsumerIdentity, EventRun, GroupFeed
 from fdn.services.streams.consumers.holdups import ConsumerHoldups
 from fdn.services.streams.consumers.moments import resolve_moment
@@ -77,6 +77,7 @@ _NODE_PREFETCH_MAX: Final = 32_768
 _DECAY: Final = 0.9  # the weight of the old value in the moving average of the handler time
 _YIELD_INTERVAL_S: Final = 0.005  # how long handlers that never wait may run before they yield to the event loop
 _LEAVE_S: Final = 3.0
+_KEPT_S: Final = 10.0  # how long an owner outside a `for` loop keeps a key from another owner's request
 _REJOIN_S: Final = 0.5  # between the attempts to join of a subscription that has no stream, or is refused
 # the subscription whose handler runs in this context
 _handling: contextvars.ContextVar[object] = contextvars.ContextVar("fdn_durable", default=None)
@@ -194,7 +195,9 @@ class DurableSubscription(Generic[T]):
         # Whether two owners have read side by side. Until then, they may take turns, and count as one reader.
         self._is_shared = False
         self._released: set[Reader | None] = set()  # reading tasks whose owners have left their loops
-        self._passed_over: set[Reader | None] = set()  # reading tasks whose events another owner's request has spared
+        # the reading tasks whose events another owner's request has spared, each with the timer of `_on_overdue`
+        self._passed_over: dict[Reader | None, asyncio.TimerHandle] = {}
+        self._last_reads: dict[object, Reader | None] = {}  # the last reading task of each thread's open `for` loop
         self._tasks: set[asyncio.Task[None]] = set()
         self._workers: set[asyncio.Task[None]] = set()
         self._closing: asyncio.Task[None] | None = None
@@ -267,8 +270,9 @@ class DurableSubscription(Generic[T]):
             for earlier, its_owner in self._owners.items():
                 self._held[earlier].is_taken_over = its_owner is not owner
         self._end_reading(None, (owner, reader))
-        if self._owners:
-            self._passed_over.update(self._owners)
+        for spared in self._owners:
+            if spared not in self._passed_over:
+                self._passed_over[spared] = self._loop.call_later(_KEPT_S, self._on_overdue, spared)
         if owner is not None:
             self._readers.add(owner)
         self._fail_without_stream()
@@ -721,6 +725,14 @@ class DurableSubscription(Generic[T]):
             detail = "another thread acknowledges the event at which a loop was left"
             self._port.warnings.warn(LOOP_ACKNOWLEDGES, f"the loop over the durable group {self.durable}", detail)
 
+    def _on_overdue(self, reader: Reader | None) -> None:
+        """Release an event that holds up its key. Outside a `for` loop, its owner may never read again."""
+        is_keyed = order_key(self._reading[reader][1], self._options.ordered_by)
+        if is_keyed and reader not in self._last_reads.values() and not self.closed:
+            self._release(reader)
+            detail = f"another reader acknowledges an event with a key, which its reader has kept for {_KEPT_S:g} s"
+            self._port.warnings.warn(LOOP_ACKNOWLEDGES, f"the loop over the durable group {self.durable}", detail)
+
     def _abandon(self, reader: "asyncio.Task[Any]") -> None:
         """Cancel a task whose thread waits no longer, and give back the event that it may have read."""
         reader.cancel()
@@ -735,7 +747,8 @@ class DurableSubscription(Generic[T]):
         if (request := self._held.pop(reader, None)) is not None:
             request.reader = None
         self._released.discard(reader)
-        self._passed_over.discard(reader)
+        if (timer := self._passed_over.pop(reader, None)) is not None:
+            timer.cancel()
         self._end(self._reading.pop(reader), kind, error)
 
     async def _work(self, handler: StoredHandler) -> None:
