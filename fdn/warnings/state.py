@@ -14,6 +14,7 @@ __all__ = (
     "DELETION_ALWAYS_TRUE",
     "EPHEMERAL_KEY_MADE_PERMANENT",
     "EVENT_ID_REUSED",
+    "EVENT_STILL_RUNNING",
     "FAILURE_WITHOUT_EVENT",
     "GROUP_SKIPS_EVENTS",
     "GROUP_SPLITS_EVENTS",
@@ -54,6 +55,12 @@ GROUP_SPLITS_EVENTS: Final = WarningKind(
     harm="A node's apps declare two different handlers with one `durable` name and one pattern. "
     "They form one group, so each event reaches only one of them.",
     remedy="give each handler its own durable name",
+)
+EVENT_STILL_RUNNING: Final = WarningKind(
+    id="event_still_running",
+    harm="A durable subscription ends while another task or thread still has one of its events. The event goes back "
+    "to the group, so it and the later events of its key may run beside the first run.",
+    remedy="call drain() before closing the client; end a slow loop before closing its subscription",
 )
 STREAM_OPTION_REPLACED: Final = WarningKind(
     id="stream_option_replaced",

@@ -20,10 +20,10 @@ from fdn.errors import ConfigError, Error
 from fdn.runner.on_thread import on_thread
 from fdn.runner.thread_pool import WorkerThreads
 from fdn.scopes.background import as_future, start_task
-from fdn.scopes.interruptions import cannot_wait, start_daemon
+from fdn.scopes.interruptions import cannot_wait, is_in_signal_handler, start_daemon
 from fdn.services.streams.consumers.clients import client_subscription
 from fdn.services.streams.consumers.event import DurableEvent
-from fdn.services.streams.consumers.subscription import DurableSubscription, thread_var
+from fdn.services.streams.consumers.subscription import DurableSubscription, origin_var, thread_var
 from fdn.values.durations import NO_LIMIT_S, Duration
 
 __all__ = ("BlockingDurableSubscription", "subscribe_client", "subscribe_node")
@@ -199,11 +199,17 @@ class BlockingDurableSubscription(Generic[T]):
         self._run_on_loop(lambda: self._subscription.mark_failed(error))
 
     def close(self) -> None:
-        """Let the running handler finish, and give all other events back. Repeated calls are harmless."""
+        """Let the running handler finish, and give all other events back. Repeated calls are harmless.
+
+        The loop of another thread gets 5 s to finish its event. So does a loop that a signal handler has interrupted:
+        the signal handler's call only begins the close.
+        """
         if self._pid != os.getpid():
             return
         if self._wait_obstacle() and not self._has_ended and not sys.is_finalizing():
             start_daemon("fdn-durable-close", self.close)
+        elif is_in_signal_handler():
+            self._run_on_loop(self._close_for_signal)
         else:
             self._run_on_loop(self._subscription.close)
 
@@ -219,6 +225,7 @@ class BlockingDurableSubscription(Generic[T]):
 
     def _read(self, timeout: Duration, loop_key: object) -> DurableEvent[T] | None:
         """Request the next event, for the `for` loop with `loop_key`, or for none."""
+        origin_var.set(_ThreadReader.current())
         event: DurableEvent[T] | None = self._run_on_loop(functools.partial(self._next, timeout, loop_key))
         if event is None and self._subscription.error is not None:
             raise self._subscription.error
@@ -236,6 +243,12 @@ class BlockingDurableSubscription(Generic[T]):
     def _on_loop_left(self, loop_key: object) -> None:
         if (task := self._last_reads.pop(loop_key, None)) in self._subscription._owners:
             self._subscription._loop.call_later(_LEFT_S, self._subscription._on_loop_left, task)
+
+    async def _close_for_signal(self) -> None:
+        if thread_var.get() in self._subscription._owners.values():
+            self._subscription._stop()
+        else:
+            await self._subscription.close()
 
     def _on_ended(self, watching: object) -> None:
         self._has_ended = True

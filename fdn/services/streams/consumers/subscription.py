@@ -15,7 +15,8 @@ A subscription is in one of four states:
 - Waiting: it has no feed, and `_join_forever` retries. A task that iterates or is in `wait_closed` turns a `_refusal`
   into the subscription's `error`.
 - Running: it has a feed. `_pause` suspends it without leaving the group.
-- Closing: `close` or an error has set `_closing`. No event begins, and running handlers finish.
+- Closing: `close` or an error has set `_closing`. No event begins, and running handlers finish. So do the readers
+  that do not wait for the end themselves, within `_FINISH_S`.
 - Ended: `_ended` is set, after the feeds have left their groups or `_leave_s` has passed.
 
 When a feed fails, `_read` decides:
@@ -62,9 +63,9 @@ from fdn.system_requests.retry import with_retries
 from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.exception_reports import release_frames
-from fdn.warnings.state import FAILURE_WITHOUT_EVENT, LOOP_ACKNOWLEDGES
+from fdn.warnings.state import EVENT_STILL_RUNNING, FAILURE_WITHOUT_EVENT, LOOP_ACKNOWLEDGES
 
-__all__ = ("DeliveryInterrupted", "DurableSubscription", "Reader", "StoredHandler", "thread_var")
+__all__ = ("DeliveryInterrupted", "DurableSubscription", "Reader", "StoredHandler", "origin_var", "thread_var")
 
 T = TypeVar("T")
 StoredHandler = Callable[[str, StoredEvent, int], Awaitable[object]]  # takes the stream, the event and the attempt
@@ -77,12 +78,15 @@ _NODE_PREFETCH_MAX: Final = 32_768
 _DECAY: Final = 0.9  # the weight of the old value in the moving average of the handler time
 _YIELD_INTERVAL_S: Final = 0.005  # how long handlers that never wait may run before they yield to the event loop
 _LEAVE_S: Final = 3.0
+_FINISH_S: Final = 5.0  # how long a close waits for other readers, which may be idle; half of a node's default drain
 _KEPT_S: Final = 10.0  # how long an owner outside a `for` loop keeps a key from another owner's request
 _REJOIN_S: Final = 0.5  # between the attempts to join of a subscription that has no stream, or is refused
 # the subscription whose handler runs in this context
 _handling: contextvars.ContextVar[object] = contextvars.ContextVar("fdn_durable", default=None)
 # in a task that acts for a thread: that thread
 thread_var: "contextvars.ContextVar[Reader | None]" = contextvars.ContextVar("fdn_thread", default=None)
+# in a thread that has read, and in the tasks that it starts, such as a blocking node's stop: that thread
+origin_var: "contextvars.ContextVar[Reader | None]" = contextvars.ContextVar("fdn_origin", default=None)
 
 
 class Reader(Protocol):
@@ -198,6 +202,8 @@ class DurableSubscription(Generic[T]):
         # the reading tasks whose events another owner's request has spared, each with the timer of `_on_overdue`
         self._passed_over: dict[Reader | None, asyncio.TimerHandle] = {}
         self._last_reads: dict[object, Reader | None] = {}  # the last reading task of each thread's open `for` loop
+        self._closers: set[Reader | None] = set()  # the tasks and threads that wait for the end, and so read no more
+        self._is_aborted = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._workers: set[asyncio.Task[None]] = set()
         self._closing: asyncio.Task[None] | None = None
@@ -368,8 +374,12 @@ class DurableSubscription(Generic[T]):
             self._port.warnings.warn(FAILURE_WITHOUT_EVENT, f"the loop over the durable group {self.durable}", detail)
 
     async def close(self) -> None:
-        """Let running handlers finish, and give all other events back to the group. Repeated calls are harmless."""
+        """Let running handlers finish, and give all other events back to the group. Repeated calls are harmless.
+
+        The loop of another task gets 5 s to finish its event. The caller's own event goes back.
+        """
         self._is_noticed = True
+        self._add_closer()
         self._stop()
         if _handling.get() is not self:  # a handler cannot wait for its own end
             await self._ended.wait()
@@ -389,6 +399,8 @@ class DurableSubscription(Generic[T]):
             Error: The subscription has stopped by itself, because its group or stream is gone, or access is denied.
         """
         self._fail_without_stream()
+        if self.closed:
+            self._add_closer()
         self._watchers += 1
         try:
             await self._ended.wait()
@@ -421,6 +433,7 @@ class DurableSubscription(Generic[T]):
     async def _abort(self, leave_s: float = _LEAVE_S) -> None:
         """Cancel the running handlers, and close. The last report may take `leave_s`."""
         self._leave_s = leave_s
+        self._is_aborted = True
         if _handling.get() is not self:
             cancel(*self._workers)
         await self.close()
@@ -470,8 +483,7 @@ class DurableSubscription(Generic[T]):
     async def _close(self) -> None:
         try:
             await asyncio.gather(*self._workers, return_exceptions=True)
-            for reader in tuple(self._reading):
-                self._end_read(reader, "interrupted")
+            await self._finish_reading()
             await cancel_all(*self._tasks)
             async with asyncio.timeout(self._leave_s):
                 await asyncio.gather(*(feed.leave() for feed in self._feeds.values()), return_exceptions=True)
@@ -480,6 +492,33 @@ class DurableSubscription(Generic[T]):
         finally:
             self._ended.set()
             self._on_closed(self)
+
+    async def _finish_reading(self) -> None:
+        """Let the readers finish their events, so that no other consumer overtakes them. Give back the rest."""
+        ends_at = self._loop.time() + _FINISH_S
+        while self._has_busy_reader() and not self._is_aborted and self.error is None:
+            if self._loop.time() >= ends_at:
+                break
+            await asyncio.sleep(_YIELD_INTERVAL_S)
+        if self._has_busy_reader() and self._leave_s and self.error is None:
+            self._warn_still_running()
+        for reader in tuple(self._reading):
+            self._end_read(reader, "interrupted")
+
+    def _add_closer(self) -> None:
+        """Keep the end from waiting for the caller, or for the reader that has started the caller."""
+        if self._reading:
+            self._closers.update((self._caller(), origin_var.get(), *(it.reader for it in _requests.get())))
+
+    def _has_busy_reader(self) -> bool:
+        """Return whether a task or thread has an event, and may still finish it."""
+        readers = self._reading.keys() - self._closers - self._released
+        owners = (self._owners.get(it, it) for it in readers)
+        return any(it is not None and not it.done() and it not in self._closers for it in owners)
+
+    def _warn_still_running(self) -> None:
+        detail = "the end of the subscription gives back an event that may still be running"
+        self._port.warnings.warn(EVENT_STILL_RUNNING, f"the durable group {self.durable}", detail)
 
     # -- streams
 

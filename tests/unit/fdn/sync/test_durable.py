@@ -156,3 +156,26 @@ def test_a_job_of_a_pool_that_returns_keeps_no_event_after_two_readers_have_over
             break
         next(events)
         assert events.handled == 2
+
+
+@pytest.mark.timeout(120)
+def test_a_close_in_a_signal_handler_lets_the_interrupted_loop_finish_its_event(shop, monkeypatch):
+    monkeypatch.setattr("fdn.services.streams.consumers.subscription._FINISH_S", 100)
+    events = shop.subscribe("orders", durable="terminated")
+    before = signal.signal(signal.SIGUSR1, lambda *_: events.close())
+    try:
+        for _ in events:
+            signal.raise_signal(signal.SIGUSR1)
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    events.wait_closed()
+    assert events.handled == 1
+
+
+@pytest.mark.timeout(120)
+def test_a_blocking_node_does_not_wait_for_the_reader_that_stops_it(tmp_path, caplog):
+    with fdn.sync.Node(data_dir=str(tmp_path)) as node:
+        node.streams.create("orders", "orders")
+        node.publish("orders", 1, durable=True)
+        next(node.subscribe("orders", durable="left"))
+    assert "event_still_running" not in caplog.text

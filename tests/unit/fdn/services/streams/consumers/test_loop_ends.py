@@ -36,3 +36,52 @@ async def test_an_idle_reader_holds_up_no_key_after_two_readers_have_overlapped(
         assert (await asyncio.create_task(events.next(30))).payload == 1
         await cluster.advance(30)
         assert (events.handled, "loop_acknowledges" in caplog.text) == ((1, True) if key else (0, False))
+
+
+@pytest.mark.parametrize("closer", ["subscription", "client", "node"])
+@virtual
+async def test_a_drain_lets_the_loop_of_another_task_finish_its_event(closer, caplog):
+    async with ordering() as cluster:
+        face = await cluster.start("worker", stateless=True) if closer == "node" else cluster.client()
+        leaving, writes = await face.subscribe("orders.>", durable="g"), []
+
+        async def write(events, seconds):
+            async for event in events:
+                await asyncio.sleep(seconds)
+                writes.append(event.payload)
+
+        await publish_keyed(cluster[0], 2)
+        first = asyncio.create_task(write(leaving, 3))
+        await cluster.advance(0.5)
+        async with await cluster[0].subscribe("orders.>", durable="g") as staying:
+            second = asyncio.create_task(write(staying, 0))
+            await (leaving if closer == "subscription" else face).drain()
+            await cluster.advance(5)
+        await asyncio.gather(first, second)
+        assert (writes, "fdn warning" in caplog.text) == ([0, 1], False)
+
+
+@pytest.mark.parametrize("closer", ["reader", "helper", "node", "other task"])
+@virtual
+async def test_a_close_never_waits_for_its_own_reader_and_only_briefly_for_an_idle_one(closer, caplog):
+    async with ordering(events=[1]) as cluster:
+        worker = await cluster.start("worker", stateless=True)
+        events, due = await worker.subscribe("orders.>", durable="g"), asyncio.Event()
+
+        async def close_when_due():
+            await due.wait()
+            await events.close()
+
+        other = asyncio.create_task(close_when_due())
+        await anext(events)
+        began = asyncio.get_running_loop().time()
+        if closer == "other task":
+            due.set()
+            await other
+        else:
+            close = worker.stop if closer == "node" else events.close
+            await (asyncio.create_task(close()) if closer == "helper" else close())
+        has_waited = asyncio.get_running_loop().time() - began > 4
+        assert has_waited == ("event_still_running" in caplog.text) == (closer == "other task")
+        assert await group(cluster[0], "handled", "lag") == [0, 1]
+        other.cancel()
