@@ -19,7 +19,7 @@ from fdn.client.port import ClientPort
 from fdn.errors import ConfigError, Error
 from fdn.runner.on_thread import on_thread
 from fdn.runner.thread_pool import WorkerThreads
-from fdn.scopes.background import as_future, start_task
+from fdn.scopes.background import as_future, done_within, start_task
 from fdn.scopes.interruptions import cannot_wait, is_in_signal_handler, start_daemon
 from fdn.services.streams.consumers.clients import client_subscription
 from fdn.services.streams.consumers.event import DurableEvent
@@ -30,6 +30,7 @@ __all__ = ("BlockingDurableSubscription", "subscribe_client", "subscribe_node")
 
 T = TypeVar("T")
 _LEFT_S: Final = 1.0  # how long a thread keeps the event at which it has left its loop, so that it can still fail it
+_ABORT_S: Final = 1.0  # how long a client's close waits for the threads that have events
 _local = threading.local()
 
 
@@ -259,7 +260,17 @@ class BlockingDurableSubscription(Generic[T]):
         return self._has_ended or self._subscription._loop.is_closed() or sys.is_finalizing()
 
     def _abort(self) -> None:
-        self._run_on_loop(self._subscription._abort)
+        self._run_on_loop(self._abort_on_loop)
+
+    async def _abort_on_loop(self) -> None:
+        subscription = self._subscription
+        if subscription._running and not subscription._is_in_handler:
+            subscription._add_closer()
+            subscription._stop()
+            await done_within(_ABORT_S, subscription._ended.wait())  # nothing can cancel a thread
+            if subscription._handler is not None and subscription._running:
+                subscription._warn_still_running()
+        await subscription._abort()
 
     def _wait_obstacle(self) -> str:
         is_own_loop = asyncio._get_running_loop() is self._subscription._loop

@@ -252,6 +252,10 @@ class DurableSubscription(Generic[T]):
         """Whether a task or thread that has not ended iterates over the subscription."""
         return any(not it.done() for it in self._readers)
 
+    @property
+    def _is_in_handler(self) -> bool:
+        return _handling.get() is self
+
     def _holds_event(self) -> bool:
         """Return whether the caller's next request would acknowledge an event."""
         caller = self._caller()
@@ -381,7 +385,7 @@ class DurableSubscription(Generic[T]):
         self._is_noticed = True
         self._add_closer()
         self._stop()
-        if _handling.get() is not self:  # a handler cannot wait for its own end
+        if not self._is_in_handler:  # a handler cannot wait for its own end
             await self._ended.wait()
 
     async def aclose(self) -> None:
@@ -434,7 +438,7 @@ class DurableSubscription(Generic[T]):
         """Cancel the running handlers, and close. The last report may take `leave_s`."""
         self._leave_s = leave_s
         self._is_aborted = True
-        if _handling.get() is not self:
+        if not self._is_in_handler:
             cancel(*self._workers)
         await self.close()
 

@@ -179,3 +179,13 @@ def test_a_blocking_node_does_not_wait_for_the_reader_that_stops_it(tmp_path, ca
         node.publish("orders", 1, durable=True)
         next(node.subscribe("orders", durable="left"))
     assert "event_still_running" not in caplog.text
+
+
+@pytest.mark.timeout(120)
+def test_a_client_that_closes_beside_a_running_handler_warns(shop, caplog):
+    began, finish = threading.Event(), threading.Event()
+    with fdn.sync.Client(shop.endpoint, timeout=60) as client:
+        client.subscribe("orders", lambda _: (began.set(), finish.wait()), durable="undrained")
+        began.wait()
+    finish.set()
+    assert "event_still_running" in caplog.text
