@@ -36,7 +36,7 @@ import logging
 import sys
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Sized
-from typing import Any, Final, Generic, Protocol, Self, TypeVar
+from typing import Any, Final, Generic, Protocol, Self, TypeVar, cast
 
 from fdn.errors import BadRequest, Error, NotFound, is_outage
 from fdn.messages.failure_log import FailureLog
@@ -105,14 +105,37 @@ class _Request:
     Attributes:
         reader: The reading task, while it holds the event.
         is_taken_over: Whether another owner's request has acknowledged the event, as if the owners took turns.
+        is_cancelled: Whether a cancellation has ended the `async for` loop at this event.
     """
 
-    __slots__ = ("is_taken_over", "reader", "subscription")
+    __slots__ = ("is_cancelled", "is_taken_over", "reader", "subscription")
 
     def __init__(self, subscription: object) -> None:
         self.subscription = weakref.ref(subscription)
         self.reader: Reader | None = None
-        self.is_taken_over = False
+        self.is_taken_over = self.is_cancelled = False
+
+
+class _LoopIterator:
+    """The iterator of one `async for` loop. Python frees it before `asyncio.timeout` withdraws its cancellation."""
+
+    def __init__(self, events: "DurableSubscription[Any]", task: "asyncio.Task[Any]") -> None:
+        self._events = events
+        self._task = task
+        self._cancellations = task.cancelling()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._events, name)  # programs use the result of `aiter` as the subscription
+
+    def __aiter__(self) -> "DurableSubscription[Any]":
+        return self._events.__aiter__()
+
+    def __anext__(self) -> Coroutine[Any, Any, DurableEvent[Any]]:
+        return self._events.__anext__()
+
+    def __del__(self) -> None:
+        if self._task.cancelling() > self._cancellations and (request := self._events._held.get(self._task)):
+            request.is_cancelled = True
 
 
 # the last request of this context to each subscription
@@ -222,6 +245,8 @@ class DurableSubscription(Generic[T]):
         if isinstance(error, Exception):
             self._end_reading(error)
         elif error is None:
+            for reader in [it for it, request in self._held.items() if request.is_cancelled]:
+                self._end_read(reader, "interrupted")
             if self._has_looped and self._holds_event():
                 report_close(self._port.warnings, f"the durable group {self.durable}")
             self._end_reading(None)
@@ -229,7 +254,8 @@ class DurableSubscription(Generic[T]):
 
     def __aiter__(self) -> Self:
         self._begin_loop(isinstance(sys.exception(), Exception))
-        return self
+        task = asyncio.current_task() if asyncio._get_running_loop() is self._loop else None
+        return self if task is None else cast("Self", _LoopIterator(self, task))
 
     def _begin_loop(self, is_after_error: bool) -> None:
         """Warn or refuse if a new loop would acknowledge the event at which the last loop was left.

@@ -85,3 +85,19 @@ async def test_a_close_never_waits_for_its_own_reader_and_only_briefly_for_an_id
         assert has_waited == ("event_still_running" in caplog.text) == (closer == "other task")
         assert await group(cluster[0], "handled", "lag") == [0, 1]
         other.cancel()
+
+
+@pytest.mark.parametrize(("ending", "counts"), [("timeout", [1, 0, 1]), ("mark", [1, 1, 0]), ("break", [2, 0, 0])])
+@virtual
+async def test_an_event_that_a_caught_timeout_has_interrupted_goes_back(ending, counts):
+    async with ordering(events=range(2)) as cluster:
+        async with await cluster[0].subscribe("orders.>", durable="g", retries=0) as events:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(15):
+                    async for event in events:
+                        if event.payload and ending == "break":
+                            break
+                        await asyncio.sleep(10)
+            if ending == "mark":
+                events.mark_failed(TimeoutError())
+        assert await group(cluster[0], "handled", "dead", "lag") == counts
