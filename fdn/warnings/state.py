@@ -9,6 +9,7 @@ if TYPE_CHECKING:
     from fdn.warnings.log import WarningLog
 
 __all__ = (
+    "BATCH_ACKNOWLEDGED",
     "COUNTER_SHARES_SEQUENCE",
     "DEAD_LETTER_WITHOUT_PAYLOAD",
     "DELETION_ALWAYS_TRUE",
@@ -61,6 +62,14 @@ EVENT_STILL_RUNNING: Final = WarningKind(
     harm="A durable subscription ends while another task or thread still has one of its events. The event goes back "
     "to the group, so it and the later events of its key may run beside the first run.",
     remedy="call drain() before closing the client; end a slow loop before closing its subscription",
+)
+BATCH_ACKNOWLEDGED: Final = WarningKind(
+    id="batch_acknowledged",
+    harm="A loop over a durable subscription passes events to a batch, a queue or a pool. Each read acknowledges the "
+    "previous event, so a failure or a crash loses it. fdn notices a failure while the program still refers to the "
+    "previous event or its structured payload, and a helper's `mark_handled` that finds no event.",
+    remedy="finish each event before the next read; for a batch, subscribe with a handler and concurrency=, "
+    "and let each run wait for the batch's write",
 )
 STREAM_OPTION_REPLACED: Final = WarningKind(
     id="stream_option_replaced",

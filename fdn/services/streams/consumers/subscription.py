@@ -46,6 +46,7 @@ from fdn.scopes.background import cancel, cancel_all, done_within, start_task
 from fdn.scopes.context import scope_var
 from fdn.scopes.process_exits import ends_task
 from fdn.services.log.records import StoredEvent
+from fdn.services.streams.consumers.batch_detection import BatchDetector
 from fdn.services.streams.consumers.event import DurableEvent, decode_event, order_key
 from fdn.services.streams.consumers.feed import UNSTARTED_S, ConsumerIdentity, EventRun, GroupFeed
 from fdn.services.streams.consumers.holdups import ConsumerHoldups
@@ -63,7 +64,7 @@ from fdn.system_requests.retry import with_retries
 from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.exception_reports import release_frames
-from fdn.warnings.state import EVENT_STILL_RUNNING, FAILURE_WITHOUT_EVENT, LOOP_ACKNOWLEDGES
+from fdn.warnings.state import BATCH_ACKNOWLEDGED, EVENT_STILL_RUNNING, FAILURE_WITHOUT_EVENT, LOOP_ACKNOWLEDGES
 
 __all__ = ("DeliveryInterrupted", "DurableSubscription", "Reader", "StoredHandler", "origin_var", "thread_var")
 
@@ -227,6 +228,7 @@ class DurableSubscription(Generic[T]):
         self._last_reads: dict[object, Reader | None] = {}  # the last reading task of each thread's open `for` loop
         self._closers: set[Reader | None] = set()  # the tasks and threads that wait for the end, and so read no more
         self._is_aborted = False
+        self._batches = BatchDetector()
         self._tasks: set[asyncio.Task[None]] = set()
         self._workers: set[asyncio.Task[None]] = set()
         self._closing: asyncio.Task[None] | None = None
@@ -243,6 +245,8 @@ class DurableSubscription(Generic[T]):
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if isinstance(error, Exception):
+            if not self._reading:  # a batch's write has failed after an empty read
+                self._check_batch()
             self._end_reading(error)
         elif error is None:
             for reader in [it for it, request in self._held.items() if request.is_cancelled]:
@@ -319,6 +323,7 @@ class DurableSubscription(Generic[T]):
             self._waiting.pop(reader, None)
         request.reader = reader
         self._held[reader] = request
+        self._batches.on_read(event)
         return event
 
     async def _take(self, reader: Reader | None, owner: Reader | None) -> DurableEvent[T]:
@@ -377,6 +382,7 @@ class DurableSubscription(Generic[T]):
     def _mark(self, error: BaseException | None) -> None:
         """End the event of the caller, or of the task whose helper the caller is."""
         request = next((it for it in _requests.get() if it.subscription() is self), None)
+        self._batches.on_marked()
         if asyncio._get_running_loop() is not self._loop and self._loop.is_running():
             # A plain thread inherits no context. It may be late, so it may cause a retry, but acknowledges nothing.
             if request is None and error is not None and len(held := list(self._held.values())) == 1:
@@ -384,10 +390,10 @@ class DurableSubscription(Generic[T]):
             with contextlib.suppress(RuntimeError):  # the loop has closed
                 self._loop.call_soon_threadsafe(self._mark_request, request, error)
         elif self._caller() not in self._readers:
-            failed = self.failed
+            ended = self.handled + self.failed
             if request is None or request.reader is None:
                 self._end_reading(error, is_helper=True)
-            if self.failed == failed:
+            if self.handled + self.failed == ended:
                 self._mark_request(request, error)
         elif request is not None and request.is_taken_over and error is not None:
             self._is_shared = True  # the owners work side by side after all
@@ -396,12 +402,14 @@ class DurableSubscription(Generic[T]):
             self._end_reading(error)
 
     def _mark_request(self, request: _Request | None, error: BaseException | None) -> None:
-        """End the event of a request, or warn of a failure that comes too late."""
+        """End the event of a request, or warn of a mark that comes too late."""
         if request is not None and request.reader is not None:
             self._end_read(request.reader, "handled" if error is None else "failed", error)
         elif error is not None and not self.closed:
             detail = f"mark_failed has found no event for a {type(error).__name__}"
             self._port.warnings.warn(FAILURE_WITHOUT_EVENT, f"the loop over the durable group {self.durable}", detail)
+        elif request is None and self._has_read and not self.closed:
+            self._warn_of_batch("mark_handled has no effect in a task or thread that has not got the event")
 
     async def close(self) -> None:
         """Let running handlers finish, and give all other events back to the group. Repeated calls are harmless.
@@ -808,7 +816,17 @@ class DurableSubscription(Generic[T]):
         if reader in self._reading:
             self._end_read(reader, "unbegun")
 
+    def _check_batch(self) -> None:
+        """At a failure, warn if the only reader has kept an acknowledged event."""
+        if len(self._reading) <= 1 and not self._waiting and not self._is_shared and self._batches.is_collecting():
+            self._warn_of_batch("a failure repeats no earlier event, although the program still holds one")
+
+    def _warn_of_batch(self, detail: str) -> None:
+        self._port.warnings.warn(BATCH_ACKNOWLEDGED, f"the loop over the durable group {self.durable}", detail)
+
     def _end_read(self, reader: Reader | None, kind: str, error: BaseException | None = None) -> None:
+        if error is not None:
+            self._check_batch()
         if reader is not None:
             reader.remove_done_callback(self._on_reader_done)
         if (owner := self._owners.pop(reader, None)) is not None and owner not in self._owners.values():

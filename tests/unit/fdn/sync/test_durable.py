@@ -189,3 +189,15 @@ def test_a_client_that_closes_beside_a_running_handler_warns(shop, caplog):
         began.wait()
     finish.set()
     assert "event_still_running" in caplog.text
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize("collects", [False, True])
+def test_a_failure_in_a_blocking_loop_warns_only_of_a_batch(shop, collects, caplog):
+    batch = []
+    with contextlib.suppress(ConnectionError), shop.subscribe("orders", durable=f"batch-{collects}") as events:
+        for event in events:
+            batch.append(collects and event)
+            if len(batch) == 3:
+                raise ConnectionError
+    assert ("batch_acknowledged" in caplog.text) == collects

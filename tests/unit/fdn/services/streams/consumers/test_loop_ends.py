@@ -101,3 +101,34 @@ async def test_an_event_that_a_caught_timeout_has_interrupted_goes_back(ending, 
             if ending == "mark":
                 events.mark_failed(TimeoutError())
         assert await group(cluster[0], "handled", "dead", "lag") == counts
+
+
+@pytest.mark.parametrize("kept", ["event", "payload", "nothing", "marked event"])
+@virtual
+async def test_a_failed_batch_of_acknowledged_events_warns(kept, caplog):
+    async with ordering(events=[{"order": it} for it in range(3)]) as cluster:
+        batch = []
+        with contextlib.suppress(ConnectionError):
+            async with await cluster[0].subscribe("orders.>", durable="g") as events:
+                async for event in events:
+                    batch.append({"nothing": None, "payload": event.payload}.get(kept, event))
+                    if len(batch) == 3:
+                        raise ConnectionError
+                    if kept == "marked event":
+                        events.mark_handled()
+    assert ("batch_acknowledged" in caplog.text) == (kept in ("event", "payload"))
+
+
+@virtual
+async def test_a_mark_behind_a_queue_warns(caplog):
+    async with ordering(events=range(2)) as cluster, await cluster[0].subscribe("orders.>", durable="g") as events:
+        waiting = asyncio.Queue()
+
+        async def work():
+            await waiting.get()
+            events.mark_handled()
+
+        worker = asyncio.create_task(work())
+        waiting.put_nowait(await anext(events))
+        await worker
+        assert "batch_acknowledged" in caplog.text
