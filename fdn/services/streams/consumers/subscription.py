@@ -248,7 +248,7 @@ class DurableSubscription(Generic[T]):
             if not self._reading:  # a batch's write has failed after an empty read
                 self._check_batch()
             self._end_reading(error)
-        elif error is None:
+        elif error is None and not self.closed:  # a loop that a close has made leave may have abandoned its event
             for reader in [it for it, request in self._held.items() if request.is_cancelled]:
                 self._end_read(reader, "interrupted")
             if self._has_looped and self._holds_event():

@@ -132,3 +132,22 @@ async def test_a_mark_behind_a_queue_warns(caplog):
         waiting.put_nowait(await anext(events))
         await worker
         assert "batch_acknowledged" in caplog.text
+
+
+@virtual
+async def test_a_loop_that_abandons_its_event_at_a_close_gives_it_back():
+    async with ordering(events=[1]) as cluster:
+        events = await cluster[0].subscribe("orders.>", durable="g")
+
+        async def read():
+            async with events:
+                async for _ in events:
+                    await asyncio.sleep(2)
+                    if events.closed:
+                        break
+
+        reader = asyncio.create_task(read())
+        await cluster.advance(1)
+        await events.close()
+        await reader
+        assert await group(cluster[0], "handled", "lag") == [0, 1]
