@@ -23,7 +23,8 @@ from fdn.scopes.background import as_future, done_within, start_task
 from fdn.scopes.interruptions import cannot_wait, is_in_signal_handler, start_daemon
 from fdn.services.streams.consumers.clients import client_subscription
 from fdn.services.streams.consumers.event import DurableEvent
-from fdn.services.streams.consumers.subscription import DurableSubscription, origin_var, thread_var
+from fdn.services.streams.consumers.readers import origin_var, thread_var
+from fdn.services.streams.consumers.subscription import DurableSubscription
 from fdn.values.durations import NO_LIMIT_S, Duration
 
 __all__ = ("BlockingDurableSubscription", "subscribe_client", "subscribe_node")

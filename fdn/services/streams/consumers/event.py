@@ -13,7 +13,16 @@ from fdn.scopes.context import unpack_headers, unpack_trace, unpack_tracestate
 from fdn.services.log.records import StoredEvent
 from fdn.transports.wire.envelope import MetaKey
 
-__all__ = ("DurableEvent", "decode_event", "has_field", "mentions", "order_key", "traced_meta", "unpack_events")
+__all__ = (
+    "DeliveryInterrupted",
+    "DurableEvent",
+    "decode_event",
+    "has_field",
+    "mentions",
+    "order_key",
+    "traced_meta",
+    "unpack_events",
+)
 
 T = TypeVar("T")
 _TRACE, _KEY = int(MetaKey.TRACE), int(MetaKey.PARTITION_KEY)
@@ -36,6 +45,13 @@ class DurableEvent(Event[T], frozen=True):
     at: float = 0.0
     id: str = ""
     key: str | bytes | None = None
+
+
+class DeliveryInterrupted(Exception):
+    """Ends a delivery without an outcome, because the client that handles it is gone. It costs no retry."""
+
+    def __init__(self, *, is_crash: bool, is_begun: bool = True) -> None:
+        self.kind = "crashed" if is_crash else "interrupted" if is_begun else "unbegun"
 
 
 def decode_event(

@@ -4,8 +4,8 @@ The subscription joins its group in every stream that overlaps its pattern, and 
 deliver *runs*, which are sequences of events with one key. Workers or iterating tasks take one event at a time from
 them. If an event does not succeed, the rest of its run is given back, which keeps the key's order.
 
-A consumer prefetches as many events as its handler finishes in a quarter of a second. It gives back the events that it
-has not started within a second. A slow consumer therefore delays only the events that it is running.
+A consumer prefetches for a quarter of a second. It gives back the events that it has not started within a second.
+A slow consumer therefore delays only the events that it is running.
 
 Each fetched event is reported to its feed once. `_on_runs` counts it in `_unstarted`. Then either `_give_back` reports
 it, or `_begin` moves it to `_running` and `_end` reports it. A run is out of `_runs` while one of its events runs.
@@ -36,7 +36,7 @@ import logging
 import sys
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Sized
-from typing import Any, Final, Generic, Protocol, Self, TypeVar, cast
+from typing import Any, Final, Generic, Self, TypeVar, cast
 
 from fdn.errors import BadRequest, Error, NotFound, is_outage
 from fdn.messages.failure_log import FailureLog
@@ -47,11 +47,21 @@ from fdn.scopes.context import scope_var
 from fdn.scopes.process_exits import ends_task
 from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.batch_detection import BatchDetector
-from fdn.services.streams.consumers.event import DurableEvent, decode_event, order_key
+from fdn.services.streams.consumers.event import DeliveryInterrupted, DurableEvent, decode_event, order_key
 from fdn.services.streams.consumers.feed import UNSTARTED_S, ConsumerIdentity, EventRun, GroupFeed
 from fdn.services.streams.consumers.holdups import ConsumerHoldups
 from fdn.services.streams.consumers.moments import resolve_moment
 from fdn.services.streams.consumers.options import DurableOptions
+from fdn.services.streams.consumers.prefetch import Prefetch
+from fdn.services.streams.consumers.readers import (
+    AsyncLoopIterator,
+    Closers,
+    Reader,
+    ReadRequest,
+    has_returned,
+    requests_var,
+    thread_var,
+)
 from fdn.services.streams.consumers.replay import find_streams
 from fdn.services.streams.consumers.requests import (
     POLL_S,
@@ -64,19 +74,16 @@ from fdn.system_requests.retry import with_retries
 from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.exception_reports import release_frames
+from fdn.warnings.kinds import WarningKind
 from fdn.warnings.state import BATCH_ACKNOWLEDGED, EVENT_STILL_RUNNING, FAILURE_WITHOUT_EVENT, LOOP_ACKNOWLEDGES
 
-__all__ = ("DeliveryInterrupted", "DurableSubscription", "Reader", "StoredHandler", "origin_var", "thread_var")
+__all__ = ("DeliveryInterrupted", "DurableSubscription", "StoredHandler")
 
 T = TypeVar("T")
 StoredHandler = Callable[[str, StoredEvent, int], Awaitable[object]]  # takes the stream, the event and the attempt
 # a started event: its run, the event, the attempt, and the loop time of the start
 _Started = tuple[EventRun, StoredEvent, int, float]
 _log = logging.getLogger("fdn.services.consumers.subscription")
-_PREFETCH_S: Final = 0.25
-_PREFETCH_STEP: Final = 8  # the most that the prefetch count grows with each finished event
-_NODE_PREFETCH_MAX: Final = 32_768
-_DECAY: Final = 0.9  # the weight of the old value in the moving average of the handler time
 _YIELD_INTERVAL_S: Final = 0.005  # how long handlers that never wait may run before they yield to the event loop
 _LEAVE_S: Final = 3.0
 _FINISH_S: Final = 5.0  # how long a close waits for other readers, which may be idle; half of a node's default drain
@@ -84,70 +91,6 @@ _KEPT_S: Final = 10.0  # how long an owner outside a `for` loop keeps a key from
 _REJOIN_S: Final = 0.5  # between the attempts to join of a subscription that has no stream, or is refused
 # the subscription whose handler runs in this context
 _handling: contextvars.ContextVar[object] = contextvars.ContextVar("fdn_durable", default=None)
-# in a task that acts for a thread: that thread
-thread_var: "contextvars.ContextVar[Reader | None]" = contextvars.ContextVar("fdn_thread", default=None)
-# in a thread that has read, and in the tasks that it starts, such as a blocking node's stop: that thread
-origin_var: "contextvars.ContextVar[Reader | None]" = contextvars.ContextVar("fdn_origin", default=None)
-
-
-class Reader(Protocol):
-    """A task or thread that iterates over a subscription. The methods are those of `asyncio.Task`."""
-
-    def done(self) -> bool: ...
-    def cancelled(self) -> bool: ...
-    def exception(self) -> BaseException | None: ...
-    def add_done_callback(self, callback: Callable[[Any], object], /) -> None: ...
-    def remove_done_callback(self, callback: Callable[[Any], object], /) -> object: ...
-
-
-class _Request:
-    """A task's request for an event. Helper tasks and threads inherit it, and so mark that event and no later one.
-
-    Attributes:
-        reader: The reading task, while it holds the event.
-        is_taken_over: Whether another owner's request has acknowledged the event, as if the owners took turns.
-        is_cancelled: Whether a cancellation has ended the `async for` loop at this event.
-    """
-
-    __slots__ = ("is_cancelled", "is_taken_over", "reader", "subscription")
-
-    def __init__(self, subscription: object) -> None:
-        self.subscription = weakref.ref(subscription)
-        self.reader: Reader | None = None
-        self.is_taken_over = self.is_cancelled = False
-
-
-class _LoopIterator:
-    """The iterator of one `async for` loop. Python frees it before `asyncio.timeout` withdraws its cancellation."""
-
-    def __init__(self, events: "DurableSubscription[Any]", task: "asyncio.Task[Any]") -> None:
-        self._events = events
-        self._task = task
-        self._cancellations = task.cancelling()
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._events, name)  # programs use the result of `aiter` as the subscription
-
-    def __aiter__(self) -> "DurableSubscription[Any]":
-        return self._events.__aiter__()
-
-    def __anext__(self) -> Coroutine[Any, Any, DurableEvent[Any]]:
-        return self._events.__anext__()
-
-    def __del__(self) -> None:
-        if self._task.cancelling() > self._cancellations and (request := self._events._held.get(self._task)):
-            request.is_cancelled = True
-
-
-# the last request of this context to each subscription
-_requests: contextvars.ContextVar[tuple[_Request, ...]] = contextvars.ContextVar("fdn_requests", default=())
-
-
-class DeliveryInterrupted(Exception):
-    """Ends a delivery without an outcome, because the client that handles it is gone. It costs no retry."""
-
-    def __init__(self, *, is_crash: bool, is_begun: bool = True) -> None:
-        self.kind = "crashed" if is_crash else "interrupted" if is_begun else "unbegun"
 
 
 class DurableSubscription(Generic[T]):
@@ -184,7 +127,6 @@ class DurableSubscription(Generic[T]):
         self.error: Exception | None = None
         self._port, self._options, self._consumer = access, options, consumer
         self._handler, self._on_closed = handler, on_closed
-        self._siblings = siblings  # the subscriptions that share the node's loop and memory
         self._decoder = PLAIN if payload is None else decoder_for(payload)
         self._loop = asyncio.get_running_loop()
         self._context = contextvars.copy_context()
@@ -201,6 +143,7 @@ class DurableSubscription(Generic[T]):
         self._is_paused = False
         self._has_looped = False  # whether the program has begun a `for` loop, or has read more than once
         self._has_read = False
+        self._is_aborted = False
         self._watchers = 0  # tasks in `wait_closed`
         self._joins = itertools.count()
         # wakes `_join_forever`; `ConsumersPart` also sets it when a stream begins to store matching subjects
@@ -209,15 +152,14 @@ class DurableSubscription(Generic[T]):
         self._runs: collections.deque[EventRun] = collections.deque()
         # the events that wait in runs, and those that a handler or a reader has
         self._unstarted = self._running = 0
-        # the number of events to fetch ahead, and the moving average of the handler time
-        self._prefetch, self._mean_s = 0, 0.0
+        self._prefetch = Prefetch(options, siblings)
         self._yield_at, self._leave_s = 0.0, _LEAVE_S
         self._idle: dict[asyncio.Future[None], None] = {}  # workers and readers that wait for an event
         # the unfinished event of each task that iterates over the subscription
         self._reading: dict[Reader | None, _Started] = {}
         # By reading task, the task or thread for which it reads: `asyncio.wait_for` reads in a task of its own.
         self._owners: dict[Reader | None, Reader] = {}
-        self._held: dict[Reader | None, _Request] = {}  # the request of each task in `_reading`
+        self._held: dict[Reader | None, ReadRequest] = {}  # the request of each task in `_reading`
         self._readers: weakref.WeakSet[Reader] = weakref.WeakSet()  # the tasks and threads that have been owners
         self._waiting: dict[Reader | None, Reader | None] = {}  # by reading task, the owner of each open request
         # Whether two owners have read side by side. Until then, they may take turns, and count as one reader.
@@ -226,8 +168,7 @@ class DurableSubscription(Generic[T]):
         # the reading tasks whose events another owner's request has spared, each with the timer of `_on_overdue`
         self._passed_over: dict[Reader | None, asyncio.TimerHandle] = {}
         self._last_reads: dict[object, Reader | None] = {}  # the last reading task of each thread's open `for` loop
-        self._closers: set[Reader | None] = set()  # the tasks and threads that wait for the end, and so read no more
-        self._is_aborted = False
+        self._closers = Closers()
         self._batches = BatchDetector()
         self._tasks: set[asyncio.Task[None]] = set()
         self._workers: set[asyncio.Task[None]] = set()
@@ -259,7 +200,7 @@ class DurableSubscription(Generic[T]):
     def __aiter__(self) -> Self:
         self._begin_loop(isinstance(sys.exception(), Exception))
         task = asyncio.current_task() if asyncio._get_running_loop() is self._loop else None
-        return self if task is None else cast("Self", _LoopIterator(self, task))
+        return self if task is None else cast("Self", AsyncLoopIterator(self, task))
 
     def _begin_loop(self, is_after_error: bool) -> None:
         """Warn or refuse if a new loop would acknowledge the event at which the last loop was left.
@@ -290,15 +231,15 @@ class DurableSubscription(Generic[T]):
         """Return whether the caller's next request would acknowledge an event."""
         caller = self._caller()
         holders = (self._holder(it) for it in self._reading)
-        return any(it is None or it is caller or _has_returned(it) for it in holders)
+        return any(it is None or it is caller or has_returned(it) for it in holders)
 
     def __anext__(self) -> Coroutine[Any, Any, DurableEvent[T]]:
         # A coroutine function would see neither the caller of `asyncio.wait_for`, nor its context.
-        request = _Request(self)
-        _requests.set((request, *[it for it in _requests.get() if it.subscription() not in (self, None)]))
+        request = ReadRequest(self)
+        requests_var.set((request, *[it for it in requests_var.get() if it.subscription() not in (self, None)]))
         return self._next_for(self._caller(), request)
 
-    async def _next_for(self, owner: Reader | None, request: _Request) -> DurableEvent[T]:
+    async def _next_for(self, owner: Reader | None, request: ReadRequest) -> DurableEvent[T]:
         if self._handler is not None:
             raise TypeError(f"the events of {self.pattern!r} go to its handler; subscribe without one to iterate")
         reader = asyncio.current_task()
@@ -381,7 +322,7 @@ class DurableSubscription(Generic[T]):
 
     def _mark(self, error: BaseException | None) -> None:
         """End the event of the caller, or of the task whose helper the caller is."""
-        request = next((it for it in _requests.get() if it.subscription() is self), None)
+        request = next((it for it in requests_var.get() if it.subscription() is self), None)
         self._batches.on_marked()
         if asyncio._get_running_loop() is not self._loop and self._loop.is_running():
             # A plain thread inherits no context. It may be late, so it may cause a retry, but acknowledges nothing.
@@ -401,15 +342,16 @@ class DurableSubscription(Generic[T]):
         else:
             self._end_reading(error)
 
-    def _mark_request(self, request: _Request | None, error: BaseException | None) -> None:
+    def _mark_request(self, request: ReadRequest | None, error: BaseException | None) -> None:
         """End the event of a request, or warn of a mark that comes too late."""
         if request is not None and request.reader is not None:
             self._end_read(request.reader, "handled" if error is None else "failed", error)
         elif error is not None and not self.closed:
             detail = f"mark_failed has found no event for a {type(error).__name__}"
-            self._port.warnings.warn(FAILURE_WITHOUT_EVENT, f"the loop over the durable group {self.durable}", detail)
+            self._warn_of_loop(FAILURE_WITHOUT_EVENT, detail)
         elif request is None and self._has_read and not self.closed:
-            self._warn_of_batch("mark_handled has no effect in a task or thread that has not got the event")
+            detail = "mark_handled has no effect in a task or thread that has not got the event"
+            self._warn_of_loop(BATCH_ACKNOWLEDGED, detail)
 
     async def close(self) -> None:
         """Let running handlers finish, and give all other events back to the group. Repeated calls are harmless.
@@ -534,9 +476,7 @@ class DurableSubscription(Generic[T]):
     async def _finish_reading(self) -> None:
         """Let the readers finish their events, so that no other consumer overtakes them. Give back the rest."""
         ends_at = self._loop.time() + _FINISH_S
-        while self._has_busy_reader() and not self._is_aborted and self.error is None:
-            if self._loop.time() >= ends_at:
-                break
+        while self._has_busy_reader() and not (self._is_aborted or self.error) and self._loop.time() < ends_at:  # noqa: ASYNC110
             await asyncio.sleep(_YIELD_INTERVAL_S)
         if self._has_busy_reader() and self._leave_s and self.error is None:
             self._warn_still_running()
@@ -544,15 +484,11 @@ class DurableSubscription(Generic[T]):
             self._end_read(reader, "interrupted")
 
     def _add_closer(self) -> None:
-        """Keep the end from waiting for the caller, or for the reader that has started the caller."""
         if self._reading:
-            self._closers.update((self._caller(), origin_var.get(), *(it.reader for it in _requests.get())))
+            self._closers.add(self._caller())
 
     def _has_busy_reader(self) -> bool:
-        """Return whether a task or thread has an event, and may still finish it."""
-        readers = self._reading.keys() - self._closers - self._released
-        owners = (self._owners.get(it, it) for it in readers)
-        return any(it is not None and not it.done() and it not in self._closers for it in owners)
+        return any(self._closers.awaits(it, self._owners.get(it, it)) for it in self._reading.keys() - self._released)
 
     def _warn_still_running(self) -> None:
         detail = "the end of the subscription gives back an event that may still be running"
@@ -654,9 +590,9 @@ class DurableSubscription(Generic[T]):
 
     def _pull_count(self) -> int:
         """Return the number of events to pull: one for each idle worker or reader, plus the missing prefetch."""
-        ahead = self._prefetch - self._unstarted
+        ahead = self._prefetch.count - self._unstarted
         # While no worker is idle, pull only once half of the prefetch is used up.
-        if self.closed or self._is_paused or (ahead < self._prefetch / 2 and not self._idle):
+        if self.closed or self._is_paused or (ahead < self._prefetch.count / 2 and not self._idle):
             return 0
         return min(len(self._idle) + max(0, ahead), PULL_EVENTS_MAX)
 
@@ -673,7 +609,7 @@ class DurableSubscription(Generic[T]):
     def _on_stale(self, runs: list[EventRun]) -> None:
         """Give back the unstarted events of `runs`, and reset the prefetch count if there were any."""
         if any(run.events for run in runs):
-            self._prefetch = 0
+            self._prefetch.count = 0
             self._give_back(runs)
 
     def _wake(self, count: int) -> None:
@@ -721,12 +657,7 @@ class DurableSubscription(Generic[T]):
         """
         run, event, _, began = started
         self._running -= 1
-        seconds, options = self._loop.time() - began, self._options
-        self._mean_s = seconds + _DECAY * (self._mean_s - seconds) if self._prefetch else seconds
-        # The number of events that the workers finish in `_PREFETCH_S`.
-        in_time = int(options.concurrency * _PREFETCH_S / (self._mean_s + 1e-9))
-        share = _NODE_PREFETCH_MAX // (len(self._siblings) or 1)
-        self._prefetch = min(self._prefetch + _PREFETCH_STEP, in_time, share, options.prefetch_max)
+        self._prefetch.on_finished(self._loop.time() - began)
         self.handled += kind == "handled"
         run.feed.report(run.pull, event.sequence, kind, error)
         if error is not None:
@@ -749,7 +680,7 @@ class DurableSubscription(Generic[T]):
         Owners that do not read side by side count as one reader. So do a helper and the owners.
         """
         owner = self._owners.get(reader)
-        if owner is None or reader is None or not _has_returned(reader):
+        if owner is None or reader is None or not has_returned(reader):
             return reader
         is_kept = self._is_shared and not is_helper and reader not in self._released
         return owner if is_kept or owner.done() else reader
@@ -800,7 +731,7 @@ class DurableSubscription(Generic[T]):
         self._release(reader)
         if is_exposed:
             detail = "another thread acknowledges the event at which a loop was left"
-            self._port.warnings.warn(LOOP_ACKNOWLEDGES, f"the loop over the durable group {self.durable}", detail)
+            self._warn_of_loop(LOOP_ACKNOWLEDGES, detail)
 
     def _on_overdue(self, reader: Reader | None) -> None:
         """Release an event that holds up its key. Outside a `for` loop, its owner may never read again."""
@@ -808,7 +739,7 @@ class DurableSubscription(Generic[T]):
         if is_keyed and reader not in self._last_reads.values() and not self.closed:
             self._release(reader)
             detail = f"another reader acknowledges an event with a key, which its reader has kept for {_KEPT_S:g} s"
-            self._port.warnings.warn(LOOP_ACKNOWLEDGES, f"the loop over the durable group {self.durable}", detail)
+            self._warn_of_loop(LOOP_ACKNOWLEDGES, detail)
 
     def _abandon(self, reader: "asyncio.Task[Any]") -> None:
         """Cancel a task whose thread waits no longer, and give back the event that it may have read."""
@@ -819,10 +750,10 @@ class DurableSubscription(Generic[T]):
     def _check_batch(self) -> None:
         """At a failure, warn if the only reader has kept an acknowledged event."""
         if len(self._reading) <= 1 and not self._waiting and not self._is_shared and self._batches.is_collecting():
-            self._warn_of_batch("a failure repeats no earlier event, although the program still holds one")
+            self._warn_of_loop(BATCH_ACKNOWLEDGED, "the program still holds an earlier event, which no failure repeats")
 
-    def _warn_of_batch(self, detail: str) -> None:
-        self._port.warnings.warn(BATCH_ACKNOWLEDGED, f"the loop over the durable group {self.durable}", detail)
+    def _warn_of_loop(self, kind: WarningKind, detail: str) -> None:
+        self._port.warnings.warn(kind, f"the loop over the durable group {self.durable}", detail)
 
     def _end_read(self, reader: Reader | None, kind: str, error: BaseException | None = None) -> None:
         if error is not None:
@@ -864,7 +795,3 @@ class DurableSubscription(Generic[T]):
             if contextvars.copy_context() != context:  # the next event must not see this handler's variables
                 self._add_worker()
                 return
-
-
-def _has_returned(task: Reader) -> bool:
-    return task.done() and not task.cancelled() and task.exception() is None
