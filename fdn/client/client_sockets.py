@@ -29,7 +29,6 @@ from fdn.client.connection import (
     SetAside,
 )
 from fdn.client.core import CancelJob, Core, StartJob
-from fdn.client.dial_errors import missing_route
 from fdn.errors import Denied, Error, Unreachable
 
 if TYPE_CHECKING:
@@ -411,7 +410,7 @@ class ClientSockets:
             else:
                 self._receive_all(channel_socket, name)
                 is_failed_dial = event == zmq.EVENT_CLOSED and is_remote(channel_socket.endpoint)
-                cause = missing_route(channel_socket.endpoint) if is_failed_dial else ""
+                cause = _missing_route(channel_socket.endpoint) if is_failed_dial else ""
                 self._connections[name].on_lost(link.name, self._clock(), _explain(channel_socket, event), cause)
                 self._run_effects()  # an abandoned socket's events must not count against its link's next dial
                 return
@@ -638,6 +637,26 @@ def _no_node_key(endpoint: str) -> Unreachable:
         f"{endpoint} cannot be dialled: `authorized`, beside our key, has no unexpired key of a node",
         hint="renew an expired key with `fdn keys rotate NAME --days N`, and copy the new `authorized` here",
     )
+
+
+def _missing_route(endpoint: str) -> str:
+    """Return the reason if this host has no route to an endpoint's IP address, or else an empty string.
+
+    libzmq reports every failed dial alike. Connecting a UDP socket looks the route up, and sends nothing.
+    """
+    import errno
+    import socket  # imported late, because it would slow the start of a script
+
+    host, _, port = endpoint.removeprefix("tcp://").rpartition(":")
+    try:
+        found = socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST)
+        family, kind, _, _, address = found[0]
+        with socket.socket(family, kind) as probe:
+            probe.connect(address)
+    except (OSError, UnicodeError) as error:
+        if getattr(error, "errno", 0) in (errno.ENETUNREACH, errno.EHOSTUNREACH):
+            return f"the network is unreachable: this host has no route to {host}"
+    return ""
 
 
 def _lacks_keys(channel_socket: _ChannelSocket) -> bool:

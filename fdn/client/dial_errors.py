@@ -7,7 +7,7 @@ from fdn.client.addresses import host_name
 from fdn.client.client_link import ClientLink
 from fdn.errors import Error, Unreachable
 
-__all__ = ("FAR_S", "advertised", "blames_address", "combined", "missing_route", "silence", "timed_out", "unresolved")
+__all__ = ("FAR_S", "advertised", "blames_address", "combined", "silence", "timed_out", "unresolved")
 
 FAR_S: Final = 0.1  # from this round trip on, the distance may explain a timeout
 _STALL_HINT: Final = (
@@ -21,26 +21,6 @@ _SILENCE_HINT: Final = "is the node running, and the address right?"
 def silence(endpoint: str, why: str = "") -> Unreachable:
     """Return the error for an endpoint at which nothing answers."""
     return Unreachable(f"no node answers at {endpoint}{why}", hint=_SILENCE_HINT)
-
-
-def missing_route(endpoint: str) -> str:
-    """Return the reason if this host has no route to an endpoint's IP address, or else an empty string.
-
-    libzmq reports every failed dial alike. Connecting a UDP socket looks the route up, and sends nothing.
-    """
-    import errno
-    import socket  # imported late, because it would slow the start of a script
-
-    host, _, port = endpoint.removeprefix("tcp://").rpartition(":")
-    try:
-        found = socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST)
-        family, kind, _, _, address = found[0]
-        with socket.socket(family, kind) as probe:
-            probe.connect(address)
-    except (OSError, UnicodeError) as error:
-        if getattr(error, "errno", 0) in (errno.ENETUNREACH, errno.EHOSTUNREACH):
-            return f"the network is unreachable: this host has no route to {host}"
-    return ""
 
 
 def unresolved(endpoint: str, reason: str) -> Unreachable:

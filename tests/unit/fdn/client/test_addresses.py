@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from fdn.client.addresses import SeedAddresses
-from fdn.client.dial_errors import missing_route
+from fdn.client.client_sockets import _missing_route
 
 
 def row(endpoint: str, **changes: Any) -> dict[str, Any]:
@@ -94,4 +94,4 @@ def test_a_missing_route_is_named(endpoint, code, expected, monkeypatch):
         raise OSError(code, "")
 
     monkeypatch.setattr("socket.socket.connect", connect)
-    assert missing_route(endpoint) == expected
+    assert _missing_route(endpoint) == expected
