@@ -139,7 +139,7 @@ class Interests:
     Attributes:
         balance: Returns the load balancer for a queue group's name and nodes, or None for round robin.
         restrict: Returns a member's permission check, or None if the member may do everything. The check takes an
-            action and a subject, and returns the error that denies them.
+            action and a subject, and returns the error that denies them. The attribute is None without keys.
         is_stored: Whether a durable stream may store a subject. Such routes, stamped ones, and those that skip an
             absent node are cached in `stored_routes`.
         vacancies: Learns of the queue groups that other nodes leave.
@@ -150,7 +150,7 @@ class Interests:
         self._me = me
         self._own = own
         self.balance: Callable[[str, Sequence[str]], BalancingPolicy | None] = lambda group, nodes: None
-        self.restrict: Callable[[str], Callable[[str, str], Error | None] | None] = lambda node: None
+        self.restrict: Callable[[str], Callable[[str, str], Error | None] | None] | None = None
         self.vacancies = VacantGroups(0.0, float)
         self._view = EMPTY_VIEW
         self._blocked: set[tuple[str, str, str]] = set()  # the interests with `blocked`, as `_all` yields them
@@ -216,12 +216,16 @@ class Interests:
         return route
 
     def matching(self, subject: str) -> Iterable[tuple[str, str, str]]:
-        """Return the pattern, node id and queue group of each interest in a subject, also those of absent members."""
+        """Return the pattern, node id and queue group of each interest in a subject, also those of absent members.
+
+        A node that may not subscribe to the subject is left out, whichever of its patterns match.
+        """
         if self._patterns is None:
             self._patterns = PatternTrie()
             for interest in self._all():
                 self._patterns.add(interest[0], interest)
-        return self._patterns.matching(subject)
+        found = self._patterns.matching(subject)
+        return found if self.restrict is None else [it for it in found if self._may_subscribe(it[1], subject)]
 
     def patterns_of(self, subject: str) -> dict[str, list[str]]:
         """Return the subscribed patterns that match a subject, by node."""
@@ -230,7 +234,7 @@ class Interests:
     def groups_elsewhere(self, pattern: str) -> list[str]:
         """Return the queue group of each other node's interest in exactly this pattern. Empty text is no group."""
         found = ((node, group) for wanted, node, group in self._all() if wanted == pattern and node != self._me)
-        return [group for node, group in found if not self._is_absent(node)]
+        return [group for node, group in found if not self._is_absent(node) and self._may_subscribe(node, pattern)]
 
     def is_silent(self, node: str) -> bool:
         """Return whether only the failure detector calls a member dead."""
@@ -293,6 +297,10 @@ class Interests:
             group = self._groups[name, healthy] = QueueGroup(name, healthy, self._changes, self.balance(name, healthy))
         return group
 
+    def _may_subscribe(self, node: str, pattern: str) -> bool:
+        check_permission = None if self.restrict is None else self.restrict(node)
+        return check_permission is None or not check_permission("subscribe", pattern)
+
     def _is_node_healthy(self, node: str) -> bool:
         return not self._own_drains if node == self._me else self._remote_interests[node].is_healthy
 
@@ -303,7 +311,7 @@ class Interests:
         return self._own_drains if node == self._me else self._remote_interests[node].drains
 
     def _all(self) -> Iterator[tuple[str, str, str]]:
-        """Yield the pattern, node id and queue group of every interest that the permissions allow."""
+        """Yield the pattern, node id and queue group of every interest."""
         self._blocked.clear()
         for interest in self._own():
             if interest.blocked:
@@ -314,14 +322,12 @@ class Interests:
         silent = {node: _interests_of(it.member, sections(it.offers)[1]) for node, it in self._silent.items()}
         for node, (encoded, _, drains, _) in (self._remote_interests | silent).items():
             interests = self._decoded[encoded] = former.get(encoded) or _valid_interests(decode_interests(encoded))
-            check_permission = self.restrict(node)
             for interest in interests:
                 if drains and not interest.moving:
                     continue  # a draining node gets events only for the clients that have yet to move
                 if interest.blocked:
                     self._blocked.add((interest.pattern, node, interest.queue))
-                if check_permission is None or not check_permission("subscribe", interest.pattern):
-                    yield interest.pattern, node, interest.queue
+                yield interest.pattern, node, interest.queue
 
 
 def _valid_interests(interests: tuple[Interest, ...]) -> tuple[Interest, ...]:

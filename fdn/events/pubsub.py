@@ -348,9 +348,10 @@ class Events:
     def _on_tree_event(self, publisher: str, event: TreeEvent) -> None:
         """Deliver an event from a broadcast tree. A tree brings every event, whether or not this node subscribes."""
         local = self._local.of(event.subject)
-        if not local.plain or (
-            self.check_permission is not None and self.check_permission(publisher, "publish", event.subject)
-        ):
+        if not local.plain:
+            return
+        check = self.check_permission
+        if check and (check(publisher, "publish", event.subject) or check(self._node, "subscribe", event.subject)):
             return
         self._n_received += 1
         deadline_at = self._loop.time() + event.deadline_ms / 1000 if event.deadline_ms else 0.0
