@@ -1,7 +1,7 @@
 """Puts the permission checks in front of a node's handlers. A node without a `key_file` does not import this module."""
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from fdn.assembly.access_control import AccessControl
 from fdn.assembly.client_gateways import ClientGateways
@@ -9,8 +9,9 @@ from fdn.assembly.kernel import Kernel
 from fdn.calls.frame_router import by_channel
 from fdn.events.delivery.acked_delivery import AckedDelivery
 from fdn.transports.wire.envelope import Kind
+from fdn.warnings.problems import Problem
 
-__all__ = ("install_access_checks",)
+__all__ = ("denial_problems", "install_access_checks")
 
 
 def install_access_checks(
@@ -37,9 +38,34 @@ def install_access_checks(
     def recheck_permissions() -> None:
         guard.clear_cache()
         kernel.data.recheck_keys()
+        if access.keyring.authorized.entries_of(kernel.identity.name):  # a revoked node still serves its clients
+            for interest in kernel.events.interests():  # the check logs a subscription that loses events
+                access.permissions.denial(kernel.identity.node, "subscribe", interest.pattern)
+            if kernel.dispatcher.recheck_access():
+                kernel.own_services.announce_soon()
         clients.calls.recheck_access(access.permissions.denial)
         clients.services.recheck_access(access.permissions.denial)
         clients.events.recheck_permissions(access.permissions.denial)
         kernel.events.restrict(access.permissions.checker_for_member)
 
     return recheck_permissions
+
+
+def denial_problems(access: AccessControl, kernel: Kernel) -> Iterator[Problem]:
+    """Yield a problem for each service or subscription of this node that a later rule denies."""
+    node, name = kernel.identity.node, kernel.identity.name
+    if access.permissions.checker_for_member(node) is None:
+        return
+    acts = {("serve", it): "the service takes no calls here" for it in kernel.dispatcher.suspended}
+    acts |= {("subscribe", it.pattern): "the denied events are withheld" for it in kernel.events.interests()}
+    for (act, what), effect in acts.items():
+        rule = access.keyring.authorized.deciding_rule(name, act, what)
+        if rule is not None and rule.effect == "deny":
+            yield Problem(
+                kind="node_denied",
+                subject=f"{act}/{what}@{name}",
+                sentence=f"{name} may not {act} {what!r}: the rule is `{rule}`",
+                reason=f"{effect}; an app that declares it fails at the node's next start",
+                look=f"fdn acl ls {name}",
+                node=name,
+            )

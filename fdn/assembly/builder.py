@@ -457,6 +457,10 @@ class Assembly:
         async def problems(plane: str) -> "list[Problem]":
             found = await parts.problems(plane)
             found += self._holdups.problems() if plane == "data" else ()
+            if plane == "data" and self._access is not None:
+                from fdn.assembly.access_checks import denial_problems
+
+                found += denial_problems(self._access, self._kernel)
             return [*found, *(workers.problems(node_identity.name) if plane == "data" else self._warnings.problems())]
 
         self._clock.on_jump = parts.on_clock
@@ -650,7 +654,7 @@ class Assembly:
     def _offer_of(self, name: str) -> Offer | None:
         """Return the offer of a local service, or None for an unknown name or a system service."""
         service = self._dispatcher.service(name)
-        return None if service is None or service.system else service.offer
+        return None if service is None or service.system else self._dispatcher.offer_of(service)
 
     async def _announce(self, timeout_s: float | None, *, only_interests: bool = False) -> tuple[str, ...]:
         """Publish the offers, and return the names of the members that have not confirmed them in time.

@@ -229,7 +229,7 @@ class ClientServices:
     def recheck_access(self, check_access: Callable[[str, str, str], Error | None]) -> None:
         """After a change of the access rules, end the registrations that they no longer allow."""
         for (session, number), name in list(self._by_number.items()):
-            if denied := check_access(session.peer, "serve", name):
+            if denied := check_access(session.peer, "serve", name) or self._dispatcher.suspended.get(name):
                 self._remove(session, number)
                 self._fail(session, number, denied)
         if self._workers is not None:

@@ -25,7 +25,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from typing import Any, Protocol
 
 from msgspec import Raw
-from msgspec.structs import force_setattr
+from msgspec.structs import force_setattr, replace
 
 from fdn.errors import (
     BadRequest,
@@ -53,7 +53,7 @@ from fdn.messages.interceptors import Interceptor
 from fdn.messages.message_metrics import Recorder, RunTimer
 from fdn.messages.name_hints import NameHints
 from fdn.messages.observers import Observer, observe_instant
-from fdn.messages.offers import Offers
+from fdn.messages.offers import Offer, Offers
 from fdn.messages.payloads import DECODE_ERRORS, validation_error
 from fdn.runtime.data.data_plane import Handler, NoTicket, Origin, Ticket
 from fdn.scopes.background import start_task
@@ -146,6 +146,7 @@ class Dispatcher(QueuedJobs):
         self.is_restarting = False  # whether the node may still add a service that its former process has offered
         # returns the error if this node may not serve a name
         self.check_access: Callable[[str], Error | None] | None = None
+        self.suspended: dict[str, Error] = {}  # the services that a later rule denies, each with its denial
         self.client_forwarder: ClientForwarder | None = None
         self._node = node
         self.on_numbered: Handler | None = None  # handles the CASTs that require an ACK
@@ -215,14 +216,43 @@ class Dispatcher(QueuedJobs):
             raise NotFound(f"this node does not serve {name!r}")
         now = self._now()
         self._withdrawn_at = {target: at for target, at in self._withdrawn_at.items() if now < at + _WITHDRAWN_S}
-        for target in service.methods:
-            if self._methods.pop(target).relay is not None:
+        self.suspended.pop(name, None)
+        self._stop_routing(service)
+        for target, method in service.methods.items():
+            if method.relay is not None:
                 self._withdrawn_at[target] = now
             self._hints.remove(target)
         self._n_calls += service.counts.calls
         self._n_casts += service.counts.casts
         self.recorder.superseded += service.counts.superseded
         return self._close_service(service, self._workers.pop(name))
+
+    def recheck_access(self) -> bool:
+        """Suspend the services that the rules deny, and resume the others. Return whether any service has changed.
+
+        A suspended service takes no new message, and finishes those that it has accepted.
+        """
+        assert self.check_access is not None
+        former, self.suspended = self.suspended, {}
+        for name, service in self._services.items():
+            if not service.system and (denied := self.check_access(name)):
+                self.suspended[name] = denied
+                self._stop_routing(service)
+            elif name in former:
+                for target, method in service.methods.items():
+                    self._methods.setdefault(target, method)
+        return former.keys() != self.suspended.keys()
+
+    def _stop_routing(self, service: Service) -> None:
+        for target, method in service.methods.items():
+            if self._methods.get(target) is method:
+                del self._methods[target]
+
+    def offer_of(self, service: Service) -> Offer:
+        """Return the offer of one of this node's services. A suspended service is not ready."""
+        if service.name in self.suspended:
+            return replace(service.offer, ready=False, note="a rule denies it to this node")
+        return service.offer
 
     def service(self, name: str) -> Service | None:
         """Return the service with this name, or None."""
@@ -256,7 +286,7 @@ class Dispatcher(QueuedJobs):
 
     def offers(self) -> Offers:
         """Return the descriptions of the application's services that this node announces to the cluster."""
-        return Offers(tuple(service.offer for _, service in sorted(self._services.items()) if not service.system))
+        return Offers(tuple(self.offer_of(it) for _, it in sorted(self._services.items()) if not it.system))
 
     def loads(self) -> dict[str, float]:
         """Return each application service's load: its running and queued jobs, divided by its concurrency."""
@@ -641,6 +671,9 @@ class Dispatcher(QueuedJobs):
             return Unreachable(f"node {self._node_name!r} is stopping", hint="call another node", not_begun=True)
         if target in self._withdrawn_at and self._now() < self._withdrawn_at[target] + _WITHDRAWN_S:
             return no_longer_served(f"node {self._node_name!r} does not serve {target!r} any more")
+        for name, denied in self.suspended.items():
+            if target in self._services[name].methods:
+                return no_longer_served(denied.message)
         if self.is_restarting:
             message = f"node {self._node_name!r} restarts, and does not serve {target[:200]!r} yet"
             return Unreachable(message, hint="try again", not_begun=True)

@@ -100,7 +100,7 @@ class OwnServices:
     def redescribe(self, description: ServiceDescription) -> None:
         """Change a running service's labels, and announce the change soon."""
         if self._own.redescribe(description):
-            self._announce_soon()
+            self.announce_soon()
 
     def end(self, service: str) -> None:
         """Stop checking a local service that has ended."""
@@ -147,7 +147,7 @@ class OwnServices:
         self._own.deregister(service)
         self.registered_remotely.discard(service)
         self.checker.forget(service)
-        self._announce_soon()
+        self.announce_soon()
 
     def set_held(self, service: str, held: bool) -> None:
         """Set whether a service is held, so that it gets no new calls.
@@ -160,18 +160,18 @@ class OwnServices:
                 f"this node has no service {service!r}", hint="`fdn service ls` lists the nodes that have it"
             )
         self._own.condition(service).is_held = held
-        self._announce_soon()
+        self.announce_soon()
 
     def set_ejected(self, service: str, ejected: bool) -> None:
         """Take a service out of load balancing for self-healing, or put it back. An operator's hold is separate."""
         self._own.condition(service).is_ejected = ejected
-        self._announce_soon()
+        self.announce_soon()
 
     def set_port_closed(self, is_closed: bool) -> None:
         """Record whether members cannot dial this node's data port, so that they prefer other instances."""
         if is_closed != self._own.is_port_closed:
             self._own.is_port_closed = is_closed
-            self._announce_soon()
+            self.announce_soon()
 
     async def close(self) -> None:
         """Stop all checks. Name the registrations that an operator must repeat."""
@@ -189,7 +189,7 @@ class OwnServices:
 
     def _on_check_status(self, service: str, status: ServiceCheckStatus) -> None:
         if self._set_check_status(service, status):
-            self._announce_soon()
+            self.announce_soon()
 
     def _set_check_status(self, service: str, status: ServiceCheckStatus) -> bool:
         """Store a service's status, and return True. Do nothing if only the check's note differs."""
@@ -200,7 +200,7 @@ class OwnServices:
         condition.check_status = status
         return True
 
-    def _announce_soon(self) -> None:
+    def announce_soon(self) -> None:
         """Announce the changes: a burst of `_ANNOUNCE_BURST` batches, then one batch per `change_interval_s`."""
         if not self._started or self._announcing is not None:
             return
@@ -241,5 +241,5 @@ class OwnServices:
             if condition.load.update(max(busy, computing)):
                 changed = True
         if changed:
-            self._announce_soon()
+            self.announce_soon()
         self._measure_later()

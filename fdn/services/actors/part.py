@@ -184,8 +184,11 @@ class ActorsPart(Part):
             if not wait.expired() and (member is None or member.status != "alive" or via not in (None, member.via)):
                 # expire the timeout at once, so that `_while_alive` raises `Unreachable`
                 wait.reschedule(0)
-        for host in self.hosts.values():
+        for name, host in self.hosts.items():
             host.duplicates.on_view()
+            if name in self.kernel.dispatcher.suspended:  # each actor starts on another node at its next call
+                for each in host.active.values():
+                    each.leave()
 
     def idle_s(self) -> float:
         return min((store.idle_s() for store in self._stores()), default=math.inf)

@@ -23,7 +23,7 @@ KINDS: Final = (
     *("store_rolled_back", "stream_diverged", "stream_rolled_back", "consensus_diverged", "consensus_rolled_back"),
     *("partition_copies", "partition_majority", "partition_stuck", "partition_diverged", "partition_rolled_back"),
     *("task_backlog", "task_failures", "task_without_node", "task_node_refused", "thread_blocked"),
-    *("clock_wrong", "gil_held", "node_full", "store_slow"),
+    *("clock_wrong", "gil_held", "node_denied", "node_full", "store_slow"),
     *("task_paused", "task_schedule_late", "task_run_long", "task_crashes", "task_deadlock", "task_misfit"),
     *("task_name_conflict", "task_options_differ"),
     *("workflow_parked", "workflow_retrying", "workflow_history", "workflow_undo_skipped", "workflow_timer"),

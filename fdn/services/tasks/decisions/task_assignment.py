@@ -308,11 +308,11 @@ class Granter:
         puller = self.pullers.get(node)
         if puller is None or puller.reply is None:
             return 0
-        # `stands` marks an idle node's pull, which stays open for long. The access rules may have changed meanwhile.
-        if puller.pull.stands and not puller.reply.grants and not self._may_serve(node):
+        free = puller.pull.slots - self._held_by(node)
+        # The access rules may have changed while the pull was open.
+        if free > 0 and not puller.reply.grants and not self._may_serve(node):
             puller.reply, self.reply_ready[node] = None, None  # the node's next pull gets the refusal
             return 0
-        free = puller.pull.slots - self._held_by(node)
         return free if puller.pull.room is None else min(free, puller.pull.room - len(puller.reply.grants))
 
     def _load_of(self, node: str) -> _Load:
