@@ -1,5 +1,6 @@
 """Puts the permission checks in front of a node's handlers. A node without a `key_file` does not import this module."""
 
+import contextlib
 import functools
 from collections.abc import Callable, Iterator
 
@@ -7,8 +8,9 @@ from fdn.assembly.access_control import AccessControl
 from fdn.assembly.client_gateways import ClientGateways
 from fdn.assembly.kernel import Kernel
 from fdn.calls.frame_router import by_channel
+from fdn.errors import BadRequest, Denied
 from fdn.events.delivery.acked_delivery import AckedDelivery
-from fdn.transports.wire.envelope import Kind
+from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.warnings.problems import Problem
 
 __all__ = ("denial_problems", "install_access_checks")
@@ -30,6 +32,7 @@ def install_access_checks(
         guard.wrap("serve", clients.services.on_subscribe),
         guard.wrap("subscribe", clients.events.on_subscribe),
     )
+    guard.check_forwarding = functools.partial(_check_forwarding, access, kernel)
     acked.intake.check_permission = guard.check_acked_message
     kernel.events.check_permission = access.permissions.denial
     kernel.dispatcher.check_access = functools.partial(access.permissions.denial, kernel.identity.node, "serve")
@@ -49,6 +52,28 @@ def install_access_checks(
         kernel.events.restrict(access.permissions.checker_for_member)
 
     return recheck_permissions
+
+
+def _check_forwarding(
+    access: AccessControl, kernel: Kernel, act: str, name: str, envelope: Envelope
+) -> tuple[bool, Denied | None]:
+    """Return whether this node may forward a client's message, and the denial if every receiver would refuse it.
+
+    Members apply this node's rules to the messages of its clients. Their refusal of a cast or event reaches no client.
+    """
+    node, permissions = kernel.identity.node, access.permissions
+    if act not in ("call", "publish") or permissions.checker_for_member(node) is None:
+        return True, None
+    if permissions.allows(node, act, name):
+        return True, None
+    is_lost = False
+    if act == "publish":
+        with contextlib.suppress(BadRequest):  # the publisher reports an invalid subject
+            receivers = kernel.events.publisher.route(name).patterns
+            is_lost = kernel.events.gate.stores(name) or (bool(receivers) and node not in receivers)
+    elif envelope.kind != Kind.CALL:
+        is_lost = kernel.dispatcher.method(name) is None and bool(kernel.directory.index.serving(name))
+    return False, permissions.denial(node, act, name) if is_lost else None
 
 
 def denial_problems(access: AccessControl, kernel: Kernel) -> Iterator[Problem]:

@@ -30,6 +30,10 @@ class AccessGuard:
         node: This node's id, for errors.
         check_access: Takes a peer's id, an action from `fdn.keys.rules.ACTS`, and a name. Returns the denial, or None
             if the action is allowed.
+
+    Attributes:
+        check_forwarding: Takes an action, a name and a client's message that the client may send. Returns whether this
+            node may forward it too, and the denial if the message would be lost otherwise.
     """
 
     def __init__(self, node: str, check_access: Callable[[str, str, str], Denied | None]) -> None:
@@ -38,6 +42,7 @@ class AccessGuard:
         # allowed names by action and peer; nested, so that a look-up builds no tuple
         self._allowed: dict[str, dict[str, set[str]]] = {}
         self._cached_count = 0
+        self.check_forwarding: Callable[[str, str, Envelope], tuple[bool, Denied | None]] | None = None
 
     def clear_cache(self) -> None:
         """Clear the cache of allowed actions. Call it when the access rules change."""
@@ -84,6 +89,10 @@ class AccessGuard:
         if origin.is_client and (act, name) == ("call", "fdn.map"):
             return Denied("only members may call fdn.map", hint="call the service, or submit the task")
         denied = None if (act, name) == ("call", PING) else self._check_access(origin.peer, act, name)
+        if denied is None and origin.is_client and self.check_forwarding is not None:
+            may_forward, loss = self.check_forwarding(act, name, envelope)
+            if not may_forward:
+                return loss  # never cached, because the receivers change
         if denied is None:
             if self._cached_count >= _CACHED_MAX:  # clients come and go, each with an id of its own
                 self.clear_cache()

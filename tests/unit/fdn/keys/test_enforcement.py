@@ -129,3 +129,25 @@ async def test_a_worker_gets_no_task_once_a_rule_denies_it(keys, delay_s):
         run = await cluster[0].submit("job", 0)
         await asyncio.sleep(_SPREAD_S)
         assert await run.status() == "waiting"
+
+
+@virtual
+async def test_a_client_hears_that_the_rules_of_its_node_stop_its_message(keys):
+    for line in ("allow shop all >", "deny n2 publish pay.>", "deny n2 call math"):
+        keys.set_rule(Rule.parse(line))
+    app, local = fdn.App(), []
+    app.service("math")(lambda x: x)
+    async with two_nodes(keys, [app]) as cluster:
+        client = cluster.client(cluster[1], key_file=keys.of("shop"))
+        await client.publish("pay.x", 1)  # it has no subscriber, so nothing is lost
+        await client.flush()
+        await cluster[0].subscribe("pay.>", lambda _: None)
+        for send, name in ((client.publish, "pay.x"), (client.cast, "math")):
+            await send(name, 1)
+            await asyncio.sleep(1)
+            with pytest.raises(fdn.Denied, match="the rule is `deny n2"):
+                await client.flush()
+        await cluster[1].subscribe("pay.>", local.append)
+        await client.publish("pay.x", 2)
+        await client.flush()
+        await until(lambda: local == [2])
