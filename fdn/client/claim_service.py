@@ -14,10 +14,10 @@ from fdn.client.client_ticket import ClientTicket
 from fdn.client.port import ClientPort
 from fdn.client.session_lease import TTL_S, ClientLease, send_consensus_request
 from fdn.client.signals import Signal
-from fdn.client.write_sessions import WriteSessions
+from fdn.client.write_sessions import WriteSessions, denial_of
 from fdn.coordination.locks.claim_ticket import CLAIM_REPLY_FIELDS, QUEUE_REPLY_FIELDS, ClaimSpec
 from fdn.coordination.locks.claims import ClaimService
-from fdn.errors import BadRequest
+from fdn.errors import BadRequest, Denied
 
 if TYPE_CHECKING:
     from fdn.consensus.claims import PushItem, ResizeSemaphore
@@ -51,7 +51,11 @@ class ClientClaimService(ClaimService):
 
     async def _new_ticket(self, spec: ClaimSpec, ttl: float | None, delay: float, ends_at: float) -> ClientTicket:
         limit_s = max(ends_at - self.port.steady(), _LIMIT_S_MIN)
-        lease = await ClientLease.open(self.port, TTL_S if ttl is None else ttl, delay, limit_s, self.changed)
+        try:
+            lease = await ClientLease.open(self.port, TTL_S if ttl is None else ttl, delay, limit_s, self.changed)
+        except Denied as refusal:
+            steps = denial_of(self.port, "fdn.line.look", {"kind": spec.kind, "name": spec.name}, limit_s)
+            raise await self.port.client._await_steps(steps) or refusal from None
         return ClientTicket(self, spec, lease, limit_s, has_delay=delay > 0)
 
     def is_ending(self) -> bool:

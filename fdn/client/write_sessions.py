@@ -17,9 +17,9 @@ from fdn.client.port import ClientPort
 from fdn.client.request_limiter import ConsensusRequestLimiter
 from fdn.client.signals import Signal
 from fdn.coordination.requests.session import SessionRequests
-from fdn.errors import Conflict, Error
+from fdn.errors import Conflict, Denied, Error
 
-__all__ = ("EphemeralSessions", "WriteSessions", "call_with_retries")
+__all__ = ("EphemeralSessions", "WriteSessions", "call_with_retries", "denial_of")
 
 _RETRIES: Final = 16  # retries, also through other nodes, within the timeout
 # a write with less than this fraction of its timeout left opens a session itself, and waits for no other write's
@@ -40,6 +40,18 @@ def call_with_retries(
     return port.client._operations.call(
         request, payload, timeout=timeout_s, headers=None, retry=retry, channel="coordination"
     )
+
+
+def denial_of(port: ClientPort, request: str, payload: dict[str, Any], timeout_s: float) -> Steps[Denied | None]:
+    """Return the node's denial of a request, which names the missing permission. The request has no effect.
+
+    The refusal of a session cannot name it. A node checks the permission first, and then refuses the unknown field.
+    """
+    try:
+        yield from call_with_retries(port, request, payload | {"only_permission": True}, timeout_s, retry=0)
+    except Error as error:
+        return error if isinstance(error, Denied) else None
+    return None
 
 
 class WriteSessions:
@@ -82,7 +94,10 @@ class WriteSessions:
         while (session := self._session) is None or session.full or self._port.steady() + ttl_s / 2 > self._expires_at:
             left_s = ends_at - self._port.steady()
             if not self._openers or left_s < timeout_s * _OWN_SESSION_FRACTION:
-                session = yield from self._open(ttl_s, max(left_s, timeout_s / 2))
+                try:
+                    session = yield from self._open(ttl_s, max(left_s, timeout_s / 2))
+                except Denied as refusal:
+                    raise (yield from denial_of(self._port, request, payload, timeout_s)) or refusal from None
                 break
             # the writes of a burst share one new session
             yield from self._operations.sleep(left_s - timeout_s / 2, self._changed)

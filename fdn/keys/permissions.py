@@ -60,11 +60,25 @@ class Permissions:
         else:
             hint = f"`fdn acl ls {name}` lists its permissions"
         why = f"{name!r} may not {act} {shown!r}: {cause}"
-        denied = Denied(why, hint=hint, rule=str(rule or ""), act=act, what=shown)
-        if self._suppressor.is_new(name, act, shown):
-            _log.warning("denied: %s", denied.message, extra={"peer": peer, "rule": str(rule or "")})
+        return self._record(peer, Denied(why, hint=hint, rule=str(rule or ""), act=act, what=shown))
+
+    def _record(self, peer: str, denied: Denied) -> Denied:
+        """Log and audit a denial, and return it."""
+        if self._suppressor.is_new(name_of(peer), denied.facts["act"], denied.facts["what"]):
+            _log.warning("denied: %s", denied.message, extra={"peer": peer, "rule": denied.facts["rule"]})
             self._audit("act denied", peer, denied.message)
         return denied
+
+    def _session_denial(self, peer: str) -> Denied | None:
+        """Return the denial of a session, which serves locks and writes: any permission of either kind is enough."""
+        if self.has_any_permission(peer, ("hold", "write")):
+            return None
+        name = name_of(peer)
+        rule = self._keyring.authorized.deciding_rule(name, "hold", ">")
+        cause = "this name has no key" if rule is None else f"the rule is `{rule}`"
+        why = f"{name!r} may not hold '>' or any part of it, nor write any entry, so it gets no session: {cause}"
+        hint = f"allow the entry or lock that it needs, as in `fdn acl set allow {name} hold lock/NAME`"
+        return self._record(peer, Denied(why, hint=hint, rule=str(rule or ""), act="hold", what=">"))
 
     def checker_for_member(self, peer: str) -> Callable[[str, str], Denied | None] | None:
         """Return `denial` bound to one member, or None if no deny rule applies to it, as for most members."""
@@ -74,10 +88,8 @@ class Permissions:
 
     def request_denial(self, peer: str, request: str, payload: Any) -> Denied | None:
         """Return the `Denied` error if a peer may not send a system request, or None."""
-        # A session serves locks and writes, so a peer that may hold or write anything may also have a session.
-        is_session = permission_of(request).subject == "<session>"
-        if is_session and self.has_any_permission(peer, ("hold", "write")):
-            return None
+        if permission_of(request).subject == "<session>":
+            return self._session_denial(peer)
         for act, what in acts_of(request, payload):
             if denied := self.denial(peer, act, what):
                 return denied

@@ -151,3 +151,20 @@ async def test_a_client_hears_that_the_rules_of_its_node_stop_its_message(keys):
         await client.publish("pay.x", 2)
         await client.flush()
         await until(lambda: local == [2])
+
+
+@virtual
+async def test_a_key_without_a_session_is_told_the_permission_that_it_lacks(keys):
+    async with Cluster(1, key_file=keys.of("n1")) as cluster:
+        client = cluster.client(key_file=keys.of("shop"))
+        for attempt, lacking in (
+            (lambda: client.kv.put("t/x", "1"), "write 't/x'"),
+            (client.lock("nightly").acquire, "hold 'lock/nightly'"),
+            (lambda: client.queue("jobs").put("1"), "hold 'queue/jobs'"),
+        ):
+            with pytest.raises(fdn.Denied, match=f"may not {lacking}") as caught:
+                await attempt()
+            assert f"allow shop {lacking}" in caught.value.hint
+        with pytest.raises(fdn.Denied) as caught:
+            await client.call("fdn.session.open", {}, channel="coordination")
+        assert "allow shop hold '>'" not in caught.value.hint
