@@ -645,7 +645,8 @@ class Core(CoreJobs, ConnectionListener):
         if received.kind == Kind.ERROR:
             if isinstance(error := from_wire(received.body), Denied):
                 # Commands ask for the problems on the side, and work without them.
-                if pending is None or pending.target != "fdn.alerts.problems":
+                is_aside = pending is not None and pending.target == "fdn.alerts.problems"
+                if not is_aside and "is_expected" not in error.facts:
                     self.notices.warn_once(f"denied by the node: {error.message}")
             elif pending is not None and channel == "data":  # also for streams, which the client does not retry
                 self.failover.on_failed(error, pending.target, now)

@@ -8,7 +8,7 @@ from typing import Any, Final
 from fdn.errors import Denied
 from fdn.keys.keyring import Keyring, name_of
 from fdn.keys.log_suppression import PeerLogSuppressor
-from fdn.keys.request_permissions import acts_of, permission_of
+from fdn.keys.request_permissions import acts_of, advised_act, permission_of
 from fdn.keys.rules import DEFAULTS
 
 __all__ = ("Permissions",)
@@ -47,6 +47,10 @@ class Permissions:
             act: See `fdn.keys.rules.ACTS`.
             what: The subject of the act.
         """
+        denied = self._unrecorded_denial(peer, act, what)
+        return None if denied is None else self._record(peer, denied)
+
+    def _unrecorded_denial(self, peer: str, act: str, what: str) -> Denied | None:
         name = name_of(peer)
         rule = self._keyring.authorized.deciding_rule(name, act, what)
         if rule is not None and rule.effect == "allow":
@@ -60,7 +64,7 @@ class Permissions:
         else:
             hint = f"`fdn acl ls {name}` lists its permissions"
         why = f"{name!r} may not {act} {shown!r}: {cause}"
-        return self._record(peer, Denied(why, hint=hint, rule=str(rule or ""), act=act, what=shown))
+        return Denied(why, hint=hint, rule=str(rule or ""), act=act, what=shown)
 
     def _record(self, peer: str, denied: Denied) -> Denied:
         """Log and audit a denial, and return it."""
@@ -91,6 +95,9 @@ class Permissions:
         if permission_of(request).subject == "<session>":
             return self._session_denial(peer)
         for act, what in acts_of(request, payload):
-            if denied := self.denial(peer, act, what):
-                return denied
+            if denied := self._unrecorded_denial(peer, act, what):
+                if (advised := advised_act(request, payload)) and self.allows(peer, *advised):
+                    denied.facts["is_expected"] = True
+                    return denied
+                return self._record(peer, denied)
         return None

@@ -16,7 +16,7 @@ from fdn.keys.rules import prefix_pattern
 from fdn.parts import ADMIN, PARTS, Permission, Requests, typed_request
 from fdn.values.raw_values import EXPIRY_PREFIX
 
-__all__ = ("UNRESTRICTED_REQUESTS", "acts_of", "is_audited", "owners_of", "permission_of")
+__all__ = ("UNRESTRICTED_REQUESTS", "acts_of", "advised_act", "is_audited", "owners_of", "permission_of")
 
 # The kernel's requests that any key may send. They reveal the members, but change nothing.
 UNRESTRICTED_REQUESTS: Final = frozenset(
@@ -74,6 +74,13 @@ def acts_of(request: str, payload: Any) -> Iterator[tuple[str, str]]:
             yield act, ">"  # `Permissions` also admits a key that may hold or write anything at all
         case _:
             yield act, _fill_template(subject, fields)
+
+
+def advised_act(request: str, payload: Any) -> tuple[str, str] | None:
+    """Return the act, with its subject, for which a request only fetches advice. None for most requests."""
+    if (found := typed_request(request)) is None or (advised := found[1].ADVISES) is None:
+        return None
+    return advised.act, _fill_template(advised.subject, payload if isinstance(payload, Mapping) else {})
 
 
 def owners_of(key: str, prefix: bool = False) -> list[str]:

@@ -64,6 +64,8 @@ class Request(msgspec.Struct, Generic[A], omit_defaults=True):
     RETRY_SAFETY: ClassVar[RetrySafety]
     IS_AUDITED: ClassVar[bool]
     TRUSTS_OWN_NODE: ClassVar[bool]
+    # Holders of this permission send the request only for advice, and work without it. Their refusal is not logged.
+    ADVISES: ClassVar[Permission | None] = None
 
     def to_payload(self) -> Any:
         """Return the fields as plain values.

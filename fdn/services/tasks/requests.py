@@ -311,6 +311,8 @@ class ListTasks(Request[TaskPage]):
 class CountTasks(Request[list[TaskCounts]]):
     """Counts the tasks of one name, or of each name."""
 
+    ADVISES = _SUBMIT  # `schedule` checks that a node runs the task
+
     name: str = ""
 
 

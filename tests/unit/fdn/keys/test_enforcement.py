@@ -168,3 +168,16 @@ async def test_a_key_without_a_session_is_told_the_permission_that_it_lacks(keys
         with pytest.raises(fdn.Denied) as caught:
             await client.call("fdn.session.open", {}, channel="coordination")
         assert "allow shop hold '>'" not in caught.value.hint
+
+
+@virtual
+async def test_a_schedule_with_its_documented_permission_logs_no_refusal(keys, caplog):
+    keys.set_rule(Rule.parse("allow shop call fdn.task.job"))
+    async with Cluster(1, key_file=keys.of("n1")) as cluster:
+        client = cluster.client(key_file=keys.of("shop"))
+        await client.tasks.schedule("job", [1], id="x", cron="@daily")
+        assert "may not" not in caplog.text
+        for name in ("job", "other"):
+            with pytest.raises(fdn.Denied):
+                await client.tasks.counts(name)
+        assert "may not read 'fdn.task/other'" in caplog.text
