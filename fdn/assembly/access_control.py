@@ -109,6 +109,12 @@ class AccessControl:
             self.audit("peer denied", node, reason)
         return reason
 
+    def on_token_refused(self, peer: str, reason: str) -> None:
+        """Log and audit an HTTP request whose token is unknown, or names no valid key."""
+        if self._logged_refusals.is_new(peer, reason):
+            _log.warning("refused a token: %s", reason, extra={"peer": peer})
+            self.audit("token refused", peer, reason)
+
     def guard(self, node: str) -> AccessGuard:
         """Return the guard that checks incoming calls, casts, events and subscriptions."""
         return AccessGuard(node, self.permissions.denial)

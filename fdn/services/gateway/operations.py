@@ -124,6 +124,7 @@ class GatewayOperations:
         if (access := self._kernel.access) is not None:
             # the key is revoked, or has expired
             if why := access.keyring.identity_refusal(None, incoming.peer, Role.CLIENT):
+                access.on_token_refused(incoming.peer, why)
                 raise Denied(f"the token is refused: {why}", hint="`fdn keys ls` lists the keys")
             for rule in incoming.rules:
                 if denied := access.permissions.denial(incoming.peer, *rule):

@@ -167,6 +167,8 @@ class GatewayServer:
     def _requester(self, request: web.BaseRequest) -> str:
         name = "" if self._tokens is None else self._tokens.name_of(request.headers.get("Authorization", ""))
         if name is None:
+            if "Authorization" in request.headers and self._kernel.access is not None:
+                self._kernel.access.on_token_refused("http", f"the token from {request.remote} is unknown")
             raise _Refused(401, "denied", "the token is missing or unknown", "send `Authorization: Bearer TOKEN`")
         return name
 

@@ -6,6 +6,7 @@ import socket
 import pytest
 
 import fdn
+from fdn.keys.audit import entries
 from fdn.keys.authorized import AuthorizedKey
 from fdn.keys.key_files import KeyFolder
 from fdn.keys.rules import Rule
@@ -149,6 +150,18 @@ def test_a_removed_token_ends_its_stream_and_an_invalid_line_spares_the_other_to
     finally:
         write_tokens(keys[0], *NAMES)
     assert guarded.ask(ADD, [1, 2], bearer("guest"))[0] == 200
+
+
+def test_a_refused_token_is_audited_without_the_token(keys, tmp_path):
+    audit = tmp_path / "audit"
+    with gateway_of(
+        {"tokens_file": str(keys[0])}, key_file=keys[1], audit_file=str(audit), data_dir=str(tmp_path / "data")
+    ) as gateway:
+        for name in ("keyless", "expired", "stranger", "stranger"):
+            gateway.ask(ADD, [1, 2], bearer(name))
+    refused = [it["who"] for it in entries(audit) if it["what"] == "token refused"]
+    assert refused == ["keyless-http", "expired-http", "http"]
+    assert "stranger" not in audit.read_text()
 
 
 @pytest.mark.parametrize(
