@@ -182,7 +182,8 @@ class GatewayOperations:
         """Read a task after waiting up to `wait_s` for its end, and return it in a form that JSON can hold."""
         request = self._authorize(incoming, GetTask(incoming.path["id"], incoming.path["name"], wait_s))
         info = await get_task_with_result(await self._kernel.load("tasks"), request)
-        self.check(incoming)  # the rules may have changed during the wait
+        incoming.requester = incoming.identify()
+        self.check(incoming)  # the token or the rules may have changed during the wait
         await self._schema()
         result = self._convert_result("tasks", info.name, decode(info.result)) if info.state == "succeeded" else None
         args = [_or_none(it) for it in info.args]

@@ -10,6 +10,7 @@ from fdn.keys.audit import entries
 from fdn.keys.authorized import AuthorizedKey
 from fdn.keys.key_files import KeyFolder
 from fdn.keys.rules import Rule
+from fdn.services.gateway import operations
 from fdn.testing import eventually
 from fdn.transports.zmq.keypair import new_keypair
 from tests.integration.gateway.conftest import PATIENCE_S, events, gateway_of
@@ -150,6 +151,21 @@ def test_a_removed_token_ends_its_stream_and_an_invalid_line_spares_the_other_to
     finally:
         write_tokens(keys[0], *NAMES)
     assert guarded.ask(ADD, [1, 2], bearer("guest"))[0] == 200
+
+
+def test_a_removed_token_gets_no_result_from_its_waiting_read(guarded, keys, monkeypatch):
+    read = operations.get_task_with_result
+
+    async def read_while_the_token_is_removed(*arguments):
+        write_tokens(keys[0], "keyless")
+        return await read(*arguments)
+
+    run = guarded.node.submit("rank", {})
+    monkeypatch.setattr(operations, "get_task_with_result", read_while_the_token_is_removed)
+    try:
+        assert guarded.ask(f"GET /v1/tasks/rank/{run.id}?wait_s=30", None, bearer("guest"))[0] == 401
+    finally:
+        write_tokens(keys[0], *NAMES)
 
 
 def test_a_refused_token_is_audited_without_the_token(keys, tmp_path):
