@@ -141,8 +141,10 @@ def authorize(
 ) -> None:
     """Authorise NAME with an existing public KEY of 64 hexadecimal digits."""
     entry = _entry("client" if client else "node", name, key, days)
-    key_folder(invocation, folder).authorize(entry)
+    keys = key_folder(invocation, folder)
+    keys.authorize(entry)
     invocation.emit(_row(entry), *_COLUMNS)
+    _note_inherited_rules(keys.authorized(), entry.name)
 
 
 @examples("fdn keys revoke n3 --yes", "fdn keys revoke 8f1c03ab --yes")
@@ -160,7 +162,10 @@ def revoke(invocation: Invocation, /, who: str, yes: bool, folder: Path | None) 
     keys = key_folder(invocation, folder)
     keys.authorized()  # report a wrong folder before asking for confirmation
     confirm(f"{who} will no longer be able to connect.", yes)
-    invocation.emit([_row(entry) for entry in keys.revoke(who.lower())], *_COLUMNS)
+    revoked = keys.revoke(who.lower())
+    invocation.emit([_row(entry) for entry in revoked], *_COLUMNS)
+    if not (authorized := keys.authorized()).entries_of(name := revoked[0].name):
+        _note_rules(authorized, name, f"these rules stay, and apply to any later key of {name}")
 
 
 @examples("fdn keys ls", "fdn keys ls n1 --json")
@@ -244,7 +249,19 @@ def _issue(
     path = keys.issue(entry, secret, is_rotation=rotate)
     (issued,) = [each for each in keys.authorized().entries_of(name) if each.key == public]
     invocation.emit(_row(issued) | {"file": str(path)}, *_COLUMNS, Column("file"))
+    _note_inherited_rules(keys.authorized(), name)
     return former
+
+
+def _note_inherited_rules(authorized: Authorized, name: str) -> None:
+    """Name the rules that a name's first key gets. They may be those of a former holder of the name."""
+    if len(authorized.entries_of(name)) == 1:
+        _note_rules(authorized, name, f"these existing rules apply to the new key of {name}")
+
+
+def _note_rules(authorized: Authorized, name: str, heading: str) -> None:
+    if rules := [f"\n  {rule}" for rule in authorized.rules.all if rule.who == name]:
+        note(f"{heading}; `fdn acl set default {name} ACT WHAT` removes one:{''.join(rules)}")
 
 
 def _entry(role: str, name: str, key: str, days: float | None) -> AuthorizedKey:

@@ -68,3 +68,11 @@ def test_a_rule_that_can_match_nothing_is_refused_and_can_be_removed(capsys):
     acl(capsys, "set", "default", "n1", "call", "billing*")
     assert len(acl(capsys, "ls")) == 2
     assert path.read_text().endswith("\n# until May\n")
+
+
+@pytest.mark.parametrize("new_key", ["issue shop --client", f"authorize shop {'ab' * 32} --client"])
+def test_the_rules_that_outlive_a_key_are_named(capsys, new_key):
+    acl(capsys, "set", "allow", "shop", "read", "payroll/>")
+    for command, is_named in (("rotate shop", False), ("revoke shop --yes", True), (new_key, True)):
+        assert run(["keys", *command.split()]) == 0
+        assert ("allow shop read payroll/>" in capsys.readouterr().err) == is_named
