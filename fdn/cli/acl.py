@@ -12,7 +12,7 @@ from fdn.cli.options import Invocation, output_options
 from fdn.cli.output import Column, note
 from fdn.errors import BadRequest, NotFound
 from fdn.keys.key_files import AUTHORIZED
-from fdn.keys.rule_validation import rule_error
+from fdn.keys.rule_validation import rule_doubt, rule_error
 from fdn.keys.rules import ACTS, DEFAULTS, EVERYTHING, Rule
 
 __all__ = ("command",)
@@ -79,6 +79,10 @@ def set_(invocation: Invocation, /, effect: str, who: str, act: str, what: str, 
     keys.set_rule(rule, remove=effect == "default")
     if not who.startswith("@") and not keys.authorized().entries_of(rule.who):
         note(f"{who} has no key yet")
+    if effect != "default" and (
+        hint := rule_doubt(rule, [it.name for it in keys.authorized().entries]) or _scope(rule)
+    ):
+        note(hint)
     invocation.emit(_row(rule) | {"effect": effect}, *_COLUMNS)
 
 
@@ -120,6 +124,16 @@ def check(invocation: Invocation, /, who: str, act_and_what: tuple[str, ...], fo
     else:
         invocation.emit(rows, Column("act"), Column("allowed"), Column("rule"))
     return ExitCode.OK if any(row["allowed"] for row in rows) else ExitCode.DENIED
+
+
+def _scope(rule: Rule) -> str:
+    """Return what a deny rule leaves allowed, if that depends on the services, which this command does not know."""
+    stem, _, last = rule.what.rpartition(".")
+    if rule.effect == "deny" and rule.act == "call" and not stem and last not in ("*", ">"):
+        return f"`{rule}` covers only a function; for the methods of a class or an actor, deny '{last}.*'"
+    if rule.effect == "deny" and rule.act == "serve" and stem not in ("", "fdn.task") and last in ("*", ">"):
+        return f"`{rule}` does not cover the service {stem} itself; for that service, deny '{stem}'"
+    return ""
 
 
 def _parse_rule(effect: str, who: str, act: str, what: str) -> Rule:

@@ -196,6 +196,8 @@ def push(invocation: Invocation, /, folder: Path | None) -> None:
     keys = key_folder(invocation, folder)
     refuse_bad_lines(keys)
     entries = keys.authorized()
+    for doubt in entries.doubts():
+        note(doubt)
     with connected(invocation) as client:
         undone = []
         with contextlib.suppress(NotFound, Denied):  # a node before 0.6.0 lacks the request, and a rule may deny it

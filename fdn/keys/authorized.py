@@ -9,10 +9,10 @@ A name has several keys during a key rotation. This module is pure: `fdn.keys.ke
 
 import re
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final, NamedTuple
 
-from fdn.keys.rule_validation import corrections, rule_error
+from fdn.keys.rule_validation import corrections, rule_doubt, rule_error
 from fdn.keys.rules import EVERYTHING, Rule, Rules, split_comment
 from fdn.values.text import check_encoding, unquote
 
@@ -181,6 +181,10 @@ class Authorized:
         """Return the rule that allows or denies an action; see `Rules.deciding_rule`. None if that name has no key."""
         theirs = self._by_name.get(name)
         return None if theirs is None else self._enforced.deciding_rule(theirs[0].role, name, act, what)
+
+    def doubts(self, services: Mapping[str, Collection[str]] | None = None) -> list[str]:
+        """Return a message for each valid rule that probably misses its target. `rule_doubt` explains `services`."""
+        return [it for rule in self.rules.all if (it := rule_doubt(rule, self._by_name, services))]
 
     def owner(self, key: bytes) -> AuthorizedKey | None:
         """Return the entry of a public key, or None if the key is not in the set."""

@@ -5,11 +5,12 @@ A rule has an `act`, such as `call` or `hold` (taking a lock), and a pattern `wh
 """
 
 import re
+from collections.abc import Collection, Mapping
 from typing import Final
 
 from fdn.keys.rules import ACTS, EVERYTHING, Rule
 
-__all__ = ("admin_requests", "corrections", "rule_error")
+__all__ = ("admin_requests", "corrections", "rule_doubt", "rule_error")
 
 _CLAIM_KINDS: Final = ("lock", "election", "semaphore", "barrier", "queue")
 _ACTS_WITH_PLAIN_NAMES: Final = ("call", "serve", "admin")  # acts whose names have only letters, digits, - and _
@@ -42,6 +43,43 @@ def rule_error(rule: Rule) -> str:
     cause = _pattern_error(rule)
     meant = " and ".join(f"`{each}`" for each in corrections(rule)) if cause else ""
     return cause and f"`{rule}` is refused: {cause}{meant and f'; write {meant}'}"
+
+
+def rule_doubt(rule: Rule, names: Collection[str], services: Mapping[str, Collection[str]] | None = None) -> str:
+    """Return a message if a valid rule probably misses its target, with the likely rule. Otherwise it is empty.
+
+    Unlike a `rule_error`, such a rule can match something. So it is accepted, and enforced as it is written.
+
+    Args:
+        rule: A rule without a `rule_error`.
+        names: The names that have a key.
+        services: The methods of each running service, or None if they are unknown. A function has no methods.
+    """
+    if rule.who in ("client", "clients", "node", "nodes") and rule.who not in names:
+        cause, meant = f"no key has the name {rule.who!r}", rule._replace(who=f"@{rule.who.removesuffix('s')}")
+    elif found := _likely_pattern(rule.act, rule.what, services or {}):
+        cause, meant = found[0], rule._replace(what=found[1])
+    else:
+        return ""
+    return f"`{rule}` may miss its target: {cause}; did you mean `{meant}`?"
+
+
+def _likely_pattern(act: str, what: str, services: Mapping[str, Collection[str]]) -> tuple[str, str] | None:
+    """Return why a valid pattern probably misses its target, and the pattern that is meant; or None."""
+    if act in ("read", "write"):
+        if task := re.fullmatch(r"fdn\.task\.([^/]+)/?|fdn\.task/([^/]+)/[*>]?", what):
+            return f"{act} names all tasks of a name as fdn.task/NAME", f"fdn.task/{task[1] or task[2]}"
+        if actors := re.fullmatch(r"fdn\.actors[./]([^/>]+)", what):
+            return "an actor's state is fdn.actors/CLASS/KEY", f"fdn.actors/{actors[1]}/>"
+    if ACTS.get(act) == "/" and what.endswith("/"):
+        return "a pattern is no prefix", f"{what}>"
+    if act == "call" and services.get(what):
+        return f"call names a method, and {what} is a class", f"{what}.*"
+    if act == "serve" and not any(Rule("", "", act, what).covers(act, it) for it in services):
+        service, _, last = what.rpartition(".")
+        if service in services and last in ("*", ">", *services[service]):
+            return "serve names a service, without its methods", service
+    return None
 
 
 def corrections(rule: Rule) -> list[Rule]:

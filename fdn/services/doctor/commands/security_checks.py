@@ -6,6 +6,7 @@ and the cluster checks if no node is running.
 The authorised set is the file `authorized`: the public keys that nodes accept, and their permissions.
 """
 
+import contextlib
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -36,7 +37,11 @@ def examine_security(invocation: Invocation) -> list[CheckResult]:
         settings = invocation.load().settings
     except Error:
         return []  # the configuration check reports the error
-    return [*_check_files(settings, time.time()), *_check_cluster(invocation, settings)]
+    return [
+        *_check_files(settings, time.time()),
+        *_check_rule_targets(invocation, settings),
+        *_check_cluster(invocation, settings),
+    ]
 
 
 def _check_files(settings: Settings, now: float) -> Iterator[CheckResult]:
@@ -186,6 +191,22 @@ def _rules(authorized: Authorized) -> CheckResult:
         hint = f"`fdn acl set allow {idle[0]} call 'SERVICE.*'`, or revoke unused keys"
         return CheckResult(name, Verdict.WARN, f"no rule allows anything to {_format_names(idle)}", hint)
     return CheckResult(name, Verdict.OK, f"{len(authorized.rules.all)} rules")
+
+
+def _check_rule_targets(invocation: Invocation, settings: Settings) -> Iterator[CheckResult]:
+    """Warn of each valid rule that probably misses its target. A deny rule is compared with the running services."""
+    if not settings.key_file:
+        return
+    try:
+        authorized = read_authorized(Path(settings.key_file).parent)
+    except Error:
+        return  # `_check_files` reports the error
+    services = None
+    if any(it.effect == "deny" and it.act in ("call", "serve") for it in authorized.rules.all):
+        with contextlib.suppress(Error), connected(invocation) as client:
+            services = {it["service"]: it["methods"] for it in send_request(client, "fdn.node.services")}
+    for doubt in authorized.doubts(services):
+        yield CheckResult("rule", Verdict.WARN, doubt, "`fdn acl set` adds a rule; `fdn acl set default` removes one")
 
 
 def _check_cluster(invocation: Invocation, settings: Settings) -> Iterator[CheckResult]:

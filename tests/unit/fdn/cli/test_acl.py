@@ -76,3 +76,14 @@ def test_the_rules_that_outlive_a_key_are_named(capsys, new_key):
     for command, is_named in (("rotate shop", False), ("revoke shop --yes", True), (new_key, True)):
         assert run(["keys", *command.split()]) == 0
         assert ("allow shop read payroll/>" in capsys.readouterr().err) == is_named
+
+
+@pytest.mark.parametrize(
+    ("rule", "hint"),
+    [("read payroll/", "payroll/>"), ("call ledger", "'ledger.*'"), ("serve mine.*", "'mine'"), ("call a.*", "")],
+)
+def test_a_deny_rule_that_may_miss_its_target_is_stored_with_a_hint(capsys, rule, hint):
+    assert run(["acl", "set", "deny", "shop", *rule.split()]) == 0
+    said = capsys.readouterr().err
+    assert hint in said
+    assert bool(said) == bool(hint)

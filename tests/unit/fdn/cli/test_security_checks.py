@@ -179,3 +179,8 @@ def test_verdicts_on_the_replies_of_a_cluster(answers, wanted):
     ):
         results = security_checks._check_cluster(None, mock.Mock(key_file="n1.key" if answers[1:] else ""))
         assert [result.verdict.name for result in results] == wanted
+
+
+def test_a_rule_that_names_a_role_without_its_sign(doctor: Doctor):
+    doctor.fdn("acl set deny client call math.add")
+    doctor.finds("rule", "warn", "did you mean `deny @client call math.add`", "fdn acl set")

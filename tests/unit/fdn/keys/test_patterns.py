@@ -1,7 +1,7 @@
 import pytest
 
 from fdn.keys.request_permissions import acts_of
-from fdn.keys.rule_validation import admin_requests, corrections, rule_error
+from fdn.keys.rule_validation import admin_requests, corrections, rule_doubt, rule_error
 from fdn.keys.rules import Rule
 from fdn.testing import Cluster, virtual
 
@@ -41,6 +41,27 @@ def test_a_pattern_that_cannot_match_is_refused_with_what_was_meant(written):
 def test_a_good_pattern_is_left_alone(written):
     rule = Rule.parse(f"deny n2 {written}")
     assert (rule_error(rule), corrections(rule)) == ("", [])
+
+
+@pytest.mark.parametrize(
+    ("written", "meant"),
+    [
+        ("bob read payroll/", "bob read payroll/>"),
+        ("bob read fdn.task.job", "bob read fdn.task/job"),
+        ("bob write fdn.task/job/>", "bob write fdn.task/job"),
+        ("bob read fdn.actors/cart", "bob read fdn.actors/cart/>"),
+        ("bob call ledger", "bob call ledger.*"),
+        ("bob serve math.*", "bob serve math"),
+        ("bob serve ledger.erase", "bob serve ledger"),
+        ("client call a", "@client call a"),
+        *((it, "") for it in ("node all >", "bob call math", "bob serve team.*", "bob read fdn.task/>")),
+    ],
+)
+def test_a_valid_rule_that_misses_its_target_is_doubted(written, meant):
+    rule = Rule.parse(f"deny {written}")
+    doubt = rule_doubt(rule, ["bob", "node"], {"ledger": ["erase"], "math": [], "team": [], "team.a": []})
+    assert not rule_error(rule)
+    assert doubt.partition("did you mean ")[2] == (meant and f"`deny {meant}`?")
 
 
 @virtual
