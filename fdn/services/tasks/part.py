@@ -167,15 +167,12 @@ class TasksPart(Part):
             _log.warning("tasks are in memory only, and end with this process; set data_dir to keep them on disk")
         kernel = self.kernel
 
-        def allows(node: str, act: str, subject: str) -> bool:
-            return kernel.allows is None or kernel.allows(node, act, subject)
-
         return TaskLeader(
             table,
             self._settings,
             kernel.wall,
             self._generation_of,
-            allows,
+            kernel.allows,
             self._is_upgraded,
             self._has_stopped,
             kernel.identity.node,

@@ -483,7 +483,7 @@ class TaskLeader:
         return self.queues[name]
 
     def _open(self, name: str) -> TaskQueue:
-        may_serve = functools.partial(self._may_serve, name=name)
+        may_serve = None if self._allows is None else functools.partial(self._may_serve, name=name)
         return TaskQueue(
             name, self._rows, self._settings, self._commits.checkpoint, self._is_upgraded, self._node, may_serve
         )

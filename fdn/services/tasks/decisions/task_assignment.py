@@ -63,7 +63,7 @@ class Granter:
     Args:
         requeue: Makes a parked task an ordinary waiting task.
         leader: The id of this node.
-        may_serve: Returns whether the access rules let a node id run the tasks. They may change during a long poll.
+        may_serve: Returns whether the access rules let a node id run the tasks. None without keys.
 
     Attributes:
         parked: Routes parked tasks to nodes whose code may fit them.
@@ -80,7 +80,7 @@ class Granter:
         settings: TaskSettings,
         requeue: Callable[[TaskRecord, float], None],
         leader: str,
-        may_serve: Callable[[str], bool],
+        may_serve: Callable[[str], bool] | None,
     ) -> None:
         self._may_serve = may_serve
         self._leader = leader
@@ -310,7 +310,7 @@ class Granter:
             return 0
         free = puller.pull.slots - self._held_by(node)
         # The access rules may have changed while the pull was open.
-        if free > 0 and not puller.reply.grants and not self._may_serve(node):
+        if self._may_serve is not None and free > 0 and not puller.reply.grants and not self._may_serve(node):
             puller.reply, self.reply_ready[node] = None, None  # the node's next pull gets the refusal
             return 0
         return free if puller.pull.room is None else min(free, puller.pull.room - len(puller.reply.grants))

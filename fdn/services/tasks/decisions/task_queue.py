@@ -67,7 +67,7 @@ class TaskQueue:
         checkpoint: Called between changes of tasks. The driver may commit there, so that no write grows too large.
         is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
         leader: The id of this node.
-        may_serve: Returns whether the access rules let a node id run the tasks.
+        may_serve: Returns whether the access rules let a node id run the tasks. None without keys.
 
     Attributes:
         pullers: The nodes that run the tasks, by node id.
@@ -87,7 +87,7 @@ class TaskQueue:
         checkpoint: Callable[[], None],
         is_upgraded: Callable[[], bool] = lambda: True,
         leader: str = "",
-        may_serve: Callable[[str], bool] = lambda node: True,
+        may_serve: Callable[[str], bool] | None = None,
     ) -> None:
         self.store = TaskStore(name, rows, settings)
         self.granter = Granter(self.store, settings, self._requeue, leader, may_serve)
