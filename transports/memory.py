@@ -137,6 +137,10 @@ class MemoryListener:
     def pace_replies(self, source: bytes) -> None:
         """Do nothing, because memory has no thin link."""
 
+    def loses_packets(self, source: bytes) -> bool:
+        """See `Listener.loses_packets`."""
+        return (link := self.links.get(source)) is not None and link.cable.loses_packets
+
     def release_replies(self, source: bytes) -> None:
         """Do nothing, because no reply is paced."""
 

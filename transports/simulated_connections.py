@@ -235,6 +235,12 @@ class Cable:
     def is_cut(self) -> bool:
         return self.up.is_cut or self.down.is_cut
 
+    @property
+    def loses_packets(self) -> bool:
+        """Whether not even TCP's own packets pass in one of the directions."""
+        drops = self._network.drops_packets
+        return drops(self._dialler, self._listener) or drops(self._listener, self._dialler)
+
     def touches(self, name: str) -> bool:
         """Return whether an end has this host or endpoint."""
         return any(name == end.host.name or name in end.endpoints for end in (self._dialler, self._listener))

@@ -186,6 +186,9 @@ class Listener(Protocol):
         The peer must have the feature `PACED_REPLIES`.
         """
 
+    def loses_packets(self, source: bytes) -> bool:
+        """Return whether the peer's host has stopped acknowledging packets."""
+
     def release_replies(self, source: bytes) -> None:
         """Undo `pace_replies`, and hand the waiting replies to the socket. A BYE, `expel` and `close` do that too."""
 

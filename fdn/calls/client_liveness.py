@@ -37,7 +37,7 @@ class ClientLiveness:
     Attributes:
         has_begun_feature: Whether the client has the feature `begun`.
         is_blocked: Whether a ping has timed out, and is still unanswered.
-        is_frozen: Whether the client has been blocked for a long time.
+        is_frozen: Whether the client has been blocked for a long time, or is blocked and its host is unreachable.
         last_heard_at: The loop time of the thread's last reply.
         watchers: Called at each change of `is_blocked` or `is_frozen`.
         unannounced: The callback for the client's announcement that a run has begun, by the id of its CALL.
@@ -68,6 +68,8 @@ class ClientLiveness:
             await asyncio.wait([ping], timeout=timeout_s)
         if not ping.done():
             self._set_blocked(True)
+            if not self.is_frozen and self._session.listener.loses_packets(self._session.source):
+                self._notify(True)
         return ping.done()
 
     def close(self) -> None:

@@ -39,7 +39,7 @@ from fdn.transports.zmq.monitor import Monitor
 from fdn.transports.zmq.reactor import Reactor, SocketPump
 from fdn.transports.zmq.reply_backlog import ListenerReplyBacklog
 from fdn.transports.zmq.sockets import make_socket, milliseconds, read_message, send_frame, send_message
-from fdn.transports.zmq.tcp_backoff import bound_backoff
+from fdn.transports.zmq.tcp_backoff import backoff_s, bound_backoff
 from fdn.transports.zmq.tcp_path import leaves_host, sample_window
 from fdn.transports.zmq.unread_limit import ConnectionTally, ListenerTallies, Traffic, shut_down_connection
 from fdn.transports.zmq.zap import USER_ID, require_curve
@@ -173,6 +173,10 @@ class ZmqListener:
         # The descriptor is looked up for each sample, because the system reuses that of an ended connection.
         if admission is not None and leaves_host(admission.descriptor(source) or -1):
             self._sender.pace(source, lambda now: sample_window(window, now, admission.descriptor(source) or -1))
+
+    def loses_packets(self, source: bytes) -> bool:
+        """See `Listener.loses_packets`."""
+        return self._admission is not None and backoff_s(self._admission.descriptor(source) or -1) > 0
 
     def release_replies(self, source: bytes) -> None:
         """See `Listener.release_replies`."""

@@ -278,6 +278,10 @@ class RelayedListener:
     def pace_replies(self, source: bytes) -> None:
         """Do nothing, because no client is relayed."""
 
+    def loses_packets(self, source: bytes) -> bool:
+        """Return False, because a relayed session has no TCP connection of its own."""
+        return False
+
     def release_replies(self, source: bytes) -> None:
         """Do nothing, because no reply is paced."""
 

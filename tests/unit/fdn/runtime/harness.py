@@ -98,6 +98,9 @@ class FakeListener:
     def admit(self, source: bytes) -> None:
         """See `Listener.admit`; a connection costs nothing here."""
 
+    def loses_packets(self, source: bytes) -> bool:
+        return False
+
     def pace_replies(self, source: bytes) -> None:
         """See `Listener.pace_replies`; no link is thin here."""
 
