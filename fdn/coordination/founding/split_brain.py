@@ -35,14 +35,17 @@ def describe_groups(groups: Mapping[str, Collection[str]], restored_at: Mapping[
     kept, *others = sorted(groups, key=lambda it: (-max(restores.get(it, 0), _recovered_at(it)), it))
     listed = " and ".join(f"{it} ({first_names(sorted(groups[it]), _NAMES_MAX)})" for it in sorted(groups))
     restart = first_names(sorted({name for it in others for name in groups[it]}), _NAMES_MAX)
+    exception = ""
     if restores.get(kept, 0) > _recovered_at(kept):
         why = f"{kept} was filled by `fdn restore`, and lacks what was written elsewhere after that backup"
     elif _recovered_at(kept):
         why = f"{kept} was recovered; `fdn raft recover DIR --into {kept}` lets a directory bring its streams along"
     else:
         why = f"{kept} is older; if only the other group holds your data, swap the roles"
+        # A stateless node remembers its group for as long as it runs, also after that group's last voter has gone.
+        exception = f"if only stateless nodes remain of {kept}, restart only those; otherwise, "
     return (
-        f"consensus groups {listed} have met, and do not merge; to keep {kept}, restart {restart}: "
+        f"consensus groups {listed} have met, and do not merge; {exception}to keep {kept}, restart {restart}: "
         f"first stop every node of {' and '.join(others)}, stateless ones too, and move its data_dir aside; "
         f"that group's data stays there, and returns if you start them apart; {why}"
     )

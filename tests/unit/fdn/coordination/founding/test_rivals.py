@@ -17,3 +17,9 @@ def test_the_group_that_an_operator_has_restored_or_recovered_last_is_kept(resto
     ids = {"old": new_cluster_id(0), "restored": new_cluster_id(50), "recovered": new_cluster_id(200, recovered=True)}
     advice = describe_groups({id: [name] for name, id in ids.items()}, {ids["restored"]: restored_at})
     assert f"to keep {ids[kept]}," in advice
+
+
+def test_the_advice_begins_with_the_remedy_for_an_older_group_of_stateless_nodes():
+    old, new = new_cluster_id(0), new_cluster_id(50)
+    advice = describe_groups({old: ["robot"], new: ["backend"]})
+    assert advice.index(f"if only stateless nodes remain of {old}, restart only those") < advice.index("data_dir")
