@@ -39,7 +39,7 @@ from fdn.messages.holdups import Holdup
 from fdn.messages.message_metrics import Recorder
 from fdn.messages.observers import Observer, observe_instant
 from fdn.messages.payloads import DECODE_ERRORS, decode, open_parcel
-from fdn.messages.subject_matching import valid_pattern, valid_queue
+from fdn.messages.subject_matching import valid_pattern, valid_queue, warn_of_mqtt
 from fdn.runtime.data.data_plane import Ticket
 from fdn.runtime.data.send_options import clusters_of
 from fdn.scopes.context import Scope, inherited_meta, unpack_headers, unpack_trace, unpack_tracestate
@@ -187,6 +187,7 @@ class Subscription(Generic[I_co]):
         self._has_looped = False  # whether the program has begun an `async for`
         self._meters = recorder.tables["event.in"]
         self.pattern = valid_pattern(pattern)
+        warn_of_mqtt(pattern, lambda: recorder.warnings)
         self._meters.declare(self.pattern)
         self.queue = valid_queue(queue)
         self.policy = policy

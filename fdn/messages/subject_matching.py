@@ -6,11 +6,15 @@ them, so a subscriber to everything gets only users' events.
 """
 
 import re
-from typing import Final, Generic, TypeVar
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from fdn.errors import BadRequest, ConfigError
 
-__all__ = ("PatternTrie", "is_pattern", "valid_event_id", "valid_pattern", "valid_queue", "valid_subject")
+if TYPE_CHECKING:
+    from fdn.warnings.log import WarningLog
+
+__all__ = ("PatternTrie", "is_pattern", "valid_event_id", "valid_pattern", "valid_queue", "valid_subject", "warn_of_mqtt")
 
 T = TypeVar("T")
 
@@ -53,6 +57,14 @@ def valid_pattern(pattern: str) -> str:
     if _is_system(pattern):
         raise ConfigError(f"pattern {pattern!r} is the system's: it begins with fdn", hint="choose another first token")
     return pattern
+
+
+def warn_of_mqtt(pattern: str, warnings: "Callable[[], WarningLog]") -> None:
+    """Warn if a subscription's pattern has a wildcard of MQTT. The pattern stays valid."""
+    if not {"+", "#"}.isdisjoint(pattern.replace("/", ".").split(".")):
+        from fdn.warnings.messages import MQTT_WILDCARD
+
+        warnings().warn(MQTT_WILDCARD, f"the subscription to {pattern}", "+ and # are no wildcards in fdn")
 
 
 def valid_event_id(id: object) -> str:

@@ -10,6 +10,7 @@ __all__ = (
     "DELIVERY_ENDS_EARLY",
     "HEADERS_NOT_FORWARDED",
     "MESSAGE_OPTION_IGNORED",
+    "MQTT_WILDCARD",
     "ORDER_FIELD_MISSING",
     "PUBLISHED_WHILE_CUT_OFF",
     "UNKNOWN_ARGUMENT",
@@ -70,4 +71,9 @@ ORDER_FIELD_MISSING: Final = WarningKind(
     id="order_field_missing",
     harm="Events lack the field of `ordered_by`, so they run one at a time.",
     remedy="correct ordered_by=, or pass a function",
+)
+MQTT_WILDCARD: Final = WarningKind(
+    id="mqtt_wildcard",
+    harm="A pattern has `+` or `#` where MQTT has a wildcard. In fdn, both characters match only themselves.",
+    remedy="join the tokens by dots, and write * for one token, or > for the rest",
 )
