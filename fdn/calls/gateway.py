@@ -51,6 +51,7 @@ from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
 from fdn.messages.preferred_client import EVERY_INSTANCE
 from fdn.messages.route_directory import Route
+from fdn.messages.series_senders import SeriesSenders
 from fdn.parts import DATA_REQUESTS, MEMBERS_ONLY
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.outlets import send_to_client
@@ -209,6 +210,7 @@ class Gateway:
         # The options of a message that names none. With parallel lanes they are not None, which rules out switching.
         self._no_options = NO_OPTIONS if settings.data.parallelism > 1 else None
         self._drops = caller.recorder.drops
+        self._series_senders = SeriesSenders(caller.recorder.warnings.warn)
         self._n_calls = 0
         self.dropped = 0
         self.overruns = 0
@@ -471,6 +473,7 @@ class Gateway:
             self.dropped += 1
             self._drops.report("cast", envelope.to, f"{waiting} casts of a client without credit wait")
         else:
+            self._series_senders.on_message(origin.peer, envelope.to, envelope.meta)
             self._flows.remember_route(envelope)
             node = self._flows.choose(origin, envelope)
             send = functools.partial(self._forward_cast_to, node) if node else self._forward_cast

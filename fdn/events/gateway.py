@@ -41,6 +41,7 @@ from fdn.events.pubsub import Events
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
 from fdn.messages.published import ID_REUSED, Published
+from fdn.messages.series_senders import SeriesSenders
 from fdn.messages.subject_matching import valid_event_id, valid_subject
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, options_from_wire
@@ -102,6 +103,7 @@ class EventGateway:
         self._storing = 0
         self._runs = ClientRuns(events, queues, self._default_timeout_s, loop, self._start, self._refuse)
         self._drops = events.recorder.drops
+        self._series_senders = SeriesSenders(events.recorder.warnings.warn)
 
     # -- publishing
 
@@ -169,6 +171,7 @@ class EventGateway:
 
             self._queues.put(session, WaitingMessage(flow, event, ticket, send))
             return
+        self._series_senders.on_message(session.peer, event.to, event.meta)
         scope_var.set(one_way_scope(event.meta, event.deadline_ms, message.arrived_at))
         await self._publish_with(event.to, event.body, options, ClientSender(self._queues, session, ticket))
 

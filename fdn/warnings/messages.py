@@ -9,6 +9,7 @@ __all__ = (
     "BUFFER_IN_USE",
     "DELIVERY_ENDS_EARLY",
     "HEADERS_NOT_FORWARDED",
+    "LATEST_NAME_SHARED",
     "MESSAGE_OPTION_IGNORED",
     "MQTT_WILDCARD",
     "ORDER_FIELD_MISSING",
@@ -76,4 +77,10 @@ MQTT_WILDCARD: Final = WarningKind(
     id="mqtt_wildcard",
     harm="A pattern has `+` or `#` where MQTT has a wildcard. In fdn, both characters match only themselves.",
     remedy="join the tokens by dots, and write * for one token, or > for the rest",
+)
+LATEST_NAME_SHARED: Final = WarningKind(
+    id="latest_name_shared",
+    harm="Several clients of one node take turns with one `latest=` name for one subject or target. "
+    "They count as one sender, so under a backlog one client's value replaces another's.",
+    remedy="put the sender's own id into the name, unless the clients report one value",
 )
