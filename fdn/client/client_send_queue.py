@@ -11,6 +11,8 @@ To a node on another host, a call, cast or stream item that would overfill the l
 leave within that window, and other messages pass between them. It moves to a second FIFO queue once it is first, so it
 overtakes nothing. A message that shares an *order key* with that queue follows it there. A ping waits for its end.
 
+A message with `latest=` waits at the head while that window is full, because nothing can replace it in a socket.
+
 Senders that find the queue full wait in FIFO order. Free space wakes only as many senders as it can hold, because
 waking all would make a burst's cost quadratic in its size. A woken sender keeps its turn until the queue is full again.
 Otherwise several busy senders would need one turn, and one batch, for each message.
@@ -209,7 +211,8 @@ class ClientSendQueue:
         superseded: The number of queued casts and events that a newer value with `latest=` has replaced.
         limits: The body sizes that the connected node accepts on this channel.
         sample_window: Returns the link's window at a time. None if no message is paced.
-        resumes_at: When the full window needs another sample; 0.0 if no paced message waits for it.
+        sample_latest_window: Returns the link's window for messages with `latest=`. None if those never wait for it.
+        resumes_at: When the full window needs another sample; 0.0 if no message waits for it.
     """
 
     def __init__(self, channel: str = "data") -> None:
@@ -234,6 +237,7 @@ class ClientSendQueue:
         self._chunks = ChunkWriter({})
         self._transfers: dict[int, QueuedEnvelope] = {}  # the newest transfers by number, without their bodies
         self.sample_window: Callable[[float], PathWindow | None] | None = None
+        self.sample_latest_window: Callable[[float], PathWindow | None] | None = None
         self.resumes_at = 0.0
         self._paced = _PacedQueue()
         self._passing_bytes = 0  # the bytes of other messages that may leave before the next paced chunk
@@ -422,8 +426,16 @@ class ClientSendQueue:
                 return self._next_with_pacing(credit, now, may_pass)
         if not self._data or credit.spent or self._is_stalled():
             return None
-        is_chunked = len(self._data[0].body) > self.limits.frame_bytes_max
-        frame = self._next_chunk(self._data, credit, now) if is_chunked else self._batch(self._data, now, credit)
+        if len(self._data[0].body) > self.limits.frame_bytes_max:
+            frame = self._next_chunk(self._data, credit, now)
+        elif not self._latest or (window := self._window_of_latest(now)) is None:
+            frame = self._batch(self._data, now, credit)
+        elif window.chunk_bytes:
+            frame = self._batch(self._data, now, credit)
+            window.on_sent(len(frame or b""))
+        else:
+            self.resumes_at = self.resumes_at or now + window.poll_s
+            return None
         if not self._data or not self.full:
             self._wake(max(0, _WAITING_MAX - self._data_count))
         return frame or self.next_batch(credit, now)
@@ -451,6 +463,11 @@ class ClientSendQueue:
         self._open = None
         self.wake_all()
         return unsent
+
+    def _window_of_latest(self, now: float) -> PathWindow | None:
+        """Return the link's window if the first message has `latest=`."""
+        sample = self.sample_latest_window
+        return sample(now) if sample is not None and LATEST in (self._data[0].meta or ()) else None
 
     def _is_stalled(self) -> bool:
         return self.is_throttled or (

@@ -389,8 +389,10 @@ class ClientSockets:
             if (event := channel_socket.next_monitor_event()) == zmq.EVENT_CONNECTED:
                 round_trip_s = channel_socket.round_trip_s() if is_remote(channel_socket.endpoint) else 0.0
                 link.on_accepted(round_trip_s, self._clock())
-                is_paced = link.name == "data" and round_trip_s > 0 and channel_socket.leaves_host()
-                link.send_queue.sample_window = channel_socket.sample_window if is_paced else None
+                is_paced = link.name != "coordination" and round_trip_s > 0 and channel_socket.leaves_host()
+                sample_window = channel_socket.sample_window if is_paced else None
+                link.send_queue.sample_window = sample_window if link.name == "data" else None
+                link.send_queue.sample_latest_window = sample_window
             elif (
                 channel_socket.key is not None
                 and not link.ready

@@ -441,8 +441,8 @@ class ClientConnection:
                 self._attempt_failed(link, dial_errors.timed_out(link), now)
             elif link.is_dormant and self.phase is Phase.READY and now >= link.deadline_at:
                 self._end_dormant(now)
-        if 0.0 < (data := self.links["data"].send_queue).resumes_at <= now:
-            data.resumes_at = 0.0
+            if 0.0 < link.send_queue.resumes_at <= now:
+                link.send_queue.resumes_at = 0.0
 
     def next_deadline(self) -> float | None:
         """Return the time of the next timer for `tick`, or None."""
@@ -454,6 +454,8 @@ class ClientConnection:
         if (events := self.links["events"]).is_dormant and self.phase is Phase.READY:
             times.append(events.deadline_at)
         if resumes_at := self.links["data"].send_queue.resumes_at:
+            times.append(resumes_at)
+        if resumes_at := events.send_queue.resumes_at:
             times.append(resumes_at)
         return min(times) if times else None
 

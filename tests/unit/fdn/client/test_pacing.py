@@ -231,3 +231,16 @@ async def test_waiting_replies_are_bounded_and_end_with_their_client():
     assert [reply(sender, number) for number in range(3)] == [SendOutcome.SENT, SendOutcome.SENT, SendOutcome.FULL]
     path.chunks, path.outcome = 1, SendOutcome.GONE
     await until(lambda: sender.refused == 3)
+
+
+def test_a_value_with_latest_stays_replaceable_while_the_window_is_full():
+    path, queue, credit = Path(), ClientSendQueue("events"), ConnectionCredit((0, 0), 0)
+    queue.sample_latest_window = lambda now: path
+    for n in range(5):
+        queue.put(QueuedEnvelope(Kind.EVENT, "camera", 0, encode(n), meta={LATEST: "frame"}))
+        if frame := queue.next_batch(credit, 1.0):
+            path.write(b"", frame, ())
+    assert queue.resumes_at == 1.0 + path.poll_s
+    path.chunks = 1
+    path.write(b"", queue.next_batch(credit, 2.0), ())
+    assert [it.body for it in path.arrived] == [0, 4]
