@@ -14,7 +14,15 @@ from fdn.errors import BadRequest, ConfigError
 if TYPE_CHECKING:
     from fdn.warnings.log import WarningLog
 
-__all__ = ("PatternTrie", "is_pattern", "valid_event_id", "valid_pattern", "valid_queue", "valid_subject", "warn_of_mqtt")
+__all__ = (
+    "PatternTrie",
+    "is_pattern",
+    "valid_event_id",
+    "valid_pattern",
+    "valid_queue",
+    "valid_subject",
+    "warn_of_mqtt",
+)
 
 T = TypeVar("T")
 
