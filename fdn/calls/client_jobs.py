@@ -43,6 +43,7 @@ from fdn.handlers.worker_tasks import GRACE_S, WorkerTasks
 from fdn.messages.conflation import LATEST
 from fdn.messages.payloads import encode
 from fdn.messages.preferred_client import NAMED_CLIENT
+from fdn.messages.transit_time import CLOCK, clock_ms
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.outlets import send_to_client
 from fdn.scopes.background import start_task
@@ -365,6 +366,8 @@ class ClientJobs(WorkerTasks):
         outgoing = Envelope(envelope.kind, envelope.to, 0, 0, meta, envelope.body)
         if forwarded.deadline_at:
             outgoing.deadline_ms = max(1, int((forwarded.deadline_at - now) * 1000))
+            if not is_call:
+                meta[CLOCK] = clock_ms(now)
         if is_call:
             if (type(job) is CallJob and job.incoming is not None) or not self._streams.has_capacity():
                 return False

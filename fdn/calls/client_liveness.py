@@ -14,6 +14,7 @@ from typing import Any, Final
 from fdn.calls.client_notices import BEGUN
 from fdn.calls.stream_calls import OpenCall, StreamCaller
 from fdn.errors import Error
+from fdn.messages.transit_time import CLOCK, clock_ms
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import cancel, start_task
 
@@ -89,7 +90,8 @@ class ClientLiveness:
         call: OpenCall | None = None
         try:
             with contextlib.suppress(Error):  # any reply counts, and other code ends the session of a lost client
-                call = await self._streams.open_to_client(self._session, _PING, None, None, {}, 0.0)
+                meta = {CLOCK: clock_ms(self._loop.time())}  # keeps the client's `TransitTime` precise
+                call = await self._streams.open_to_client(self._session, _PING, None, None, meta, 0.0)
                 while call.received.take() is None and not call.received.ended:
                     await call.received.wait()
         finally:

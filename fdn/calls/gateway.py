@@ -47,11 +47,13 @@ from fdn.handlers.dispatch import PING
 from fdn.handlers.jobs import STREAMED
 from fdn.handlers.request_stream import RequestItems, deliver_item, has_request_stream, receive_items
 from fdn.handlers.stream_flow_control import REPLY_STREAM, StreamReceiver, StreamSender, Window, read_window
+from fdn.messages.drop_log import EXPIRED
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
 from fdn.messages.preferred_client import EVERY_INSTANCE
 from fdn.messages.route_directory import Route
 from fdn.messages.series_senders import SeriesSenders
+from fdn.messages.transit_time import CLOCK
 from fdn.parts import DATA_REQUESTS, MEMBERS_ONLY
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.outlets import send_to_client
@@ -78,7 +80,7 @@ _FLUSH_PING_BODY: Final = msgspec.Raw(b"\xc3")
 _WAITING_PING_BODY: Final = msgspec.Raw(b"\xa7waiting")  # of a ping whose reply lists the client's queued messages
 _SYSTEM: Final = (*MEMBERS_ONLY, *DATA_REQUESTS)
 # A message with any other meta key needs the general path.
-_PLAIN_META: Final = frozenset({MetaKey.TRACE, MetaKey.TRACESTATE, MetaKey.HEADERS, MetaKey.EXPIRES_MS})
+_PLAIN_META: Final = frozenset({MetaKey.TRACE, MetaKey.TRACESTATE, MetaKey.HEADERS, MetaKey.EXPIRES_MS, CLOCK})
 # Plain numbers: looking up an enum member costs as much as making an envelope.
 _CALL: Final = int(Kind.CALL)
 _REPLY: Final = int(Kind.REPLY)
@@ -464,6 +466,9 @@ class Gateway:
     def _accept_cast(self, origin: Session, envelope: Envelope, ticket: Ticket) -> None:
         """Forward a cast at once if possible. Otherwise queue it, or drop it if too many casts without credit wait."""
         now = self._now()
+        if (meta := envelope.meta) and CLOCK in meta and not origin.client_transit.shorten_expiry(meta, now):
+            self._drops.report("cast", envelope.to, EXPIRED)
+            return
         if (route := self._fast_route(origin, envelope, now)) is not None:
             has_scope = envelope.meta or envelope.deadline_ms
             scope = one_way_scope(envelope.meta, envelope.deadline_ms, now) if has_scope else None

@@ -35,6 +35,7 @@ from fdn.messages.drop_log import DropLog
 from fdn.messages.offers import Variant
 from fdn.messages.payloads import encode
 from fdn.messages.preferred_client import NAMED_CLIENT, PREFERRED_CLIENT
+from fdn.messages.transit_time import CLOCK, clock_ms
 from fdn.runtime.data.send_options import key_of, rank_by
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import start_task
@@ -521,9 +522,12 @@ class ServingClients:
 
     async def _forward_cast(self, provider: ServingClient, job: Job) -> None:
         outlet = provider.session.outlet()
-        cast = Envelope(Kind.CAST, job.envelope.to, 0, 0, current_meta() | _meta_of(job), job.envelope.body)
+        meta = current_meta() | _meta_of(job)
+        cast = Envelope(Kind.CAST, job.envelope.to, 0, 0, meta, job.envelope.body)
         if job.deadline_at:
-            cast.deadline_ms = max(1, int((job.deadline_at - self._loop.time()) * 1000))
+            now = self._loop.time()
+            cast.deadline_ms = max(1, int((job.deadline_at - now) * 1000))
+            meta[CLOCK] = clock_ms(now)
         try:
             while not outlet.try_send(cast):
                 provider.is_full = True

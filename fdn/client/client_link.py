@@ -11,6 +11,7 @@ from fdn.client.codec import Kind, ReceivedEnvelope, encode
 from fdn.client.handshake import CAST_RUNS, FLOWS, HEADER_RUNS, PROGRESS, RUNS
 from fdn.errors import Error, may_have_run, to_wire
 from fdn.messages.allowances import Allowances
+from fdn.messages.transit_time import TransitTime
 
 if TYPE_CHECKING:
     from fdn.client.fence import Fence
@@ -31,6 +32,7 @@ class ClientLink:
 
     Attributes:
         allowances: The limits that the node has set for full receivers.
+        transit: The time in transit of the node's casts and events on this connection.
         has_flows: Whether the node keeps a separate queue for each flow.
         has_progress: Whether the node reports on full receivers, and finds cycles.
         epoch: The number that the HELLO has given to this channel's current connection.
@@ -69,6 +71,7 @@ class ClientLink:
         self.allowances = Allowances(are_patterns=name == "events")
         # A placeholder until `on_welcome`.
         self.credit = ConnectionCredit((0, 0), 0)
+        self.transit = TransitTime()
         self.epoch = 0
         self.former: tuple[str, int] | None = None
         self.is_former_named = False
@@ -174,6 +177,7 @@ class ClientLink:
         """Mark the link as ready, with the initial credit of the node's WELCOME."""
         self.ready = True
         self.is_early = False
+        self.transit = TransitTime()
         self.has_receivers = False
         if self.is_former_named or not self.has_handover:
             self.former = None

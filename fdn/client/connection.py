@@ -521,6 +521,7 @@ class ClientConnection:
             epoch=self._epoch,
             features=client_features(reconnects=self._reconnect, has_keys=self.on_node_keys is not None),
             former=link.former if link.is_former_named else None,
+            now=now,
         )
         link.begin(endpoint, self._epoch, frame, now + seconds)
         link.dialled_at = now
@@ -630,6 +631,7 @@ class ClientConnection:
             link.set_features(features)
             # Missing credit becomes (0, 0), which is no limit.
             link.on_welcome(pair_of(body.get("credit")) or (0, 0))
+            link.transit.age_s(received.meta, now)
             self._fail_unsent(link, link.send_queue.on_welcome(body), now)
             self._announce(link, now)
         elif (identity := identity_of(body)) is None:

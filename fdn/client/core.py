@@ -44,6 +44,7 @@ from fdn.errors import (
     from_wire,
     to_wire,
 )
+from fdn.messages.drop_log import EXPIRED
 from fdn.messages.holdups import GAP, HOLDUP, MARK
 
 if TYPE_CHECKING:
@@ -585,7 +586,8 @@ class Core(CoreJobs, ConnectionListener):
             return
         if received.kind == Kind.EVENT:
             event = event_of(received)
-            if Meta.STAMP in received.meta and inbox.is_repeated(received):
+            is_repeated = Meta.STAMP in received.meta and inbox.is_repeated(received)
+            if is_repeated or (received.deadline_ms and self._drop_if_expired(link, inbox, received, now)):
                 if event.missed:
                     inbox.skip(event.missed - 1)
                 return
@@ -601,6 +603,12 @@ class Core(CoreJobs, ConnectionListener):
             self.drops.report("event", inbox.pattern, TOO_SLOW, dropped)
         if inbox.needs_pause:
             self._on_backlogged(count, now)
+
+    def _drop_if_expired(self, link: ClientLink, inbox: Inbox, event: ReceivedEnvelope, now: float) -> bool:
+        """Return whether an event's deadline has passed in transit, and count such an event as dropped."""
+        if is_expired := link.transit.age_s(event.meta, now) * 1000 >= event.deadline_ms:
+            self.drops.report("event", inbox.pattern, EXPIRED)
+        return is_expired
 
     def _on_backlog_request(self, link: ClientLink, received: ReceivedEnvelope, now: float) -> None:
         self.receivers.on_backlog_request(link, received, now)

@@ -5,6 +5,7 @@ A job has two ends. It is `over` when its caller needs no reply any more, and `d
 
 A deadline travels as the time that is left, and a paused client cannot tell how long a call has waited in its socket.
 So after a silence that is longer than a call's timeout, the client pings first. The node's CANCEL precedes the reply.
+A cast has no CANCEL, so its deadline is shortened by its age: see `fdn.messages.transit_time`.
 """
 
 from collections.abc import Callable
@@ -26,6 +27,7 @@ from fdn.errors import (
     to_wire,
 )
 from fdn.messages.drop_log import EXPIRED, DropLog
+from fdn.messages.transit_time import CLOCK
 from fdn.metrics.error_share import blame_handler, is_handler_fault
 
 __all__ = ("TO_CALLER", "CoreJobs", "refuse")
@@ -137,6 +139,11 @@ class CoreJobs:
         if now - link.called_at > _SILENCE_S_MIN or link.held_services:
             self._note_silence(link, now)
         link.called_at = now
+        if CLOCK in received.meta and (age_s := link.transit.age_s(received.meta, now)) and received.deadline_ms:
+            received = received._replace(deadline_ms=received.deadline_ms - int(age_s * 1000))
+            if received.deadline_ms <= 0:
+                self.drops.report("cast", received.to, EXPIRED)
+                return
         service = self._services.get(received.to)
         if service is None:
             if received.kind == Kind.CALL:

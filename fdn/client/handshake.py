@@ -10,6 +10,7 @@ from fdn.client.attachment_decoding import FEATURE
 from fdn.client.chunks import FEATURE as CHUNKS
 from fdn.client.codec import Kind, batch, encode, envelope
 from fdn.errors import ConfigError, Denied, Error, Unreachable, VersionMismatch
+from fdn.messages.transit_time import CLOCK, clock_ms
 from fdn.values.dtypes import FEATURE as DTYPES
 
 __all__ = (
@@ -59,6 +60,7 @@ def hello_frame(
     epoch: int,
     features: list[str],
     former: tuple[str, int] | None,
+    now: float,
 ) -> bytes:
     """Return the first frame of a connection. `former` is the node id and the epoch of a lost connection."""
     hello = {
@@ -72,7 +74,8 @@ def hello_frame(
     }
     if former is not None:
         hello["former"] = former
-    return batch([envelope(Kind.HELLO, "", 0, 0, None, encode(hello))])
+    meta = None if channel == "coordination" else {CLOCK: clock_ms(now)}
+    return batch([envelope(Kind.HELLO, "", 0, 0, meta, encode(hello))])
 
 
 def features_of(welcome: Mapping[str, Any]) -> list[object]:

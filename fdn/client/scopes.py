@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from fdn.client.codec import Meta, conflated, encode_send_options
 from fdn.errors import DeadlineExceeded
+from fdn.messages.transit_time import CLOCK, clock_ms
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.imported_modules import imported
 
@@ -35,6 +36,8 @@ __all__ = (
 
 class _HasWarnings(Protocol):
     """A client, whose log of warnings is created at its first use."""
+
+    _clock: Callable[[], float]
 
     @property
     def _warnings(self) -> "WarningLog": ...
@@ -73,6 +76,7 @@ def meta_of(
         from fdn.scopes.context import expiry_ms
 
         meta[Meta.EXPIRES_MS] = expiry_ms(scope)
+        meta[CLOCK] = clock_ms(client._clock())
     if scope.trace_id:
         meta[Meta.TRACE] = scope.trace_id, scope.span_id, scope.flags
         if scope.tracestate:

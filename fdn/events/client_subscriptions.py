@@ -41,6 +41,7 @@ from fdn.messages.conflation import LATEST
 from fdn.messages.holdups import Holdup
 from fdn.messages.offers import Interest
 from fdn.messages.payloads import encode
+from fdn.messages.transit_time import CLOCK, clock_ms
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.data.outlets import needs_dtypes
 from fdn.runtime.links.sessions import Session
@@ -468,6 +469,12 @@ class ClientSubscriptions:
             if missed:
                 meta[int(MetaKey.MISSED)] = missed
             envelope = Envelope(Kind.EVENT, event.subject, number, 0, meta, event.payload)
+            # A client reports each numbered event as handled, so it cannot drop one.
+            if subscription._deadline_at and int(MetaKey.SEQUENCE) not in meta:
+                now = self._loop.time()
+                envelope.deadline_ms = max(1, int((subscription._deadline_at - now) * 1000))
+                meta[CLOCK] = clock_ms(now)
+            subscription._deadline_at = 0.0
             bytes_left, count = CLIENT_RUN_BYTES_MAX - len(event.payload), 1
             shared = {_HEADERS: meta[_HEADERS]} if takes_headers and _HEADERS in meta else None
             # An event can start a run only if its meta is just the origin, plus the shared headers.

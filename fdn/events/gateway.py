@@ -38,6 +38,7 @@ from fdn.events.delivery.wire_format import read_message_id
 from fdn.events.event_runs import SharedRun
 from fdn.events.flows import ClientSender
 from fdn.events.pubsub import Events
+from fdn.messages.drop_log import EXPIRED
 from fdn.messages.observers import observed
 from fdn.messages.payloads import encode
 from fdn.messages.published import ID_REUSED, Published
@@ -170,6 +171,9 @@ class EventGateway:
                 await self._publish_acknowledged(session, event, meta, options or NO_OPTIONS)
 
             self._queues.put(session, WaitingMessage(flow, event, ticket, send))
+            return
+        if event.meta and not event.id and not session.client_transit.shorten_expiry(event.meta, message.arrived_at):
+            self._drops.report("event", event.to, EXPIRED)
             return
         self._series_senders.on_message(session.peer, event.to, event.meta)
         scope_var.set(one_way_scope(event.meta, event.deadline_ms, message.arrived_at))

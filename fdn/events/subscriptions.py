@@ -197,6 +197,7 @@ class Subscription(Generic[I_co]):
         self.failed = self.expired = self.superseded = 0
         self._recorder = recorder
         self._stamp: object = None  # the stamp of the event that was read last, until a gateway takes it
+        self._deadline_at = 0.0  # the expiry of the event that was read last, until a client's forwarder resets it
         self._series: Series | None = None  # the series of the event that was read last, until `_take_series`
         self._decode = decoder.decode
         self._decoder = decoder
@@ -520,7 +521,8 @@ class Subscription(Generic[I_co]):
         envelope, receipt = delivery.envelope, delivery.receipt
         if receipt is not None and not receipt.begin():
             return None
-        if delivery.deadline_at and self._loop.time() >= delivery.deadline_at:
+        self._deadline_at = deadline_at = delivery.deadline_at
+        if deadline_at and self._loop.time() >= deadline_at:
             self._report_expired()
             delivery.handled()
             return None

@@ -75,6 +75,7 @@ class MetaKey(enum.IntEnum):
     LATEST = 30
     STAMP = 31
     SERVED = 32
+    CLOCK = 33
 
 
 class Envelope(msgspec.Struct, array_like=True, gc=False):

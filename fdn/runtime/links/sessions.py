@@ -14,14 +14,17 @@ that TCP retransmits on an abandoned connection after an outage would arrive beh
 feature `drains` keeps using its connections after a change of route, so those are exempt.
 """
 
+import asyncio
 import collections
 import functools
 import logging
 from collections.abc import Callable
+from typing import Any
 
 import msgspec
 
 from fdn._dataclass import dataclass
+from fdn.messages.transit_time import CLOCK, TransitTime, clock_ms
 from fdn.runtime.data.outlets import Outlet
 from fdn.runtime.data.relay_connection import RelayedListener
 from fdn.runtime.flow.queueing_delay import QueueingDelay
@@ -72,6 +75,7 @@ class Session:
         heard_at: The loop time of the last batch, on the data plane.
         filter: Sees the messages of each batch before their dispatch, and may remove some. Usually None.
         transit: The estimated queueing delay of the peer's messages.
+        client_transit: The time in transit of a client's casts and events.
         grant: The credit window: how much the peer may send, and how much we have consumed.
         overdraft: The bytes still queued of the messages that the peer has sent without credit.
         reply: Sends an envelope back to the peer, without waiting. A client gets it on this connection, and a node on
@@ -82,6 +86,7 @@ class Session:
 
     __slots__ = (
         "channel",
+        "client_transit",
         "filter",
         "grant",
         "has_handover",
@@ -117,6 +122,7 @@ class Session:
         self.has_sent_bye = self.has_moved = False
         self.replaces: tuple[Session, ...] = ()
         self.transit = QueueingDelay()
+        self.client_transit = TransitTime()
         self.is_client = hello.role is Role.CLIENT
         self.has_handover = self.is_client and HANDOVER in hello.features
         self.is_leaving = False
@@ -341,9 +347,17 @@ class Sessions:
             listener.send(batch.source, _reply(Kind.REFUSED, reply))
             self._on_refused(hello, reply)
             return None
-        return self._admit(channel, listener, batch, hello, reply)
+        return self._admit(channel, listener, batch, hello, reply, envelope.meta)
 
-    def _admit(self, channel: Channel, listener: Listener, batch: Batch, hello: Hello, welcome: Welcome) -> Session:
+    def _admit(
+        self,
+        channel: Channel,
+        listener: Listener,
+        batch: Batch,
+        hello: Hello,
+        welcome: Welcome,
+        hello_meta: dict[int, Any] | None,
+    ) -> Session:
         """Register a session for an accepted HELLO, evict another one if a limit is reached, and send WELCOME."""
         session = Session(batch, listener, channel, hello, GrantWindow(*self._credit))
         # A HELLO alone replaces nothing: a joining node may dial twice, and keep the first connection.
@@ -374,7 +388,12 @@ class Sessions:
         listener.admit(batch.source)
         if channel is Channel.DATA and PACED_REPLIES in hello.features:
             listener.pace_replies(batch.source)
-        self.before_welcome(session, functools.partial(listener.send, batch.source, _reply(Kind.WELCOME, welcome)))
+        reply = _reply(Kind.WELCOME, welcome)
+        if hello_meta is not None and CLOCK in hello_meta:
+            now = asyncio.get_running_loop().time()
+            session.client_transit.age_s(hello_meta, now)
+            reply.meta = {CLOCK: clock_ms(now)}
+        self.before_welcome(session, functools.partial(listener.send, batch.source, reply))
         self._on_open(session)
         self._replace_older(session, batch)
         return session
