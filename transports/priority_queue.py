@@ -146,6 +146,11 @@ class RankedQueue:
         self._chosen = chosen // 2
         return chosen != _ORDINARY
 
+    @property
+    def is_next_named(self) -> bool:
+        """Whether the next `pop` begins with a message that has a `latest` name."""
+        return self._classes[self._chosen][0].name is not None
+
     def pop(self) -> tuple[list[Envelope], int, list[_Timed], Sequence[Buffer]]:
         """Remove one batch of the chosen class.
 

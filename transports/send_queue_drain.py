@@ -225,6 +225,7 @@ class SendQueueDrain(abc.ABC):
         self._departures: dict[asyncio.Future[None], Callable[[], bool]] = {}  # see `_track_departure`
         self._on_idle: Callable[[], None] | None = None  # see `when_idle`
         self._pace_timer: asyncio.TimerHandle | None = None  # fires when the next chunk may leave
+        self._resume_timer: asyncio.TimerHandle | None = None  # ends the block by a full window; see `_flush`
 
         # The recent traffic, which decides whether a message leaves alone, early, or at the end of its pass.
         self._messages_sent = 0
@@ -452,6 +453,8 @@ class SendQueueDrain(abc.ABC):
         """Resume sending, because the network accepts frames again."""
         if self._ended or self._writable:
             return
+        if self._resume_timer is not None:
+            self._resume_timer.cancel()
         self._writable = True
         self._continue_sending()
 
@@ -587,8 +590,16 @@ class SendQueueDrain(abc.ABC):
                     break
                 # `choose` returns False when it is the ordinary messages' turn
                 elif self._ranked and self._ranked.choose(bool(self._sealed or self._open.envelopes)):
+                    # Nothing can replace a `latest` value in a socket, so a full window blocks like a full socket.
+                    may_wait = bulk is None and self._linger_until is None and self._ranked.is_next_named
+                    if (path := self._sample_path(self._now()) if may_wait else None) and not path.chunk_bytes:
+                        self._writable = False
+                        self._resume_timer = self._loop.call_later(path.poll_s, self._resume)
+                        break
                     batch = QueuedBatch()
                     batch.envelopes, batch.size, batch.timed, batch.attachments = self._ranked.pop()
+                    if path:
+                        path.on_sent(batch.size)
                     self._send_batch(self._uncount(batch), needs_credit=True)
                 elif self._sealed:
                     self._sealed_departed += 1

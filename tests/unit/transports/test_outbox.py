@@ -641,3 +641,16 @@ async def test_a_body_above_the_frame_limit_with_a_small_attachment_reaches_a_no
     wire.open()
     wire.send(Envelope(Kind.CAST, "t", 7, 0, None, Parcel(packed("x" * 17_000_000), [bytes(70_000)])))
     assert wire.delivered == [7]
+
+
+@on_loop
+async def test_a_value_with_latest_stays_replaceable_while_the_window_is_full():
+    wire = congested()
+    for number in range(1, 11):
+        wire.send_ranked(Envelope(Kind.EVENT, "camera", number, 0, None, bytes(50_000)), 0, "frame")
+        await turn(2)
+    wire.send_ranked(Envelope(Kind.EVENT, "stop", 99, 0, None, NIL), 4)
+    await until(lambda: 99 in itertools.chain(*wire.ids))
+    wire._sample_path = lambda now: None
+    await until(lambda: [10] in wire.ids)
+    assert wire.ids == [[1], [2], [3], [99], [10]]
