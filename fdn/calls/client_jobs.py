@@ -43,7 +43,6 @@ from fdn.handlers.worker_tasks import GRACE_S, WorkerTasks
 from fdn.messages.conflation import LATEST
 from fdn.messages.payloads import encode
 from fdn.messages.preferred_client import NAMED_CLIENT
-from fdn.messages.transit_time import CLOCK, clock_ms
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.outlets import send_to_client
 from fdn.scopes.background import start_task
@@ -51,6 +50,7 @@ from fdn.scopes.context import Scope, inherited_meta, set_scope
 from fdn.transports.parcel import Body
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import CAST_RUNS, EVENT_RUNS
+from fdn.values.transit_time import CLOCK, clock_ms
 
 __all__ = ("ClientJobs",)
 

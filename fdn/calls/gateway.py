@@ -53,7 +53,6 @@ from fdn.messages.payloads import encode
 from fdn.messages.preferred_client import EVERY_INSTANCE
 from fdn.messages.route_directory import Route
 from fdn.messages.series_senders import SeriesSenders
-from fdn.messages.transit_time import CLOCK
 from fdn.parts import DATA_REQUESTS, MEMBERS_ONLY
 from fdn.runtime.data.data_plane import NoTicket, Origin, Ticket
 from fdn.runtime.data.outlets import send_to_client
@@ -66,6 +65,7 @@ from fdn.settings import Settings
 from fdn.transports.parcel import Body
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import bodies_of
+from fdn.values.transit_time import CLOCK
 
 __all__ = ("Gateway",)
 

@@ -35,12 +35,12 @@ from fdn.messages.drop_log import DropLog
 from fdn.messages.offers import Variant
 from fdn.messages.payloads import encode
 from fdn.messages.preferred_client import NAMED_CLIENT, PREFERRED_CLIENT
-from fdn.messages.transit_time import CLOCK, clock_ms
 from fdn.runtime.data.send_options import key_of, rank_by
 from fdn.runtime.links.sessions import Session
 from fdn.scopes.background import start_task
 from fdn.scopes.context import current_meta, current_scope, nested, set_scope
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
+from fdn.values.transit_time import CLOCK, clock_ms
 
 __all__ = ("ServingClient", "ServingClients")
 

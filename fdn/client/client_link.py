@@ -11,7 +11,7 @@ from fdn.client.codec import Kind, ReceivedEnvelope, encode
 from fdn.client.handshake import CAST_RUNS, FLOWS, HEADER_RUNS, PROGRESS, RUNS
 from fdn.errors import Error, may_have_run, to_wire
 from fdn.messages.allowances import Allowances
-from fdn.messages.transit_time import TransitTime
+from fdn.values.transit_time import TransitTime
 
 if TYPE_CHECKING:
     from fdn.client.fence import Fence

@@ -5,7 +5,7 @@ A job has two ends. It is `over` when its caller needs no reply any more, and `d
 
 A deadline travels as the time that is left, and a paused client cannot tell how long a call has waited in its socket.
 So after a silence that is longer than a call's timeout, the client pings first. The node's CANCEL precedes the reply.
-A cast has no CANCEL, so its deadline is shortened by its age: see `fdn.messages.transit_time`.
+A cast has no CANCEL, so its deadline is shortened by its age: see `fdn.values.transit_time`.
 """
 
 from collections.abc import Callable
@@ -27,8 +27,8 @@ from fdn.errors import (
     to_wire,
 )
 from fdn.messages.drop_log import EXPIRED, DropLog
-from fdn.messages.transit_time import CLOCK
 from fdn.metrics.error_share import blame_handler, is_handler_fault
+from fdn.values.transit_time import CLOCK
 
 __all__ = ("TO_CALLER", "CoreJobs", "refuse")
 

@@ -10,8 +10,8 @@ from fdn.client.attachment_decoding import FEATURE
 from fdn.client.chunks import FEATURE as CHUNKS
 from fdn.client.codec import Kind, batch, encode, envelope
 from fdn.errors import ConfigError, Denied, Error, Unreachable, VersionMismatch
-from fdn.messages.transit_time import CLOCK, clock_ms
 from fdn.values.dtypes import FEATURE as DTYPES
+from fdn.values.transit_time import CLOCK, clock_ms
 
 __all__ = (
     "CAST_RUNS",

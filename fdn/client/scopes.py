@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from fdn.client.codec import Meta, conflated, encode_send_options
 from fdn.errors import DeadlineExceeded
-from fdn.messages.transit_time import CLOCK, clock_ms
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.imported_modules import imported
+from fdn.values.transit_time import CLOCK, clock_ms
 
 if TYPE_CHECKING:
     from fdn.scopes.context import Scope

@@ -41,7 +41,6 @@ from fdn.messages.conflation import LATEST
 from fdn.messages.holdups import Holdup
 from fdn.messages.offers import Interest
 from fdn.messages.payloads import encode
-from fdn.messages.transit_time import CLOCK, clock_ms
 from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.data.outlets import needs_dtypes
 from fdn.runtime.links.sessions import Session
@@ -50,6 +49,7 @@ from fdn.settings import Settings
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 from fdn.transports.wire.runs import EVENT_RUNS, HEADER_RUNS
 from fdn.values.dtypes import FEATURE as DTYPES
+from fdn.values.transit_time import CLOCK, clock_ms
 
 __all__ = ("ClientSubscriptions", "SubscribeBody")
 

@@ -24,7 +24,6 @@ from typing import Any
 import msgspec
 
 from fdn._dataclass import dataclass
-from fdn.messages.transit_time import CLOCK, TransitTime, clock_ms
 from fdn.runtime.data.outlets import Outlet
 from fdn.runtime.data.relay_connection import RelayedListener
 from fdn.runtime.flow.queueing_delay import QueueingDelay
@@ -35,6 +34,7 @@ from fdn.transports.credit import GrantWindow
 from fdn.transports.transport import DRAINS, PACED_REPLIES, Batch, Listener
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.transports.wire.handshake import Bye, Hello, Identity, Refused, RefusedCode, Role, Welcome
+from fdn.values.transit_time import CLOCK, TransitTime, clock_ms
 
 __all__ = ("HANDOVER", "Session", "Sessions", "SessionsStats")
 

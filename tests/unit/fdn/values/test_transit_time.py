@@ -2,7 +2,7 @@
 
 import pytest
 
-from fdn.messages.transit_time import CLOCK, TransitTime, clock_ms
+from fdn.values.transit_time import CLOCK, TransitTime, clock_ms
 
 DAY_S = 86_400
 
