@@ -331,12 +331,15 @@ class Sessions:
             refused = Refused(RefusedCode.MALFORMED, f"HELLO cannot be read: {error}"[:500])
             listener.send(batch.source, _reply(Kind.REFUSED, refused))
             return None
+        reply = functools.partial(self._reply_to_hello, channel, listener, batch, hello, envelope.meta)
         if hello.role is Role.CLIENT and self._held is not None:
-            self._held[channel, batch.source] = functools.partial(self._reply_to_hello, channel, listener, batch, hello)
+            self._held[channel, batch.source] = reply
             return None
-        return self._reply_to_hello(channel, listener, batch, hello)
+        return reply()
 
-    def _reply_to_hello(self, channel: Channel, listener: Listener, batch: Batch, hello: Hello) -> Session | None:
+    def _reply_to_hello(
+        self, channel: Channel, listener: Listener, batch: Batch, hello: Hello, hello_meta: dict[int, Any] | None
+    ) -> Session | None:
         """Admit or refuse a peer. Return the new session, or send REFUSED and return None."""
         reply = self._greeter.reply_to(hello, channel, batch.key)
         if hello.role is Role.CLIENT and isinstance(reply, Welcome) and (why := descriptor_shortage()):
@@ -347,7 +350,7 @@ class Sessions:
             listener.send(batch.source, _reply(Kind.REFUSED, reply))
             self._on_refused(hello, reply)
             return None
-        return self._admit(channel, listener, batch, hello, reply, envelope.meta)
+        return self._admit(channel, listener, batch, hello, reply, hello_meta)
 
     def _admit(
         self,
