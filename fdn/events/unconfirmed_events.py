@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from fdn.calls.client_window import warn_of_unconfirmed
 from fdn.scopes.background import cancel
-from fdn.transports.wire.envelope import Envelope, MetaKey
+from fdn.transports.wire.envelope import Envelope
 
 __all__ = ("LostSubscriptions", "SentEvents", "UnconfirmedEvents")
 
@@ -58,7 +58,7 @@ class LostSubscriptions:
         total = expiring = 0
         for envelope, events, _ in unconfirmed:
             # A deadline travels as the time that is left, so a second send would extend it.
-            if envelope.deadline_ms or MetaKey.EXPIRES_MS in (envelope.meta or ()):
+            if envelope.deadline_ms:
                 expiring += events
             else:
                 total += events

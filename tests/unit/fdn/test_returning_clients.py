@@ -161,3 +161,19 @@ async def test_a_refused_subscription_drains_at_once(monkeypatch):
         await asyncio.sleep(20)
         async with asyncio.timeout(1):
             await subscription.drain()
+
+
+@virtual
+async def test_a_returning_client_gets_no_expired_event(caplog):
+    events = []
+    async with Cluster(1) as cluster, cluster.client() as client:
+        await client.subscribe("commands", events.append)
+        notice = break_connection(client)
+        with fdn.deadline(1):
+            await publish(cluster[0], [1])
+        await publish(cluster[0], [2])
+        await asyncio.sleep(3)
+        notice()
+        await until(lambda: events)
+        assert events[0].payload == 2
+        assert "1 event(s) for 'commands' may be lost" in caplog.text
