@@ -43,7 +43,7 @@ def describe_groups(groups: Mapping[str, Collection[str]], restored_at: Mapping[
     else:
         why = f"{kept} is older; if only the other group holds your data, swap the roles"
         # A stateless node remembers its group for as long as it runs, also after that group's last voter has gone.
-        exception = f"if only stateless nodes remain of {kept}, restart only those; otherwise, "
+        exception = f"if only stateless nodes remain of {kept}, restart only those, with no old data_dir; otherwise, "
     return (
         f"consensus groups {listed} have met, and do not merge; {exception}to keep {kept}, restart {restart}: "
         f"first stop every node of {' and '.join(others)}, stateless ones too, and move its data_dir aside; "
