@@ -137,21 +137,31 @@ class StreamDeclarations:
         part = self._part
         warns_at, warned = part.kernel.loop.time() + _WARN_AFTER_S, set()
         while self.pending:
-            for name in list(self.pending):
-                try:
-                    await self._create(name, policy_of(part.kernel.settings.streams[name]), replaces=True)
-                except Error as error:
-                    self.pending[name] = error.message
-                    if is_final := isinstance(error, Conflict | Denied):
-                        self._refused.add(name)
-                    if name not in warned and (is_final or part.kernel.loop.time() > warns_at):
-                        warned.add(name)
-                        _log.error("[streams.%s] is not in force: %s", name, error, extra={"stream": name})
-                else:
-                    del self.pending[name]
-                    part.route(name)
+            count, errors = len(self.pending), await self._declare_pending()
+            # A later declaration may have freed the subjects. The plan stays, so that their events go on waiting.
+            if len(errors) < count and any(isinstance(it, Conflict) for it in errors.values()):
+                continue
+            for name, error in errors.items():
+                if is_final := isinstance(error, Conflict | Denied):
+                    self._refused.add(name)
+                if name not in warned and (is_final or part.kernel.loop.time() > warns_at):
+                    warned.add(name)
+                    _log.error("[streams.%s] is not in force: %s", name, error, extra={"stream": name})
             part.announce_planned()
             await asyncio.sleep(_REQUEST_TIMEOUT_S if warned else _RETRY_S)
+
+    async def _declare_pending(self) -> dict[str, Error]:
+        """Try each pending declaration once, and return the errors by stream."""
+        errors = {}
+        for name in list(self.pending):
+            try:
+                await self._create(name, policy_of(self._part.kernel.settings.streams[name]), replaces=True)
+            except Error as error:
+                self.pending[name], errors[name] = error.message, error
+            else:
+                del self.pending[name]
+                self._part.route(name)
+        return errors
 
     async def _create(self, name: str, policy: StreamPolicy, *, replaces: bool) -> None:
         """Create a stream and place its replicas, or apply a declaration to an existing stream.
