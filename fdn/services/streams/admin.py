@@ -12,6 +12,7 @@ changes. A record's `copies` lists the replicas, and its policy's `copies` is th
 import asyncio
 import functools
 import logging
+import math
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
@@ -45,6 +46,7 @@ __all__ = ("StreamDeclarations", "no_such_stream")
 _log = logging.getLogger(__name__)
 _REQUEST_TIMEOUT_S: Final = 3.0
 _RETRY_S: Final = 0.25
+_LIMITS: Final = ("keep", "events_max", "bytes_max")
 _WARN_AFTER_S: Final = 10.0  # the other nodes of a new cluster may still be starting
 
 
@@ -250,7 +252,11 @@ class StreamDeclarations:
                 warnings.warn(STREAM_OPTION_REPLACED, place, detail)
         if differing := _differing(row.policy, policy):
             level = logging.WARNING if is_own_change else logging.INFO
-            _log.log(level, "[streams.%s] of this node replaces %s", row.name, differing, extra={"stream": row.name})
+            text = f"{differing} with {_differing(policy, row.policy)}"
+            # A limit of 0 is no limit.
+            if any(0 < getattr(policy, key) < (getattr(row.policy, key) or math.inf) for key in _LIMITS):
+                text += ", which removes the events beyond the lower limit"
+            _log.log(level, "[streams.%s] of this node replaces %s", row.name, text, extra={"stream": row.name})
 
     async def _purge(self, name: str) -> None:
         """Have the leader forget the events' ids, and then record the purge point in the catalog."""
