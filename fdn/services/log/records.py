@@ -22,6 +22,7 @@ __all__ = (
     "NewEvent",
     "StoredEvent",
     "StreamPolicy",
+    "WithdrawnSubject",
     "apply_changes",
     "events_of",
     "includes",
@@ -134,6 +135,21 @@ class AppDeclaration(msgspec.Struct, frozen=True):
     options: tuple[tuple[str, int | float], ...] = ()
 
 
+class WithdrawnSubject(msgspec.Struct, frozen=True):
+    """A subject or pattern that a stream has stopped storing.
+
+    Attributes:
+        at: The cluster's time of the removal.
+        node: The id of the node whose declaration has removed the subject; empty for an operator.
+        generation: That node's boot generation.
+    """
+
+    subject: str
+    at: float
+    node: str = ""
+    generation: int = 0
+
+
 class LogLeadership(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """One leadership, as a metadata record named it. `boot` is random, so no other history has the same values."""
 
@@ -181,6 +197,7 @@ class LogMetadata(msgspec.Struct, frozen=True, omit_defaults=True):
         restoring: Whether `fdn restore` is filling the log, which serves nobody meanwhile.
         gaps: The sequence numbers that restores have skipped, in rising order. A pair `(a, b)` covers `a + 1` to `b`.
         apps: The last declaration of each app that declares the stream, the oldest first.
+        withdrawn: The latest subjects that were removed from a stream, the oldest first.
         history: Distinguishes this record from those of another history, whose version and epoch may be the same.
     """
 
@@ -201,6 +218,7 @@ class LogMetadata(msgspec.Struct, frozen=True, omit_defaults=True):
     gaps: tuple[tuple[int, int], ...] = ()
     apps: tuple[AppDeclaration, ...] = ()
     history: LogMetadataHistory = LogMetadataHistory()
+    withdrawn: tuple[WithdrawnSubject, ...] = ()
 
     @property
     def all_replicas(self) -> tuple[str, ...]:

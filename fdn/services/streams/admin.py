@@ -34,6 +34,7 @@ from fdn.services.streams.requests import (
     StreamInfo,
     UpdateStream,
 )
+from fdn.services.streams.withdrawn_subjects import is_abandoned, with_subjects, with_withdrawals
 from fdn.settings.streams import checked_stream
 from fdn.values.entropy import random_bytes
 from fdn.warnings.state import STREAM_OPTION_REPLACED
@@ -70,6 +71,7 @@ class StreamDeclarations:
         self._warned: set[str] = set()
         # the pending streams whose declaration has met a conflict, or was denied
         self._refused: set[str] = set()
+        self._is_restoring = False  # whether `restore_subjects` runs
         self.pending = dict.fromkeys(part.kernel.settings.streams, "consensus has not answered")
 
     def planned(self) -> dict[str, tuple[str, ...]]:
@@ -152,6 +154,56 @@ class StreamDeclarations:
             part.announce_planned()
             await asyncio.sleep(_REQUEST_TIMEOUT_S if warned else _RETRY_S)
 
+    def report_withdrawn(self, former: LogMetadata, row: LogMetadata) -> None:
+        """Warn if another node's declaration has removed a subject that this node declares."""
+        if row.name in self.pending or (declared := self._part.kernel.settings.streams.get(row.name)) is None:
+            return
+        lost = [it.subject for it in row.withdrawn if it.node and it not in former.withdrawn]
+        if lost := [it for it in lost if it in declared.subjects and not self._is_stored(it)]:
+            _log.warning(
+                "stream %s does not store %s, which this node declares: a node with another declaration has started",
+                row.name,
+                ", ".join(lost),
+                extra={"stream": row.name},
+            )
+
+    def _is_stored(self, subject: str) -> bool:
+        """Return whether a stream stores the subject, or a member is about to declare one that does."""
+        return bool(self._catalog.overlapping(subject))
+
+    def abandoned(self, row: LogMetadata) -> list[str]:
+        """Return the subjects that this node declares, and that a node has removed which has stopped since."""
+        kernel = self._part.kernel
+        if not row.withdrawn or row.name in self.pending or row.name not in kernel.settings.streams:
+            return []
+        own = (it for it in row.withdrawn if it.subject in kernel.settings.streams[row.name].subjects)
+        return [it.subject for it in own if is_abandoned(it, kernel.view()) and not self._is_stored(it.subject)]
+
+    async def restore_subjects(self) -> None:
+        """Add the abandoned subjects to their streams again, and retry while the cluster cannot."""
+
+        def decide(row: LogMetadata) -> LogMetadata:
+            subjects = self.abandoned(row)
+            by_app = {it.app: it.subjects for it in self._declared_by_apps(row.name)}
+            return with_subjects(row, subjects, by_app) if subjects else row
+
+        if self._is_restoring:
+            return
+        self._is_restoring = True
+        while name := self.next_abandoned():
+            try:
+                await self._change(name, decide, "given back the subjects that a stopped node had removed")
+            except Denied:
+                return  # `_is_restoring` stays set, because this node may change no stream
+            except Error:
+                await asyncio.sleep(_REQUEST_TIMEOUT_S)
+        self._is_restoring = False
+
+    def next_abandoned(self) -> str:
+        """Return the name of a declared stream with an abandoned subject, or an empty string."""
+        rows = map(self._catalog.metadata, self._part.kernel.settings.streams)
+        return next((row.name for row in rows if self.abandoned(row)), "")
+
     async def _declare_pending(self) -> dict[str, Error]:
         """Try each pending declaration once, and return the errors by stream."""
         errors = {}
@@ -193,7 +245,8 @@ class StreamDeclarations:
                     text = f"stream {name} exists with {_differing(row.policy, policy)}"
                     raise Conflict(text, hint="use `update` to change it")
                 self._report_replaced(row, wanted.policy, apps)
-                return wanted.next_version()
+                kernel, identity = self._part.kernel, self._part.kernel.identity
+                return with_withdrawals(row, wanted.next_version(), kernel.wall(), identity.node, identity.generation)
             if name not in catalog and len(catalog) >= limit:
                 raise Overloaded(f"the cluster has streaming.streams_max={limit} streams", hint="delete a stream")
             count = policy.copies or REPLICAS_DEFAULT
@@ -285,7 +338,9 @@ class StreamDeclarations:
             return LogMetadata(row.name, version=row.version + 1)
         policy = policy_of(checked_stream(row.name, {**msgspec.structs.asdict(row.policy), **options}))
         self._check_subjects(row.name, policy)
-        return row if policy == row.policy else row.next_version(policy=policy)
+        if policy == row.policy:
+            return row
+        return with_withdrawals(row, row.next_version(policy=policy), self._part.kernel.wall())
 
     def _check_subjects(self, name: str, policy: StreamPolicy) -> None:
         for pattern in policy.subjects:

@@ -297,12 +297,20 @@ class StreamsPart(LogsPart[StreamLeader]):
 
     def _on_metadata(self, former: LogMetadata, metadata: LogMetadata) -> None:
         super()._on_metadata(former, metadata)
+        self._declarations.report_withdrawn(former, metadata)
+        if self._declarations.abandoned(metadata):
+            self._spawn(self._declarations.restore_subjects())
         if metadata.name not in self.catalog:
             if (queue := self._publish_queues.pop(metadata.name, None)) is not None:
                 queue.close(no_such_stream(metadata.name))
             self._requests.fail(metadata.name, lambda: no_such_stream(metadata.name))
         for callback in self.on_change:
             self._loop.call_soon(callback, metadata.name)
+
+    def on_view(self, view: View) -> None:
+        super().on_view(view)
+        if self._declarations.next_abandoned():
+            self._spawn(self._declarations.restore_subjects())
 
     def _is_new_cluster(self, view: View) -> bool:
         return not self._gate.is_uninformed
