@@ -50,6 +50,7 @@ from fdn.services.streams.requests import (
 )
 from fdn.services.streams.responder import LeaderResponder
 from fdn.services.streams.stream_leader import StreamLeader
+from fdn.services.streams.withdrawn_subjects import may_hold_former
 from fdn.system_requests.typed import A, Request
 from fdn.transports.wire.envelope import MetaKey
 from fdn.warnings.problems import Problem
@@ -261,6 +262,12 @@ class StreamsPart(LogsPart[StreamLeader]):
         return await self._follower.find(
             lambda: bool(self.catalog) if name is None else name in self.catalog, "streams"
         )
+
+    def formerly_storing(self, pattern: str) -> list[str]:
+        """Return the names of the streams that store no subject of `pattern`, but may hold such events from before."""
+        rows, now = self.catalog.records.values(), self.kernel.wall()
+        names = {row.name for row in rows if row.withdrawn and may_hold_former(row, pattern, now)}
+        return sorted(names.difference(self.overlapping(pattern)))
 
     def timeout_reason(self, name: str) -> str:
         if not self.catalog.metadata(name).uid:

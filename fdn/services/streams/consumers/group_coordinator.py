@@ -169,6 +169,12 @@ class GroupCoordinator:
         """Whether a consumer has pulled within `consumers.timeout_s`, and has not left."""
         return bool(self._consumers)
 
+    @property
+    def is_finished(self) -> bool:
+        """Whether the group has no unread event, unacknowledged event or dead letter."""
+        self._follow_tail()
+        return self.position.cursor >= self._leader.last and not self.group.unacked and not self.dead_sequences()
+
     async def pull(self, pull: PullEvents) -> PulledEvents:
         """Serve a pull: wait for events, persist their assignment, and return them with their attempt numbers.
 
@@ -289,6 +295,7 @@ class GroupCoordinator:
         await self.load_unacked()
         if pattern != position.pattern:
             self.former_pattern = position.pattern
+            position.since = self._kernel.wall()
             for consumer in list(self._waiting):
                 self._complete_pull(consumer, [])
             outside = [it for it in group.unacked.values() if not overlap(pattern, self._events[it.sequence].subject)]

@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 __all__ = ("DeadLetter", "GroupStore")
 
 _EMBEDDED_BYTES_MAX: Final = 256 * 1024
+_REMOVED_KEY: Final = "fdn.removed_groups"
+_REMOVED_MAX: Final = 64
 _encode: Final = msgspec.msgpack.encode
 
 
@@ -34,7 +36,11 @@ class DeadLetter(msgspec.Struct):
 
 
 class GroupStore:
-    """Reads and writes the keys `group/NAME/0`, `unacked/NAME/SHARD` and `dead/NAME/SEQUENCE`."""
+    """Reads and writes the keys `group/NAME/0`, `unacked/NAME/SHARD` and `dead/NAME/SEQUENCE`.
+
+    Attributes:
+        removed: The names of the latest removed groups.
+    """
 
     def __init__(self, leader: "StreamLeader", dead_bytes_max: int) -> None:
         self._leader = leader
@@ -47,6 +53,8 @@ class GroupStore:
                 case ["group" | "unacked" | "dead" as kind, group, number]:
                     self._put(kind, group, int(number), value)
         self._unwritten.clear()
+        removed = leader.state.get(_REMOVED_KEY)
+        self.removed = msgspec.msgpack.decode(removed, type=list[str]) if removed else []
 
     def restore(self, now: float) -> dict[str, DurableGroup]:
         """Return the stored groups by name."""
@@ -74,6 +82,8 @@ class GroupStore:
             for number in list(self._tables[kind, name]):
                 self._put(kind, name, number, None)
             del self._tables[kind, name]
+        self.removed = [*(it for it in self.removed if it != name), name][-_REMOVED_MAX:]
+        self._unwritten[_REMOVED_KEY] = _encode(self.removed)
         return self._write()
 
     def dead_sequences(self, name: str) -> list[int]:

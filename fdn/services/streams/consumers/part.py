@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import inspect
 import itertools
+import logging
 import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
@@ -21,10 +22,12 @@ from fdn.runtime.control.request_dispatch import dispatch
 from fdn.runtime.parts.part import Part
 from fdn.services.streams.consumers.handler_adapters import event_handler, payload_handler, stored_handler
 from fdn.services.streams.consumers.options import durable_options
+from fdn.services.streams.consumers.other_streams import unfinished_streams
 from fdn.services.streams.consumers.requests import (
     POLL_S,
     DeleteGroup,
     DropDeadLetters,
+    FindFormerStreams,
     FindStreams,
     JoinGroup,
     LeaderQuery,
@@ -48,6 +51,7 @@ if TYPE_CHECKING:
 
 __all__ = ("ConsumerStats", "ConsumersPart")
 
+_log = logging.getLogger("fdn.services.consumers.subscription")
 _PREFIX: Final = "fdn.stream."
 _AT_LEADER: Final = "consumers."  # replaces `_PREFIX` in a request's name when a node forwards it to a stream's leader
 
@@ -78,6 +82,7 @@ class ConsumersPart(Part):
         # the subscriptions that have stopped with an error, by group
         self._failed: dict[str, DurableSubscription[Any]] = {}
         self._stopped = 0
+        self._silent_streams: set[str] = set()  # the former streams whose outage is logged
         self._is_closed = False
 
     async def declare(self, declarations: Sequence[DeclaredSubscription]) -> tuple[()]:
@@ -194,11 +199,14 @@ class ConsumersPart(Part):
                 message = f"node {self.kernel.identity.name} has not met its cluster, and cannot know its streams"
                 raise Unreachable(message, hint="start the other nodes; see `fdn members`")
             return names
+        if isinstance(request, FindFormerStreams):
+            return await self._former_streams(streams, request)
         assert isinstance(request, LeaderQuery)
         # the permission covers only the pattern, so the stream must store that pattern
         if isinstance(request, JoinGroup):
             await streams.settled()
-            if request.stream not in streams.overlapping(valid_pattern(request.pattern)):
+            is_stored = request.stream in streams.overlapping(valid_pattern(request.pattern))
+            if not is_stored and request.stream not in streams.formerly_storing(request.pattern):
                 message = f"no stream {request.stream[:200]!r} stores a subject of {request.pattern!r}"
                 raise NotFound(message, hint="`fdn stream ls` lists the streams and their subjects")
         if isinstance(request, DeleteGroup | UpdateGroup | RetryDeadLetters | DropDeadLetters):
@@ -206,6 +214,20 @@ class ConsumersPart(Part):
             request.order = f"{request.NAME}/{request.order or streams.new_request_id()}"
         name = request.NAME.replace(_PREFIX, _AT_LEADER)
         return await streams.request_leader(request.stream, name, request, timeout_s=timeout_s or 2 * POLL_S)
+
+    async def _former_streams(self, streams: StreamsPart, query: FindFormerStreams) -> list[str]:
+        await streams.settled()
+        names = streams.formerly_storing(valid_pattern(query.pattern))
+        if not names or not query.group:
+            return names
+        names, silent = await unfinished_streams(streams, query)
+        if silent:
+            if silent not in self._silent_streams:
+                self._silent_streams.add(silent)
+                _log.warning("stream %s does not answer; its earlier events of %s wait for it", silent, query.pattern)
+            # The node's own subscriptions join again. A client's do so by themselves.
+            self.kernel.loop.call_later(POLL_S, self.on_subjects, [query.pattern])
+        return names
 
     def on_leading(self, leader: "StreamLeader") -> StreamGroups:
         """Return the groups of a stream that this node leads. The first call restores them."""

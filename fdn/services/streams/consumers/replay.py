@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from fdn.client.decoded import Decoded
-from fdn.errors import BadRequest, Error, NotFound
+from fdn.errors import BadRequest, Error, NotFound, is_outage
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.subject_matching import valid_pattern
 from fdn.scopes.context import loop_time
@@ -25,6 +25,7 @@ from fdn.services.streams.consumers.event import DurableEvent, decode_event, unp
 from fdn.services.streams.consumers.moments import Moment, resolve_moment
 from fdn.services.streams.consumers.requests import (
     POLL_S,
+    FindFormerStreams,
     FindStreams,
     ReadEvents,
     ReadPage,
@@ -35,7 +36,7 @@ from fdn.system_requests.typed import Port
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
-__all__ = ("ReplayCursor", "find_streams", "replay")
+__all__ = ("ReplayCursor", "find_former_streams", "find_streams", "replay")
 
 _log = logging.getLogger("fdn.services.consumers.replay")
 _FOLLOW_INTERVAL_S: Final = 0.1  # between polls of several streams; a single stream uses a long poll instead
@@ -114,13 +115,37 @@ class _LateCursor(ReplayCursor):
             return False
 
 
-async def find_streams(port: Port, pattern: str, timeout_s: float | None = None) -> list[str]:
-    """Return the names of the streams that can hold subjects of `pattern`.
+class _FormerCursor(ReplayCursor):
+    """The cursor of a stream that has stopped storing the pattern. The replay goes on without it after an error."""
+
+    async def fill(self, *, wait: bool = False, outage_s: float = _OUTAGE_S) -> bool:
+        try:
+            return await super().fill(wait=wait, outage_s=min(outage_s, _OUTAGE_S))
+        except Error as error:
+            _log.warning("the replay lacks the earlier events in stream %s: %s", self.stream, error)
+            self.has_failed = True
+            return False
+
+
+async def find_former_streams(port: Port, pattern: str, group: str = "", timeout_s: float | None = None) -> list[str]:
+    """Return the reply to `FindFormerStreams`. A node of an earlier release refuses that request, and finds none."""
+    try:
+        return await port.send_request(FindFormerStreams(pattern, group), timeout_s)
+    except Error as error:
+        if is_outage(error):
+            raise
+        return []
+
+
+async def find_streams(
+    port: Port, pattern: str, timeout_s: float | None = None, former: Sequence[str] = ()
+) -> list[str]:
+    """Return the names of the streams that can hold subjects of `pattern`, after the names in `former`.
 
     Raises:
         NotFound: There is no such stream.
     """
-    names = await port.send_request(FindStreams(pattern), timeout_s)
+    names = list(dict.fromkeys([*former, *await port.send_request(FindStreams(pattern), timeout_s)]))
     if not names:
         hint = f"declare a stream, for example with `fdn stream create NAME --subjects '{pattern}'`"
         if "." not in pattern and pattern not in "*>":
@@ -175,10 +200,14 @@ async def replay(
     decoder = PLAIN if payload is None else decoder_for(payload)  # type: ignore[arg-type]
     since_at = 0.0 if since is None else await resolve_moment("since", since, port)
     until_at = math.inf if until is None else await resolve_moment("until", until, port)
-    names = [stream] if stream else await find_streams(port, pattern)
+    former = [] if stream or from_sequence else await find_former_streams(port, pattern)
+    names = [stream] if stream else await find_streams(port, pattern, former=former)
     if from_sequence and len(names) > 1:
         raise BadRequest(f"from_sequence is ambiguous: {pattern!r} spans {len(names)} streams", hint="pass stream=")
-    cursors = [ReplayCursor(port, name, pattern, from_sequence or 0, since_at) for name in names]
+    cursors = [
+        (_FormerCursor if name in former else ReplayCursor)(port, name, pattern, from_sequence or 0, since_at)
+        for name in names
+    ]
     outage_s, origin = math.inf if follow else _OUTAGE_S, None
     # Events carry the cluster's time, so `until` is compared with this clock plus the difference.
     skew_s = await port.cluster_time() - port.wall() if follow and until is not None else 0.0

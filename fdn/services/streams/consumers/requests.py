@@ -1,7 +1,8 @@
 """The `fdn.stream.*` requests of readers and consumer groups.
 
-A node replies to `FindStreams` itself, and forwards every other request to the stream's leader. Every request may
-arrive twice. Events travel as one packed list, so a node forwards them to a client without decoding them.
+A node replies to `FindStreams` and `FindFormerStreams` itself, and forwards every other request to the stream's leader.
+Every request may arrive twice. Events travel as one packed list, so a node forwards them to a client without decoding
+them.
 """
 
 import functools
@@ -18,7 +19,10 @@ __all__ = (
     "DeleteGroup",
     "DropDeadLetters",
     "EventOutcome",
+    "FindFormerStreams",
+    "FindGroup",
     "FindStreams",
+    "FoundGroup",
     "GroupQuery",
     "JoinGroup",
     "LeaderQuery",
@@ -52,6 +56,17 @@ class FindStreams(Request[list[str]]):
     """Requests the names of the streams that can hold subjects of `pattern`."""
 
     pattern: str
+
+
+@_reader("fdn.stream.former", retry_safety="read")
+class FindFormerStreams(Request[list[str]]):
+    """Requests the names of the streams that have stopped storing `pattern`, and may still hold its events.
+
+    With `group`, the reply has only the streams in which that group has unfinished events.
+    """
+
+    pattern: str
+    group: str = ""
 
 
 class LeaderQuery(Request[A]):
@@ -103,6 +118,26 @@ class ReadEvents(LeaderQuery[ReadPage]):
     since: _Seconds = 0.0
     wait: bool = False
     about: list[str] = []
+
+
+class FoundGroup(TypedDict):
+    """The reply to `FindGroup`.
+
+    Attributes:
+        since: The time from which the group reads its pattern; None if an earlier release has stored the group.
+        is_finished: Whether the group has no unread event, unacknowledged event or dead letter.
+    """
+
+    since: float | None
+    is_finished: bool
+
+
+@_reader("fdn.stream.group.find", retry_safety="read")
+class FindGroup(LeaderQuery[FoundGroup | None]):
+    """Looks for a group with this name and pattern, and creates none."""
+
+    pattern: str
+    group: str
 
 
 @_reader("fdn.stream.join", retry_safety="idempotent")

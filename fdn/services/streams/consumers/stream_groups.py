@@ -6,6 +6,7 @@ durable group. A request's field `order` is its request id, under which the lead
 
 import asyncio
 import functools
+import math
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -20,10 +21,13 @@ from fdn.services.streams.consumers.event import mentions
 from fdn.services.streams.consumers.group_coordinator import GroupCoordinator, reply_bytes_max
 from fdn.services.streams.consumers.group_problems import GroupWatch
 from fdn.services.streams.consumers.group_store import GroupStore
+from fdn.services.streams.consumers.other_streams import start_elsewhere
 from fdn.services.streams.consumers.requests import (
     POLL_S,
     DeleteGroup,
     DropDeadLetters,
+    FindGroup,
+    FoundGroup,
     GroupQuery,
     JoinGroup,
     ListDeadLetters,
@@ -38,6 +42,7 @@ from fdn.services.streams.consumers.requests import (
     UpdateGroup,
 )
 from fdn.services.streams.consumers.tail import StreamTail
+from fdn.services.streams.part import StreamsPart
 from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
@@ -170,17 +175,40 @@ class StreamGroups:
             page.next = found[-1].sequence + 1
         return {"events": events, "next": page.next, "first": page.first, "last": page.last, "uid": self._leader.uid}
 
+    @responds_to(FindGroup)
+    async def _find(self, query: FindGroup) -> FoundGroup | None:
+        coordinator = self.coordinators.get(query.group)
+        if coordinator is None or coordinator.position.pattern != query.pattern:
+            return None
+        return {"since": coordinator.position.since, "is_finished": coordinator.is_finished}
+
+    async def _start_of(self, join: JoinGroup) -> tuple[int, float]:
+        """Return the cursor and the start time of a group that is new in this stream.
+
+        A group that exists in another stream is not new, and keeps its start, unless an operator has removed it here.
+        """
+        leader = self._leader
+        # `join.since` is None for the stream's end, 0 for its beginning, and otherwise a time.
+        cursor = leader.last if join.since is None else None
+        since = math.nextafter(self._kernel.wall(), math.inf) if join.since is None else join.since
+        if since and join.group not in self._store.removed:
+            earlier = await start_elsewhere(await self._kernel.load(StreamsPart), join)
+            if earlier is not None and earlier < since:
+                cursor, since = None, earlier
+        if not since:
+            cursor = leader.first - 1
+        elif cursor is None:
+            page = await leader.read(1, since=since, limit=1)
+            cursor = (page.events[0].sequence if page.events else page.next) - 1
+        return cursor, since
+
     @responds_to(JoinGroup)
     async def _join(self, join: JoinGroup) -> int:
         """Create a group unless it exists, check or adapt its definition, and return its id once it is stored."""
         leader, name = self._leader, valid_queue(join.group)
         if not name:
             raise BadRequest("the group has no name", hint="pass `group`")
-        cursor = leader.last if join.since is None else leader.first - 1
-        # `since` is None for the stream's end, 0 for its beginning, and otherwise a time.
-        if join.since and name not in self.coordinators:
-            page = await leader.read(1, since=join.since, limit=1)
-            cursor = (page.events[0].sequence if page.events else page.next) - 1
+        cursor, since = (0, 0.0) if name in self.coordinators else await self._start_of(join)
         if name not in self.coordinators:
             if len(self.coordinators) >= self._settings.groups_max:
                 hint = "remove unused groups with `fdn stream consumer rm`"
@@ -188,11 +216,11 @@ class StreamGroups:
                     f"stream {leader.name} has {len(self.coordinators)} groups (consumers.groups_max)", hint=hint
                 )
             position = GroupPosition(
-                # The random number is the group's id.
-                valid_pattern(join.pattern),
-                join.ordered_by,
-                self._kernel.rng.getrandbits(52),
-                cursor,
+                pattern=valid_pattern(join.pattern),
+                ordered_by=join.ordered_by,
+                id=self._kernel.rng.getrandbits(52),
+                cursor=cursor,
+                since=since,
             )
             group = DurableGroup(position, (), 0.0)
             self.coordinators[name] = GroupCoordinator(name, group, leader, self._store, self._tail, self._kernel)

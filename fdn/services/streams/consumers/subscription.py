@@ -62,7 +62,7 @@ from fdn.services.streams.consumers.readers import (
     requests_var,
     thread_var,
 )
-from fdn.services.streams.consumers.replay import find_streams
+from fdn.services.streams.consumers.replay import find_former_streams, find_streams
 from fdn.services.streams.consumers.requests import (
     POLL_S,
     PULL_EVENTS_MAX,
@@ -502,7 +502,8 @@ class DurableSubscription(Generic[T]):
         options, from_end = self._options, self._since is None and self._options.since == "now"
         if self._since is None:
             self._since = 0.0 if options.since is None else await resolve_moment("since", options.since, self._port)
-        for stream in await find_streams(self._port, self.pattern, timeout_s):
+        former = await find_former_streams(self._port, self.pattern, self.durable, timeout_s)
+        for stream in await find_streams(self._port, self.pattern, timeout_s, former):
             if stream not in self._feeds:
                 since = None if from_end else self._since
                 # The last field is `adapt`: only an app's declaration may change an existing group.

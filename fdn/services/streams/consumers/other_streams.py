@@ -1,0 +1,54 @@
+"""Looks for a durable group in the other streams of its pattern. Each stream stores its own share of a group."""
+
+import logging
+from typing import Final
+
+from fdn.errors import Error, is_outage
+from fdn.services.streams.consumers.requests import FindFormerStreams, FindGroup, FoundGroup, JoinGroup
+from fdn.services.streams.part import StreamsPart
+
+__all__ = ("start_elsewhere", "unfinished_streams")
+
+_log = logging.getLogger("fdn.services.consumers.host")
+_TIMEOUT_S: Final = 2.0  # a stream without a leader must not keep a group from its other streams
+
+
+async def start_elsewhere(streams: StreamsPart, join: JoinGroup) -> float | None:
+    """Return the time from which a group reads another stream of its pattern, or None if that is unknown."""
+    for stream in (*streams.overlapping(join.pattern), *streams.formerly_storing(join.pattern)):
+        if stream == join.stream or not streams.catalog.metadata(stream).uid:
+            continue
+        try:
+            if (found := await _find(streams, FindGroup(stream, join.pattern, join.group))) is not None:
+                return found["since"]
+        except Error as error:
+            text = "group %s begins in stream %s as a new group, because stream %s does not answer: %s"
+            _log.warning(text, join.group, join.stream, stream, error)
+            break
+    return None
+
+
+async def unfinished_streams(streams: StreamsPart, query: FindFormerStreams) -> tuple[list[str], str]:
+    """Return the former streams of a pattern in which a group has unfinished events, and any that did not answer."""
+    names = []
+    for stream in streams.formerly_storing(query.pattern):
+        try:
+            found = await _find(streams, FindGroup(stream, query.pattern, query.group))
+        except Error:
+            return names, stream
+        if found is not None and not found["is_finished"]:
+            names.append(stream)
+    return names, ""
+
+
+async def _find(streams: StreamsPart, query: FindGroup) -> FoundGroup | None:
+    """Return a stream's share of a group. Only an outage raises: a refusal, as by an earlier release, finds none."""
+    try:
+        found: FoundGroup | None = await streams.request_leader(
+            query.stream, "consumers.group.find", query, timeout_s=_TIMEOUT_S
+        )
+    except Error as error:
+        if is_outage(error):
+            raise
+        return None
+    return found
