@@ -130,7 +130,11 @@ class ConsumersPart(Part):
 
     def on_ready(self) -> None:
         while self._unstarted:
-            self._unstarted.pop(0)._start()
+            subscription = self._unstarted.pop(0)
+            # The group is created in the background, and the program may publish before that.
+            if subscription._options.since == "now":
+                subscription._since = self.kernel.wall()
+            subscription._start()
 
     def on_subjects(self, subjects: Iterable[str]) -> None:
         """Wake the matching subscriptions to join again, because a stream has begun to store these subjects."""
