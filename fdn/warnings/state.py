@@ -21,6 +21,7 @@ __all__ = (
     "GROUP_SPLITS_EVENTS",
     "JOBLIB_IGNORES_THREADS",
     "KEY_FIELD_RENAMED",
+    "KEY_SPANS_STREAMS",
     "LOOP_ACKNOWLEDGES",
     "MAP_IGNORES_OPTIONS",
     "OUTBOX_NAME_SHARED",
@@ -93,9 +94,14 @@ DEAD_LETTER_WITHOUT_PAYLOAD: Final = WarningKind(
 )
 GROUP_SKIPS_EVENTS: Final = WarningKind(
     id="group_skips_events",
-    harm="A durable group gets a narrower pattern while it lags. It never handles the waiting events outside "
-    "the new pattern.",
+    harm="A durable group gets a narrower pattern while it lags, and never handles the waiting events outside "
+    "the new pattern. Or it gets a wider pattern in a rollout, and has passed events of the added subjects.",
     remedy="change the pattern when the group has no lag; `fdn stream replay` reads the skipped events",
+)
+KEY_SPANS_STREAMS: Final = WarningKind(
+    id="key_spans_streams",
+    harm="A durable group gets events with one key from two streams. It keeps a key's order only within each stream.",
+    remedy="store all subjects of one key in one stream",
 )
 UPDATE_DROPS_EXPIRY: Final = WarningKind(
     id="update_drops_expiry",

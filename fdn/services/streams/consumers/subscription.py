@@ -50,6 +50,7 @@ from fdn.services.streams.consumers.batch_detection import BatchDetector
 from fdn.services.streams.consumers.event import DeliveryInterrupted, DurableEvent, decode_event, order_key
 from fdn.services.streams.consumers.feed import UNSTARTED_S, ConsumerIdentity, EventRun, GroupFeed
 from fdn.services.streams.consumers.holdups import ConsumerHoldups
+from fdn.services.streams.consumers.key_watch import KeyWatch
 from fdn.services.streams.consumers.moments import resolve_moment
 from fdn.services.streams.consumers.options import DurableOptions
 from fdn.services.streams.consumers.prefetch import Prefetch
@@ -176,6 +177,7 @@ class DurableSubscription(Generic[T]):
         self._ended = asyncio.Event()
         # Detects a long handler run for which the group's other events wait.
         self._holdups = ConsumerHoldups(access, self.durable, self._feeds.keys)
+        self._keys = KeyWatch(access.warnings, options)
         self._may_watch = handler is not None and may_list_groups
 
     def __repr__(self) -> str:
@@ -601,6 +603,8 @@ class DurableSubscription(Generic[T]):
         """Queue the runs of one pull, and schedule the return of those that do not start in time."""
         self._unstarted += sum(len(run.events) for run in runs)
         self._runs += runs
+        if len(self._feeds) > 1:
+            self._keys.examine(runs)
         self._wake(len(runs))
         if self._may_watch and not self._holdups.is_watching and not self.closed:
             self._holdups.is_watching = True
