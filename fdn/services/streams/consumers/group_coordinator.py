@@ -46,6 +46,7 @@ _PULL_BYTES_MAX: Final = 2**20
 _EVENT_BYTES: Final = 256  # the estimated size of an event in a reply, beside its payload
 _SCAN_EVENTS_MIN: Final = 64
 _PAGE_EVENTS_MIN: Final = 256
+_PASSED_PAGES_MAX: Final = 16  # read in search of a skipped event; a longer range is reported unread
 _WARNING_INTERVAL_S: Final = 60.0
 _Runs = list[list[UnackedEvent]]
 
@@ -87,6 +88,8 @@ class GroupCoordinator:
         self._is_caught_up = False  # whether the group is caught up, so that its cursor may skip to `tail.examined`
         self.name, self.group, self.position = name, group, group.position
         self.former_pattern = ""  # the pattern before the last change; its consumers may still report their last events
+        # A wider pattern that waits for the group's consumers to leave, and the cursor at its first request.
+        self._wider: tuple[str, int] | None = None
         self._leader, self._store, self._kernel, self._loop = leader, store, kernel, kernel.loop
         self._settings: ConsumerSettings = kernel.settings.section("consumers")
         self._heartbeat_s = self._settings.timeout_s / _HEARTBEATS_PER_TIMEOUT
@@ -286,6 +289,25 @@ class GroupCoordinator:
         while unread := [event for event in self.group.unacked.values() if event.sequence not in self._events]:
             await self._load(unread)
 
+    def note_wider(self, pattern: str) -> None:
+        """Note that a consumer waits with a wider pattern, so that `redefine` can name the events that it misses."""
+        if self._wider is None or self._wider[0] != pattern:
+            self._follow_tail()
+            self._wider = pattern, self.position.cursor
+
+    async def _report_passed(self, pattern: str, former: str, after: int, last: int) -> None:
+        """Warn if an event between two sequence numbers matches `pattern`, and not `former`."""
+        start = after + 1
+        for _ in range(_PASSED_PAGES_MAX):
+            page = await self._leader.read(start, pattern=pattern)
+            if passed := [it.sequence for it in page.events if it.sequence <= last and not overlap(former, it.subject)]:
+                start = passed[0]
+                break
+            if (start := page.next) > last:
+                return
+        detail = f"it skips the events of {pattern} outside {former} from sequence {start} to {last}"
+        self._kernel.warnings.warn(GROUP_SKIPS_EVENTS, self._label, detail)
+
     async def redefine(self, pattern: str, ordered_by: str) -> None:
         """Change the pattern and the ordering field from the group's position on.
 
@@ -312,12 +334,16 @@ class GroupCoordinator:
                 detail = f"the pattern {pattern} skips {len(outside)} unfinished events, and up to {unread} unread ones"
                 self._kernel.warnings.warn(GROUP_SKIPS_EVENTS, self._label, detail)
         self.on_new_events()
+        former, cursor = position.pattern, position.cursor
+        wider, self._wider = self._wider, None
         position.pattern, position.ordered_by = pattern, ordered_by
         self._tail.add(self)
         group.rekey({sequence: order_key(self._events[sequence], ordered_by) for sequence in group.unacked})
         await self.save()
         text = f"group {self.name} of stream {self._leader.name} reads {pattern} with ordered_by={ordered_by or None}"
         self._kernel.journal.write("stream", self._leader.name, text)
+        if wider is not None and wider[0] == pattern != former:
+            await self._report_passed(pattern, former, wider[1], cursor)
 
     def dead_sequences(self) -> list[int]:
         """Return the sequence numbers of the dead letters."""

@@ -226,11 +226,10 @@ class StreamGroups:
             self.coordinators[name] = GroupCoordinator(name, group, leader, self._store, self._tail, self._kernel)
         coordinator = self.coordinators[name]
         if (coordinator.position.pattern, coordinator.position.ordered_by) != (join.pattern, join.ordered_by):
-            if (
-                not join.adapt
-                or coordinator.has_consumers
-                or not includes(valid_pattern(join.pattern), coordinator.position.pattern)
-            ):
+            may_adapt = join.adapt and includes(valid_pattern(join.pattern), coordinator.position.pattern)
+            if may_adapt and coordinator.has_consumers:
+                coordinator.note_wider(join.pattern)
+            if not may_adapt or coordinator.has_consumers:
                 raise self._conflict(coordinator, join.pattern, join.ordered_by)
             await coordinator.redefine(join.pattern, join.ordered_by)
         await coordinator.save()
