@@ -349,6 +349,15 @@ class GroupCoordinator:
         """Return the sequence numbers of the dead letters."""
         return [each for each in self._store.dead_sequences(self.name) if each not in self.group.unacked]
 
+    def retriable(self, sequences: list[int]) -> list[int]:
+        """Return those dead letters whose payload exists, and warn of the others."""
+        first = self._leader.first
+        lost = {it for it in sequences if it < first and self._store.letter(self.name, it).event is None}
+        if lost:
+            cause = f"retention has removed the payload of {len(lost)}, such as {min(lost)}; see `fdn stream dead drop`"
+            self._warn("cannot retry dead letters", cause)
+        return [it for it in sequences if it not in lost]
+
     def resolve(self, sequences: list[int], *, retry: bool) -> None:
         """Drop dead letters, or deliver them again with fresh retries. The stream's next batch commits that."""
         for sequence in sequences:

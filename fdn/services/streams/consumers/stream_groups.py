@@ -259,10 +259,14 @@ class StreamGroups:
 
     @responds_to(RetryDeadLetters, DropDeadLetters)
     async def _resolve_letters(self, query: RetryDeadLetters | DropDeadLetters) -> int:
-        count = len(self._letters(query, needs_one=bool(query.sequence)))
+        if query.sequence:
+            self._letters(query, needs_one=True)
+        count, is_retry = 0, isinstance(query, RetryDeadLetters)
         for coordinator in self._selected(query):
-            if sequences := _dead_sequences(coordinator, query):
-                coordinator.resolve(sequences, retry=isinstance(query, RetryDeadLetters))
+            sequences = _dead_sequences(coordinator, query)
+            if sequences := coordinator.retriable(sequences) if is_retry else sequences:
+                coordinator.resolve(sequences, retry=is_retry)
+                count += len(sequences)
         self._store_reply(query.order, count)
         # An empty write waits until the changes above are committed.
         await self._leader.write({})
