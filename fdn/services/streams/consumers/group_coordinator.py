@@ -85,7 +85,6 @@ class GroupCoordinator:
     ) -> None:
         self._label = f"group {name} of stream {leader.name}"
         self._tail = tail
-        self._is_caught_up = False  # whether the group is caught up, so that its cursor may skip to `tail.examined`
         self.name, self.group, self.position = name, group, group.position
         self.former_pattern = ""  # the pattern before the last change; its consumers may still report their last events
         # A wider pattern that waits for the group's consumers to leave, and the cursor at its first request.
@@ -108,6 +107,8 @@ class GroupCoordinator:
         self._heartbeat_timer: asyncio.TimerHandle | None = None
         self._backoff_timer: asyncio.TimerHandle | None = None
         self._serving: asyncio.Task[None] | None = None
+        # whether the group is caught up, so that its cursor may skip to `tail.examined`
+        self._is_caught_up = self.position.cursor >= leader.last
         tail.add(self)
         self._on_heartbeat()
 
@@ -154,6 +155,10 @@ class GroupCoordinator:
         self._follow_tail()
         if self._saved_cursor != self.position.cursor:
             self._save_soon()
+
+    def is_stopped_at_end(self) -> bool:
+        """Return whether the group has no consumer and is caught up."""
+        return self._is_caught_up and not self._consumers
 
     def _follow_tail(self) -> None:
         """Move the cursor of a caught-up group over the events that the tail has found not to match.
@@ -254,6 +259,7 @@ class GroupCoordinator:
                 self._dead_letter(event, error, traceback)
         if report.leave:
             self._consumers.pop(report.consumer, None)
+            self._is_caught_up |= self.position.cursor >= self._leader.last
             self._complete_pull(report.consumer, [])
             for event in group.held_by(report.consumer):
                 group.give_back(event)

@@ -54,7 +54,8 @@ class StreamTail:
     def on_commit(self, batch: EventBatch) -> None:
         """Wake the groups whose pattern may match an event of the batch."""
         coordinators = self._coordinators.keys()
-        if len(coordinators) > _WAKE_ALL_MAX:
+        # A stopped group scans nothing, so only the index moves its cursor over the events of other subjects.
+        if len(coordinators) > _WAKE_ALL_MAX or any(it.is_stopped_at_end() for it in coordinators):
             subjects = dict.fromkeys(event.subject for event in events_of(batch))
             coordinators = {
                 coordinator: "" for subject in subjects for coordinator in self._patterns.overlapping(subject)
