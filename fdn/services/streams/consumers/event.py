@@ -1,5 +1,6 @@
 """A stored event as users receive it, and the keys by which it is ordered and found."""
 
+import functools
 import hashlib
 from collections.abc import Set
 from typing import Any, Final, TypeVar
@@ -97,7 +98,7 @@ def order_key(event: StoredEvent, ordered_by: str) -> bytes:
     key = event.meta.get(_KEY) if event.meta else None
     if ordered_by:
         payload = _payload(event)
-        key = payload.get(ordered_by, key) if isinstance(payload, dict) else key
+        key = payload.get(_stored_name(payload, ordered_by), key) if isinstance(payload, dict) else key
     elif key is None:
         return b""
     return hashlib.blake2b(key if type(key) is bytes else str(key).encode(), digest_size=8).digest()
@@ -105,7 +106,20 @@ def order_key(event: StoredEvent, ordered_by: str) -> bytes:
 
 def has_field(event: StoredEvent, name: str) -> bool:
     """Whether the payload is a map with this field."""
-    return isinstance(payload := _payload(event), dict) and name in payload
+    return isinstance(payload := _payload(event), dict) and _stored_name(payload, name) in payload
+
+
+def _stored_name(payload: dict[Any, Any], name: str) -> str:
+    """Return `name`, or its form under the `rename=` of a `msgspec.Struct` if the payload has only that form."""
+    return name if name in payload else next((it for it in _renamed(name) if it in payload), name)
+
+
+@functools.lru_cache(256)
+def _renamed(name: str) -> tuple[str, ...]:
+    """Return a field's name in camel case, Pascal case and kebab case."""
+    first, *others = name.split("_")
+    tail = "".join(it.title() for it in others)
+    return first + tail, first.title() + tail, name.replace("_", "-")
 
 
 def mentions(event: StoredEvent, words: Set[str]) -> bool:
