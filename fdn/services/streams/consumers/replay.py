@@ -84,6 +84,9 @@ class ReplayCursor:
                     f"retention has removed the events {self._next} to {page['first'] - 1} of stream {self.stream}",
                     hint=f"replay from sequence {page['first']}",
                 )
+            if self._uid is None and self._next > page["last"] + 1:
+                text = "the replay begins at sequence %d, but stream %s ends at %d; it may have been created again"
+                _log.warning(text, self._next, self.stream, page["last"])
             self.end = end = page["last"] if self.end is None else self.end
             # A page may reach beyond `end`. Its surplus events are dropped, and a later round fetches them again.
             self._uid, self._next = page["uid"], max(self._next, min(page["next"], end + 1))
