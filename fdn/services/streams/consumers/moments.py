@@ -1,5 +1,8 @@
 """Resolves the `since=` and `until=` arguments, which may name an entry of the cluster's journal."""
 
+import datetime
+import math
+
 from fdn.system_requests.typed import Port
 from fdn.values.time_parsing import Moment, read_moment, search_journal
 
@@ -18,7 +21,7 @@ async def resolve_moment(name: str, value: Moment, port: Port) -> float:
     if moment != read_moment(name, value, now + 1):
         moment = read_moment(name, value, await port.cluster_time())
     if not isinstance(moment, str):
-        return moment
+        return _edge(moment, 1 if name == "until" else -1) if isinstance(value, datetime.datetime) else moment
     search = search_journal(name, moment)
     try:
         query = next(search)
@@ -26,3 +29,9 @@ async def resolve_moment(name: str, value: Moment, port: Port) -> float:
             query = search.send(await port.send_untyped("fdn.journal.read", query, "read"))
     except StopIteration as found:
         return float(found.value)
+
+
+def _edge(moment: float, direction: int) -> float:
+    """Return the earliest (-1) or latest (1) time that a `datetime` rounds to the microsecond of `moment`."""
+    edge = moment + direction * 5e-7
+    return max(0.0, edge if round(edge, 6) == round(moment, 6) else math.nextafter(edge, moment))
