@@ -21,7 +21,7 @@ import msgspec
 from fdn.errors import Conflict, Denied, Error, NoQuorum, NotFound, Overloaded
 from fdn.runtime.control.request_dispatch import responds_to
 from fdn.services.log.placement import REPLICAS_DEFAULT, ranked, with_survivors
-from fdn.services.log.records import AppDeclaration, LogMetadata, StreamPolicy
+from fdn.services.log.records import AppDeclaration, LogMetadata, StreamPolicy, includes
 from fdn.services.streams.declaration_merge import policy_of, replaced_values, with_declaration
 from fdn.services.streams.requests import (
     AwaitCatalog,
@@ -159,7 +159,7 @@ class StreamDeclarations:
         if row.name in self.pending or (declared := self._part.kernel.settings.streams.get(row.name)) is None:
             return
         lost = [it.subject for it in row.withdrawn if it.node and it not in former.withdrawn]
-        if lost := [it for it in lost if it in declared.subjects and not self._is_stored(it)]:
+        if lost := [it for it in lost if it in declared.subjects and not self._is_taken(row, it)]:
             _log.warning(
                 "stream %s does not store %s, which this node declares: a node with another declaration has started",
                 row.name,
@@ -167,9 +167,10 @@ class StreamDeclarations:
                 extra={"stream": row.name},
             )
 
-    def _is_stored(self, subject: str) -> bool:
-        """Return whether a stream stores the subject, or a member is about to declare one that does."""
-        return bool(self._catalog.overlapping(subject))
+    def _is_taken(self, row: LogMetadata, subject: str) -> bool:
+        """Return whether a wider pattern of its stream covers a subject, or another stream has a part of it."""
+        is_covered = any(includes(it, subject) for it in row.policy.subjects)
+        return is_covered or any(it != row.name for it in self._catalog.overlapping(subject))
 
     def abandoned(self, row: LogMetadata) -> list[str]:
         """Return the subjects that this node declares, and that a node has removed which has stopped since."""
@@ -177,7 +178,7 @@ class StreamDeclarations:
         if not row.withdrawn or row.name in self.pending or row.name not in kernel.settings.streams:
             return []
         own = (it for it in row.withdrawn if it.subject in kernel.settings.streams[row.name].subjects)
-        return [it.subject for it in own if is_abandoned(it, kernel.view()) and not self._is_stored(it.subject)]
+        return [it.subject for it in own if is_abandoned(it, kernel.view()) and not self._is_taken(row, it.subject)]
 
     async def restore_subjects(self) -> None:
         """Add the abandoned subjects to their streams again, and retry while the cluster cannot."""

@@ -251,5 +251,5 @@ async def replay(
             cursors += [_LateCursor(port, name, pattern, 0, since_at) for name in later]
         for cursor in cursors:
             cursor.end = None
-        if heads or len(cursors) > 1:
+        if heads or len(cursors) != 1:
             await port.sleep(_FOLLOW_INTERVAL_S)
