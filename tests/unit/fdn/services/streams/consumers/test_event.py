@@ -19,3 +19,9 @@ def test_order_needs_a_key_or_a_field():
     assert (
         order_key(stored({"id": 1}), "id") == order_key(stored(0, {2: "1"}), "") != order_key(stored({}), "id") != b""
     )
+
+
+def test_the_order_takes_the_python_name_of_a_renamed_field():
+    for rename in ("camel", "pascal", "kebab"):
+        order = msgspec.defstruct("Order", ["customer_id"], rename=rename)
+        assert order_key(stored(order(7)), "customer_id") == order_key(stored({"customer_id": 7}), "customer_id")

@@ -1,4 +1,5 @@
 import asyncio
+import datetime
 
 import pytest
 
@@ -71,3 +72,24 @@ async def test_a_following_replay_reads_a_later_stream_and_outlasts_it(is_client
         await cluster.advance(6)
         assert (seen, following.done()) == (["users.a", "orders.a"], False)
         following.cancel()
+
+
+@virtual
+async def test_a_replay_from_beyond_the_end_warns(caplog):
+    async with ordering(events=[1]) as cluster:
+        for start, warns in ((2, False), (3, True)):
+            assert [it async for it in cluster[0].replay("orders.>", from_sequence=start)] == []
+            assert ("stream orders ends at 1" in caplog.text) == warns
+
+
+@virtual
+async def test_the_datetime_of_an_event_selects_exactly_that_event():
+    async with ordering() as cluster:
+        node, tick = cluster[0], datetime.timedelta(microseconds=1)
+        for number in range(20):
+            await asyncio.sleep(0.0100003)
+            await node.publish("orders.new", number)
+        for event in [it async for it in node.replay()]:
+            at = datetime.datetime.fromtimestamp(event.at, datetime.UTC)
+            assert [it.payload async for it in node.replay(since=at, until=at)] == [event.payload]
+            assert event.payload not in [it.payload async for it in node.replay(since=at + tick)]

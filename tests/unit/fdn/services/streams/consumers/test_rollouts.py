@@ -98,3 +98,29 @@ async def test_an_app_with_two_patterns_under_one_name_does_not_start():
     async with ordering() as cluster:
         with pytest.raises(fdn.ConfigError, match="two subscriptions have durable='billing'"):
             await cluster.start("worker", app)
+
+
+@virtual
+async def test_a_new_group_of_an_app_begins_now_when_its_node_has_started():
+    async with ordering(events=[0]) as cluster:
+        app = consuming(seen := [], since="now")
+        app.stream("orders", ["orders.>"])
+        worker = await cluster.start("worker", app)
+        await worker.publish("orders.new", 1)
+        await cluster.advance(2)
+        assert seen == [1]
+
+
+@pytest.mark.parametrize(("subject", "warns"), [("orders.paid", True), ("orders.new", False)])
+@virtual
+async def test_a_widened_group_names_the_events_that_it_has_passed_in_the_rollout(subject, warns, caplog):
+    async with ordering(events=[1]) as cluster:
+        old = await cluster.start("old", consuming([], "orders.new"))
+        await cluster.advance(1)
+        await cluster.start("new", consuming([]))
+        await cluster.advance(1)
+        await cluster[0].publish(subject, 2)
+        await cluster.advance(1)
+        await old.stop()
+        await cluster.advance(2)
+        assert ("group_skips_events" in caplog.text, "from sequence 2 to 2" in caplog.text) == (warns, warns)

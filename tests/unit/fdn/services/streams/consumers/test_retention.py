@@ -1,0 +1,57 @@
+"""Retention overtakes a durable group or its dead letters."""
+
+import pytest
+
+from fdn.testing import virtual
+from tests.unit.fdn.services.streams.consumers.orders import ask, collect, group, ordering, refuse
+
+
+@virtual
+async def test_a_dead_letter_without_its_payload_is_not_retried_and_stays(caplog):
+    async with ordering(events=[bytes(300_000)], events_max=1) as cluster:
+        node = cluster[0]
+        await node.subscribe("orders.new", refuse, durable="billing", retries=0)
+        await cluster.advance(1)
+        await node.publish("orders.new", 2)
+        await cluster.advance(3)
+        assert await ask(node, "dead.retry") == 1
+        await cluster.advance(1)
+        assert await group(node, "dead", "expired") == [2, 0]
+        assert "cannot retry dead letters" in caplog.text
+
+
+@pytest.mark.parametrize(("is_purged", "counts"), [(False, [1, 0]), (True, [0, 1])])
+@virtual
+async def test_an_event_that_retention_takes_from_its_retry_becomes_a_dead_letter(is_purged, counts):
+    async with ordering(events=[1], events_max=1) as cluster:
+        node = cluster[0]
+        await node.subscribe("orders.new", refuse, durable="billing", backoff=20)
+        await cluster.advance(1)
+        await (node.streams.purge("orders") if is_purged else node.publish("orders.paid", 2))
+        await cluster.advance(1)
+        assert await group(node, "dead", "expired") == counts
+
+
+@virtual
+async def test_a_stopped_group_is_not_charged_with_the_events_of_other_subjects():
+    async with ordering(events=[1], events_max=2) as cluster:
+        node, seen = cluster[0], []
+        async with await node.subscribe("orders.new", collect(seen), durable="billing"):
+            await cluster.advance(1)
+        for number in range(5):
+            await node.publish("orders.paid", number)
+        assert await group(node, "lag", "expired") == [0, 0]
+        await node.publish("orders.new", 2)
+        await node.subscribe("orders.new", collect(seen), durable="billing")
+        await cluster.advance(1)
+        assert seen == [1, 2]
+
+
+@virtual
+async def test_waiting_dead_letters_stay_listed_as_a_notice():
+    async with ordering(events=[1]) as cluster:
+        node = cluster[0]
+        await node.subscribe("orders.>", refuse, durable="billing", retries=0)
+        await cluster.advance(200)
+        found = [(it.kind, it.level) for it in await node._parts.problems("data") if it.subject == "orders/billing"]
+        assert found == [("dead_letters_waiting", "notice")]
