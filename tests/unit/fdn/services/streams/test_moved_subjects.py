@@ -170,7 +170,7 @@ async def test_a_former_stream_without_a_leader_delays_only_its_own_events():
         await node.publish("b", 1)
         await node.streams.update("shop", subjects="a")
         await node.streams.create("refunds", "b")
-        await cluster.kill(holder)
+        cluster.kill(holder)
         await cluster.advance(20)
         await node.publish("b", 2)
         await node.subscribe("b", lambda payload: seen.append(payload), durable="g")
