@@ -96,7 +96,8 @@ GROUP_SKIPS_EVENTS: Final = WarningKind(
     id="group_skips_events",
     harm="A durable group gets a narrower pattern while it lags, and never handles the waiting events outside "
     "the new pattern. Or it gets a wider pattern in a rollout, and has passed events of the added subjects.",
-    remedy="change the pattern when the group has no lag; `fdn stream replay` reads the skipped events",
+    remedy="narrow a pattern when the group has no lag, and widen it before the rollout; "
+    "`fdn stream replay` reads the skipped events",
 )
 KEY_SPANS_STREAMS: Final = WarningKind(
     id="key_spans_streams",

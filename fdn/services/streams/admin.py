@@ -202,8 +202,7 @@ class StreamDeclarations:
 
     def next_abandoned(self) -> str:
         """Return the name of a declared stream with an abandoned subject, or an empty string."""
-        rows = map(self._catalog.metadata, self._part.kernel.settings.streams)
-        return next((row.name for row in rows if self.abandoned(row)), "")
+        return next((name for name, row in self._part.narrowed.items() if self.abandoned(row)), "")
 
     async def _declare_pending(self) -> dict[str, Error]:
         """Try each pending declaration once, and return the errors by stream."""

@@ -94,6 +94,7 @@ class StreamsPart(LogsPart[StreamLeader]):
 
     Attributes:
         on_change: Callbacks that get the name of a stream whose metadata record has changed.
+        narrowed: The metadata records that list withdrawn subjects, by name.
     """
 
     NOUN = "stream"
@@ -105,6 +106,7 @@ class StreamsPart(LogsPart[StreamLeader]):
         self.stream_of, self.subjects = self.catalog.stream_of, self.catalog.subjects
         self.overlapping = self.catalog.overlapping
         self.on_change: list[Callable[[str], None]] = []
+        self.narrowed: dict[str, LogMetadata] = {}
         self._gate = kernel.events.gate
         # Awaiting `settled` waits until this node knows every stream that a member knows.
         self.settled = self._gate.settled
@@ -265,9 +267,8 @@ class StreamsPart(LogsPart[StreamLeader]):
 
     def formerly_storing(self, pattern: str) -> list[str]:
         """Return the names of the streams that store no subject of `pattern`, but may hold such events from before."""
-        rows, now = self.catalog.records.values(), self.kernel.wall()
-        names = {row.name for row in rows if row.withdrawn and may_hold_former(row, pattern, now)}
-        return sorted(names.difference(self.overlapping(pattern)))
+        names = {name for name, row in self.narrowed.items() if may_hold_former(row, pattern, self.kernel.wall())}
+        return sorted(names.difference(self.overlapping(pattern))) if names else []
 
     def timeout_reason(self, name: str) -> str:
         if not self.catalog.metadata(name).uid:
@@ -304,6 +305,9 @@ class StreamsPart(LogsPart[StreamLeader]):
 
     def _on_metadata(self, former: LogMetadata, metadata: LogMetadata) -> None:
         super()._on_metadata(former, metadata)
+        self.narrowed.pop(metadata.name, None)
+        if metadata.withdrawn:
+            self.narrowed[metadata.name] = metadata
         self._declarations.report_withdrawn(former, metadata)
         if self._declarations.abandoned(metadata):
             self._spawn(self._declarations.restore_subjects())

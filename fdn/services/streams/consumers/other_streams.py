@@ -30,7 +30,7 @@ async def start_elsewhere(streams: StreamsPart, join: JoinGroup) -> float | None
 
 async def unfinished_streams(streams: StreamsPart, query: FindFormerStreams) -> tuple[list[str], str]:
     """Return the former streams of a pattern in which a group has unfinished events, and any that did not answer."""
-    names = []
+    names: list[str] = []
     for stream in streams.formerly_storing(query.pattern):
         try:
             found = await _find(streams, FindGroup(stream, query.pattern, query.group))

@@ -227,10 +227,13 @@ class StreamGroups:
         coordinator = self.coordinators[name]
         if (coordinator.position.pattern, coordinator.position.ordered_by) != (join.pattern, join.ordered_by):
             may_adapt = join.adapt and includes(valid_pattern(join.pattern), coordinator.position.pattern)
-            if may_adapt and coordinator.has_consumers:
+            conflict = self._conflict(coordinator, join.pattern, join.ordered_by)
+            if may_adapt and coordinator.has_consumers and join.pattern != coordinator.position.pattern:
                 coordinator.note_wider(join.pattern)
+                text = f"{conflict.message}, and skips the added subjects until its consumers have left"
+                raise Conflict(text, hint=conflict.hint)
             if not may_adapt or coordinator.has_consumers:
-                raise self._conflict(coordinator, join.pattern, join.ordered_by)
+                raise conflict
             await coordinator.redefine(join.pattern, join.ordered_by)
         await coordinator.save()
         return coordinator.position.id

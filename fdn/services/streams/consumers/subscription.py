@@ -50,7 +50,6 @@ from fdn.services.streams.consumers.batch_detection import BatchDetector
 from fdn.services.streams.consumers.event import DeliveryInterrupted, DurableEvent, decode_event, order_key
 from fdn.services.streams.consumers.feed import UNSTARTED_S, ConsumerIdentity, EventRun, GroupFeed
 from fdn.services.streams.consumers.holdups import ConsumerHoldups
-from fdn.services.streams.consumers.key_watch import KeyWatch
 from fdn.services.streams.consumers.moments import resolve_moment
 from fdn.services.streams.consumers.options import DurableOptions
 from fdn.services.streams.consumers.prefetch import Prefetch
@@ -71,6 +70,7 @@ from fdn.services.streams.consumers.requests import (
     ReadEvents,
     SettleEvents,
 )
+from fdn.services.streams.consumers.spanning_keys import SpanningKeyDetector
 from fdn.system_requests.retry import with_retries
 from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration, to_seconds
@@ -177,7 +177,7 @@ class DurableSubscription(Generic[T]):
         self._ended = asyncio.Event()
         # Detects a long handler run for which the group's other events wait.
         self._holdups = ConsumerHoldups(access, self.durable, self._feeds.keys)
-        self._keys = KeyWatch(access.warnings, options)
+        self._keys = SpanningKeyDetector(access.warnings, options)
         self._may_watch = handler is not None and may_list_groups
 
     def __repr__(self) -> str:

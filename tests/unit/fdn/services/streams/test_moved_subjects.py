@@ -176,6 +176,6 @@ async def test_a_former_stream_without_a_leader_delays_only_its_own_events():
         await node.subscribe("b", lambda payload: seen.append(payload), durable="g")
         await cluster.advance(1)
         assert (seen, await payloads(node, "b")) == ([2], [2])
-        await cluster.restart(holder)
+        await cluster.start(holder)
         await cluster.advance(20)
         assert seen == [2, 1]

@@ -11,13 +11,13 @@ from fdn.warnings.state import KEY_SPANS_STREAMS
 if TYPE_CHECKING:
     from fdn.warnings.log import WarningLog
 
-__all__ = ("KeyWatch",)
+__all__ = ("SpanningKeyDetector",)
 
 _KEYS_MAX: Final = 4096
 _RUNS_MAX: Final = 64  # examined in one pull
 
 
-class KeyWatch:
+class SpanningKeyDetector:
     """Remembers the stream of a sample of recent keys, until it has warned once."""
 
     def __init__(self, warnings: "WarningLog", options: DurableOptions) -> None:
