@@ -10,6 +10,7 @@ changes. A record's `copies` lists the replicas, and its policy's `copies` is th
 """
 
 import asyncio
+import contextlib
 import functools
 import logging
 import math
@@ -36,6 +37,7 @@ from fdn.services.streams.requests import (
 )
 from fdn.services.streams.withdrawn_subjects import is_abandoned, with_subjects, with_withdrawals
 from fdn.settings.streams import checked_stream
+from fdn.system_requests.retry import with_retries
 from fdn.values.entropy import random_bytes
 from fdn.warnings.state import STREAM_OPTION_REPLACED
 
@@ -188,17 +190,17 @@ class StreamDeclarations:
             by_app = {it.app: it.subjects for it in self._declared_by_apps(row.name)}
             return with_subjects(row, subjects, by_app) if subjects else row
 
+        async def restore_each() -> None:
+            while name := self.next_abandoned():
+                await self._change(name, decide, "given back the subjects that a stopped node had removed")
+
         if self._is_restoring:
             return
         self._is_restoring = True
-        while name := self.next_abandoned():
-            try:
-                await self._change(name, decide, "given back the subjects that a stopped node had removed")
-            except Denied:
-                return  # `_is_restoring` stays set, because this node may change no stream
-            except Error:
-                await asyncio.sleep(_REQUEST_TIMEOUT_S)
-        self._is_restoring = False
+        # After a denial `_is_restoring` stays set, because this node may change no stream.
+        with contextlib.suppress(Denied):
+            await with_retries(restore_each, _REQUEST_TIMEOUT_S, when=lambda error: not isinstance(error, Denied))
+            self._is_restoring = False
 
     def next_abandoned(self) -> str:
         """Return the name of a declared stream with an abandoned subject, or an empty string."""

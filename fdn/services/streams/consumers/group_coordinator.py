@@ -524,19 +524,16 @@ class GroupCoordinator:
     def _drop_removed(self) -> None:
         """Forget the waiting events that a purge or retention has removed. A running event still orders its key.
 
-        An event that retention takes from its retries becomes a dead letter, if this leader has its payload.
+        A failed event keeps its retries after retention, as long as this leader has its payload.
         """
         if (first := self._leader.first) > self._oldest:
             logged = [event for event in self.group.unacked.values() if not event.is_revived]
-            if removed := [event for event in logged if event.sequence < first and not event.holder]:
-                purged = self._leader.replica.metadata.purged
+            purged = self._leader.replica.metadata.purged
+            retried = {it for it in logged if it.failures and it.sequence > purged and it.sequence in self._events}
+            if removed := [it for it in logged if it.sequence < first and not it.holder and it not in retried]:
                 for event in removed:
-                    if event.failures and event.sequence > purged and event.sequence in self._events:
-                        self._dead_letter(event, "retention removed the event while it waited for its retry", "")
-                if expired := [event for event in removed if event.sequence in self.group.unacked]:
-                    for event in expired:
-                        self._remove(event)
-                    self._count_expired(len(expired))
+                    self._remove(event)
+                self._count_expired(len(removed))
                 self._save_soon()
             kept = (event.sequence for event in logged if event.sequence in self.group.unacked)
             self._oldest = min(kept, default=self.position.cursor + 1)

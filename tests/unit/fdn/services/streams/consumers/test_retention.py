@@ -22,13 +22,13 @@ async def test_a_dead_letter_without_its_payload_is_not_retried_and_stays(caplog
 
 @pytest.mark.parametrize(("is_purged", "counts"), [(False, [1, 0]), (True, [0, 1])])
 @virtual
-async def test_an_event_that_retention_takes_from_its_retry_becomes_a_dead_letter(is_purged, counts):
+async def test_a_failed_event_keeps_its_retries_after_retention(is_purged, counts):
     async with ordering(events=[1], events_max=1) as cluster:
         node = cluster[0]
-        await node.subscribe("orders.new", refuse, durable="billing", backoff=20)
+        await node.subscribe("orders.new", refuse, durable="billing", retries=1, backoff=5)
         await cluster.advance(1)
         await (node.streams.purge("orders") if is_purged else node.publish("orders.paid", 2))
-        await cluster.advance(1)
+        await cluster.advance(10)
         assert await group(node, "dead", "expired") == counts
 
 
