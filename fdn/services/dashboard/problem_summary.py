@@ -38,7 +38,7 @@ _REPAIR_S: Final = 2.0  # until all nodes have applied a repair, and their earli
 # a service's first known version counts as a change only if it came up less than this before the problem
 _FIRST_START_S: Final = 60.0
 _KINDS_BY_ENTITY: Final = {  # entity type -> prefixes of the problem kinds whose subject is such an entity
-    "group": ("group_behind", "group_without_consumer", "dead_letters", "dead_letters_waiting"),
+    "group": ("group_behind", "group_without_consumer", "dead_letters"),
     "stream": ("stream_copies", "stream_majority", "stream_diverged", "stream_rolled_back"),
     "queue": ("queue_backlog", "queue_failed_items"),
     "lock": ("lock_held",),

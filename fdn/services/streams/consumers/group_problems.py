@@ -1,4 +1,4 @@
-"""Problem detection for a stream's durable groups: a backlog, a missing consumer, and dead letters. Pure."""
+"""Problem detection for a stream's durable groups: a backlog, a missing consumer, and new dead letters. Pure."""
 
 import bisect
 import shlex
@@ -51,16 +51,6 @@ class GroupWatch:
                 reason=f"it has {len(dead):,} in all; the last failed with {letter(dead[-1]).error}",
                 look=shlex.join(["fdn", "stream", "dead", "ls", row["stream"]]),
                 numbers={"new_letters": new, "total_letters": len(dead), "window_s": round(span_s, 1)},
-            )
-        elif dead:
-            yield Problem(
-                kind="dead_letters_waiting",
-                level="notice",
-                subject=f"{row['stream']}/{row['group']}",
-                sentence=f"{_named(row)} has {counted(len(dead), 'dead letter')}",
-                reason="retry or drop each with `fdn stream dead`",
-                look=shlex.join(["fdn", "stream", "dead", "ls", row["stream"]]),
-                numbers={"total_letters": len(dead)},
             )
 
     def _lag_problems(self, row: Mapping[str, Any], now: float) -> Iterator[Problem]:

@@ -45,13 +45,3 @@ async def test_a_stopped_group_is_not_charged_with_the_events_of_other_subjects(
         await node.subscribe("orders.new", collect(seen), durable="billing")
         await cluster.advance(1)
         assert seen == [1, 2]
-
-
-@virtual
-async def test_waiting_dead_letters_stay_listed_as_a_notice():
-    async with ordering(events=[1]) as cluster:
-        node = cluster[0]
-        await node.subscribe("orders.>", refuse, durable="billing", retries=0)
-        await cluster.advance(200)
-        found = [(it.kind, it.level) for it in await node._parts.problems("data") if it.subject == "orders/billing"]
-        assert found == [("dead_letters_waiting", "notice")]
