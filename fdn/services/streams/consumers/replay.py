@@ -36,7 +36,7 @@ from fdn.system_requests.typed import Port
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
-__all__ = ("ReplayCursor", "find_former_streams", "find_streams", "replay")
+__all__ = ("ReplayCursor", "find_former_streams", "find_streams", "replay", "stream_uid")
 
 _log = logging.getLogger("fdn.services.consumers.replay")
 _FOLLOW_INTERVAL_S: Final = 0.1  # between polls of several streams; a single stream uses a long poll instead
@@ -155,6 +155,12 @@ async def find_streams(
             hint = f"pass a pattern such as '{pattern}.>' instead of a stream's name, or {hint}"
         raise NotFound(f"no stream stores {pattern!r}", hint=hint)
     return names
+
+
+async def stream_uid(port: Port, stream: str, pattern: str, timeout_s: float | None = None) -> str:
+    """Return a stream's uid, which distinguishes it from a later stream with the same name."""
+    beyond_the_end = ReadEvents(stream, pattern, start=2**62)
+    return (await port.send_request(beyond_the_end, timeout_s))["uid"]
 
 
 async def _later_streams(port: Port, pattern: str, cursors: list[ReplayCursor]) -> list[str]:

@@ -62,12 +62,11 @@ from fdn.services.streams.consumers.readers import (
     requests_var,
     thread_var,
 )
-from fdn.services.streams.consumers.replay import find_former_streams, find_streams
+from fdn.services.streams.consumers.replay import find_former_streams, find_streams, stream_uid
 from fdn.services.streams.consumers.requests import (
     POLL_S,
     PULL_EVENTS_MAX,
     JoinGroup,
-    ReadEvents,
     SettleEvents,
 )
 from fdn.services.streams.consumers.spanning_keys import SpanningKeyDetector
@@ -510,7 +509,7 @@ class DurableSubscription(Generic[T]):
                 since = None if from_end else self._since
                 # The last field is `adapt`: only an app's declaration may change an existing group.
                 join = JoinGroup(stream, self.pattern, self.durable, options.ordered_by, since, self._is_declared)
-                uid = await self._uid_of(stream, timeout_s)
+                uid = await stream_uid(self._port, stream, self.pattern, timeout_s)
                 group_id = await self._port.send_request(join, timeout_s)
                 consumer = f"{self._consumer}-{next(self._joins)}"  # each feed numbers its pulls from 1
                 identity = ConsumerIdentity(stream, self.pattern, self.durable, group_id, consumer)
@@ -519,11 +518,6 @@ class DurableSubscription(Generic[T]):
                 )
                 self._spawn(self._read(self._feeds[stream], uid), self._tasks)
                 self._has_joined = True
-
-    async def _uid_of(self, stream: str, timeout_s: float | None = None) -> str:
-        """Return a stream's uid, which distinguishes it from a later stream with the same name."""
-        beyond_the_end = ReadEvents(stream, self.pattern, start=2**62)
-        return (await self._port.send_request(beyond_the_end, timeout_s))["uid"]
 
     async def _join_forever(self) -> None:
         """Wait for the first stream, and notice the streams that are created later, or created again."""
@@ -585,7 +579,7 @@ class DurableSubscription(Generic[T]):
 
     async def _exists(self, stream: str, uid: str) -> bool:
         try:
-            return await with_retries(lambda: self._uid_of(stream), _REJOIN_S) == uid
+            return await with_retries(lambda: stream_uid(self._port, stream, self.pattern), _REJOIN_S) == uid
         except NotFound:
             return False
 
