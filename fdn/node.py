@@ -224,7 +224,7 @@ class Node(
             self._closers += [self._close_pools, self._lifespans.leave]
             # Without lifespans, the declarations need not wait, and are added before the join.
             # A deny rule for this node may be outdated, so it decides only after the join.
-            is_restricted = self._access is not None and self._access.permissions.checker_for_member(self.id)
+            is_restricted = self._access is not None and self._access.restricts_declarations()
             if not (self._lifespans or (is_restricted and self.settings.joins)):
                 await self._add_declared(classes=not has_sections())
             # `joins` is true if seeds or discovery are configured.
@@ -388,6 +388,8 @@ class Node(
             await self._host.run(duplicates.check_before_start(node_identity.endpoint))
         await self._host.call(lambda: node_identity.set_endpoint(self.endpoint))
         await self._parts.start("control")
+        if (access := self._access) is not None and self.settings.joins:
+            await self._host.call(lambda: access.on_joining(self._control))
         if self.settings.join:
             await self._host.run(self._control.join(self.settings.join))
         # `looks`: a discovery source is configured. `joins`: seeds or discovery are configured.

@@ -36,7 +36,9 @@ from fdn.warnings.problems import Problem
 __all__ = ("AccessControl",)
 
 _log = logging.getLogger("fdn.access")
-_HOLD_S_MAX: Final = 5.0  # a node that cannot join answers clients after this time, by its own authorised set
+# After one of these times, a joining node admits clients by its own authorised set.
+_HOLD_S_MAX: Final = 5.0
+_HOLD_ALONE_S: Final = 0.5  # from the start of the join, if no member has replied
 _NODE_KEYS: Final = "node_keys"  # the feature of a client that learns the cluster's node keys
 
 
@@ -83,6 +85,7 @@ class AccessControl:
         self.permissions = Permissions(self.keyring, self.audit)
         self.replicator: AuthorizedSetReplicator
         self._joins = settings.joins
+        self._hold_timers: list[asyncio.TimerHandle] = []
         self._logged_refusals = PeerLogSuppressor()
 
         def on_changed(difference: str) -> None:
@@ -159,7 +162,7 @@ class AccessControl:
         control.links.on_client = on_client
         # The set of a joining node may be outdated, so clients wait for `catch_up`.
         control.links.hold_clients(self._joins)
-        hold_timer = loop.call_later(_HOLD_S_MAX, control.links.hold_clients, False)
+        self._hold_timers.append(loop.call_later(_HOLD_S_MAX, control.links.hold_clients, False))
         watch = KeyWatch(self.keyring, loop, recheck_keys)
         key_sync = self.replicator = AuthorizedSetReplicator(
             self.keyring,
@@ -182,11 +185,26 @@ class AccessControl:
         consensus.restrict = self.permissions.checker_for_member
 
         def detach() -> None:
-            hold_timer.cancel()
+            for timer in self._hold_timers:
+                timer.cancel()
             watch.close()
             key_sync.close()
 
         return detach
+
+    def restricts_declarations(self) -> bool:
+        """Return whether a rule denies this node any service or subscription."""
+        rules = (self.keyring.authorized.deciding_rule(self.keyring.name, act, ">") for act in ("serve", "subscribe"))
+        return any(rule is not None and rule.effect == "deny" for rule in rules)
+
+    def on_joining(self, control: ControlPlane) -> None:
+        """Admit the waiting clients soon if no member replies. Call this method on the loop of `control`."""
+
+        def admit_if_alone() -> None:
+            if not self.replicator.others_alive():
+                control.links.hold_clients(False)
+
+        self._hold_timers.append(asyncio.get_running_loop().call_later(_HOLD_ALONE_S, admit_if_alone))
 
     async def catch_up(self, control: ControlPlane) -> None:
         """Fetch the cluster's set after the join, then answer the waiting clients. Run it on the loop of `control`."""

@@ -35,7 +35,9 @@ KEY: Final = "fdn/authorized"
 # A write to any key with this prefix counts as a change of the authorised set.
 _RESERVED: Final = "fdn/"
 _POLL_S: Final = 1.0  # the interval between two checks whether the Raft group exists
-_MEMBER_TIMEOUT_S: Final = 1.0  # for a member's reply with its set
+_FETCH_TIMEOUT_S: Final = 1.0  # for a member's reply with its set, and for a joining node's read of the stored set
+# A push does not pass a member's revision above this one, because `authorized` holds a revision of 18 digits at most.
+_PASSED_REVISION_MAX: Final = 10**17
 _CATCH_UP_MEMBERS: Final = 3  # the members with which a joining node compares its revision
 _NAMES_SHOWN: Final = 5
 
@@ -113,7 +115,9 @@ class AuthorizedSetReplicator:
         wanted = _parse_pushed(text)
         self._check_no_lockout(wanted)
         in_force = await self._sets_in_force(self._members() if overtakes else ())
-        highest = max(it.revision for it in (wanted, *in_force.values()))
+        highest = max(
+            [wanted.revision, *(it.revision for it in in_force.values() if it.revision <= _PASSED_REVISION_MAX)]
+        )
         entry = await self._store.read(KEY)
         # The revision of the set in the store; 0 if none is stored.
         held = 0 if entry.value is None else Authorized.parse(entry.value.decode()).revision
@@ -146,14 +150,18 @@ class AuthorizedSetReplicator:
 
     async def catch_up(self) -> None:
         """Adopt the stored set if a member has a higher revision. Without a majority, leave that to the watch."""
-        others = [it for it in self._members().values() if it.status == "alive" and not it.me]
-        others.sort(key=lambda it: it.is_stateless)
+        others = sorted(self.others_alive(), key=lambda it: it.is_stateless)
         # The members reply without a majority, so an up-to-date node does not wait for an election.
         in_force = await self._sets_in_force(it.node for it in others[:_CATCH_UP_MEMBERS])
-        if any(it.revision > self._keyring.authorized.revision for it in in_force.values()) and self._is_bootstrapped():
+        is_behind = any(it.revision > self._keyring.authorized.revision for it in in_force.values())
+        if others and (is_behind or not self._may_fetch()) and self._is_bootstrapped():
             with contextlib.suppress(Error):
-                if stored := await self._read_stored():
+                if stored := await self._read_stored(_FETCH_TIMEOUT_S):
                     await self._adopt(stored)
+
+    def others_alive(self) -> list["Member"]:
+        """Return the other members that are alive."""
+        return [it for it in self._members().values() if it.status == "alive" and not it.me]
 
     def problems(self) -> Iterator[Problem]:
         """Yield a problem if this node ignores the stored set, because its own set has a higher revision."""
@@ -170,9 +178,14 @@ class AuthorizedSetReplicator:
                 node=name,
             )
 
-    async def _read_stored(self) -> Authorized | None:
+    def _may_fetch(self) -> bool:
+        """Return whether the rules let this node read a member's set. A member logs and audits a refusal."""
+        rule = self._keyring.authorized.deciding_rule(self._keyring.name, "admin", "keys.get")
+        return rule is not None and rule.effect == "allow"
+
+    async def _read_stored(self, timeout_s: float | None = None) -> Authorized | None:
         """Return the set in the store, or None if there is no valid one."""
-        entry = await self._store.read(KEY)
+        entry = await self._store.read(KEY, timeout_s)
         with contextlib.suppress(ValueError):
             return None if entry.value is None else Authorized.parse(entry.value.decode())
         return None
@@ -183,9 +196,9 @@ class AuthorizedSetReplicator:
         parsed: dict[str, Authorized] = {}  # by text, because most members have the same set
 
         async def fetch(node: str, name: str) -> None:
-            if self._send is not None:
+            if self._send is not None and self._may_fetch():
                 with contextlib.suppress(Error, ValueError):
-                    text = str(await self._send(node, "fdn.keys.get", None, _MEMBER_TIMEOUT_S))
+                    text = str(await self._send(node, "fdn.keys.get", None, _FETCH_TIMEOUT_S))
                     found[name] = parsed[text] = parsed.get(text) or Authorized.parse(text)
 
         others = (members[node] for node in nodes)

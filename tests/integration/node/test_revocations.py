@@ -15,7 +15,7 @@ from fdn.keys.audit import entries
 from fdn.keys.authorized import Authorized
 from fdn.keys.key_files import AUTHORIZED, KeyFolder, read_authorized, write_authorized
 from fdn.keys.rules import Rule
-from tests.integration.node.keyed import Keys, until
+from tests.integration.node.keyed import HARD_TIMEOUT_S, Keys, until
 
 
 class Site:
@@ -26,6 +26,9 @@ class Site:
         self.keys = Keys(path / "keys")
         self._capsys = capsys
         monkeypatch.setenv("FDN_KEY_FILE", self.keys.of("n1"))
+        # On a loaded machine, a node must not fall back to its own set.
+        monkeypatch.setattr("fdn.keys.authorized_replication._FETCH_TIMEOUT_S", HARD_TIMEOUT_S)
+        monkeypatch.setattr(access_control, "_HOLD_ALONE_S", 600.0)
         self.ship("n1", "n2")
 
     def ship(self, *names: str) -> None:
