@@ -8,7 +8,8 @@ The node sends the pool's function first, and then a `WorkerCall` for each call.
 - "ask": a request, which is one such method call whose result the worker waits for.
 - "code": the source of an application module that the worker has imported before the node.
 
-A *key* names an object in the node's process. `fdn.workers.worker_process` is the node's end.
+A *key* names an object in the node's process: it is the object's id, or a `SeriesKey`.
+`fdn.workers.worker_process` is the node's end.
 """
 
 import asyncio
@@ -40,6 +41,7 @@ __all__ = (
     "CallbackProxy",
     "MetricProxy",
     "NodeProxy",
+    "SeriesKey",
     "WorkerCall",
     "flush_output",
     "interrupt_call",
@@ -50,6 +52,15 @@ __all__ = (
 PARENT_KEY: Final = 0  # the key of the worker's `WorkerProcess` in a request; no proxied object has this id
 _BATCH_MAX: Final = 512  # metric updates in one message
 _BATCH_S: Final = 0.1
+_UNBATCHED_MAX: Final = 32  # messages within `_BATCH_S`; further metric updates wait for a batch
+
+
+class SeriesKey(NamedTuple):
+    """A series of a metric family. The node looks it up at each use, because any process may have removed it."""
+
+    family: int
+    values: tuple[str, ...]
+    named: tuple[tuple[str, str], ...]
 
 
 class WorkerCall(NamedTuple):
@@ -84,7 +95,11 @@ class _NodeLink(logging.Handler):
         # whether the main thread must raise `KeyboardInterrupt` after its open request
         self.is_interrupted = False
         self._notifications: list[tuple[Any, ...]] = []
-        self._flushed_at = 0.0
+        # the messages of notifications since `_window_at`
+        self._sent = 0
+        self._window_at = 0.0
+        self._has_timer = False
+        self._flushing = threading.RLock()  # keeps the batches of several threads in order
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
@@ -101,23 +116,40 @@ class _NodeLink(logging.Handler):
         except Exception:
             self.handleError(record)
 
-    def notify(self, key: int, method: str, arguments: Sequence[Any], *, at_once: bool = False) -> None:
-        """Call a method of an object in the node's process, without waiting. Calls are batched unless `at_once`."""
+    def notify(self, key: int | SeriesKey, method: str, arguments: Sequence[Any], *, at_once: bool = False) -> None:
+        """Call a method of an object in the node's process, without waiting. Bursts are batched unless `at_once`."""
         self._notifications.append((key, method, arguments))
-        if at_once or len(self._notifications) >= _BATCH_MAX or time.monotonic() - self._flushed_at > _BATCH_S:
+        if (now := time.monotonic()) - self._window_at > _BATCH_S:
+            self._sent, self._window_at = 0, now
+        if at_once or self._sent < _UNBATCHED_MAX or len(self._notifications) >= _BATCH_MAX:
             self.flush()
+        elif not self._has_timer:
+            self._has_timer = True
+            timer = threading.Timer(_BATCH_S, self._flush_burst)
+            timer.daemon = True
+            with contextlib.suppress(RuntimeError):  # without a thread, the end of the call sends the batch
+                timer.start()
 
     def flush(self) -> None:
-        notifications, self._notifications = self._notifications, []
-        if notifications and os.getpid() == self.pid:
-            self._flushed_at = time.monotonic()
-            self.pipe.send(dumps(("tell", notifications)))
+        if os.getpid() != self.pid:
+            self._notifications = []
+            return
+        with self._flushing:
+            notifications, self._notifications = self._notifications, []
+            if notifications:
+                self._sent += 1
+                self.pipe.send(dumps(("tell", notifications)))
+
+    def _flush_burst(self) -> None:
+        self._has_timer = False
+        with contextlib.suppress(OSError):  # the node has closed the socket
+            self.flush()
 
     def report_import(self, source: ModuleSource) -> None:
         if os.getpid() == self.pid:
             self.pipe.send(dumps(("code", source)))
 
-    def request(self, key: int, method: str, /, *arguments: Any, **keywords: Any) -> Any:
+    def request(self, key: int | SeriesKey, method: str, /, *arguments: Any, **keywords: Any) -> Any:
         """Call a method of an object in the node's process, and return its result."""
         if self.request_lock._is_owned():
             raise Error(
@@ -158,19 +190,32 @@ class CallbackProxy:
 
 
 class MetricProxy:
-    """The proxy of `node.metrics`, a family or a metric inside a worker. Updates travel to the node in batches."""
+    """The proxy of `node.metrics`, a family or a metric inside a worker. A burst of updates travels in batches."""
 
-    def __init__(self, key: int) -> None:
+    def __init__(self, key: Any) -> None:
         self._key = key
-        # the proxies of derived metrics, by the repr of the call that has returned each
-        self._handles: dict[str, Any] = {}
+        # the proxies of derived metrics, by their key or by the repr of the call that has returned each
+        self._handles: dict[str | SeriesKey, Any] = {}
 
     def __getattr__(self, name: str) -> Any:
         if name in ("inc", "dec", "set", "observe"):
             return lambda *values, **named: _link.notify(self._key, name, (*values, *named.values()))
-        if name in ("counter", "gauge", "histogram", "labels"):
+        if name in ("counter", "gauge", "histogram"):
             return functools.partial(self._handle, name)
         raise AttributeError(f"a metric in a worker process has no {name!r}")
+
+    def labels(self, /, *values: object, **named: object) -> Any:
+        """See `MetricFamily`."""
+        key = SeriesKey(self._key, tuple(map(str, values)), tuple((label, str(it)) for label, it in named.items()))
+        if key not in self._handles:
+            _link.request(key, "read")  # adds the series, or raises the errors of `labels`
+            self._handles[key] = MetricProxy(key)
+        return self._handles[key]
+
+    def remove(self, /, *values: object) -> None:
+        """See `MetricFamily`."""
+        self._handles.clear()
+        _link.notify(self._key, "remove", tuple(map(str, values)))
 
     def read(self) -> Any:
         """Return the metric's value from the node."""

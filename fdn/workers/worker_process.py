@@ -22,7 +22,7 @@ from fdn.runner.current_node import current_node
 from fdn.scopes.background import settle, start_task
 from fdn.transports.offload import offload
 from fdn.values.imported_modules import imported
-from fdn.workers.child import PARENT_KEY, CallbackProxy, MetricProxy, NodeProxy
+from fdn.workers.child import PARENT_KEY, CallbackProxy, MetricProxy, NodeProxy, SeriesKey
 from fdn.workers.forkserver import ForkServer
 from fdn.workers.pickling import PortableError, dumps, loads
 from fdn.workers.pipe import WorkerPipe
@@ -34,6 +34,7 @@ _METRICS: Final = (Metrics, MetricFamily, CounterMetric, GaugeMetric, HistogramM
 _COPIED_ON_LOOP_BYTES_MAX: Final = 2 * 1024 * 1024
 # messages that `_read` handles before it yields to the loop
 _MESSAGES_PER_TURN: Final = 16
+_ROUNDING: Final = 1e-9  # a smaller sum of a gauge's changes counts as 0
 
 
 class Callback:
@@ -49,7 +50,18 @@ class Callback:
 
 
 class ProxiedObjects(dict[int, Any]):
-    """The node, metrics and callbacks, by id. They stay in the node's process, and a worker gets proxies."""
+    """The node, metrics and callbacks, by id. They stay in the node's process, and a worker gets proxies.
+
+    Attributes:
+        levels: The ids of the gauges and families that a finished call has left changed, such as a stock.
+    """
+
+    def __init__(self) -> None:
+        self.levels: set[int] = set()
+
+    def find(self, key: int | SeriesKey) -> Any:
+        """Return the object of a worker's key."""
+        return self[key.family].labels(*key.values, **dict(key.named)) if isinstance(key, SeriesKey) else self[key]
 
     def replace(self, value: Any) -> Any:
         """Return the pickle reduction of `value` to its proxy, or None if `value` needs no proxy."""
@@ -94,6 +106,8 @@ class WorkerProcess:
         # during `exchange`, the caller's context, in which the worker's logs and requests are handled
         self._context = contextvars.Context()
         self._request_task: asyncio.Task[None] | None = None
+        # the running call's net `inc` and `dec`, by the id that the worker has used and the gauge
+        self._gauge_changes: dict[tuple[int, GaugeMetric], float] = {}
 
     async def fork(self, modules: Collection[str]) -> None:
         """Request the process from the forkserver."""
@@ -198,7 +212,11 @@ class WorkerProcess:
                 continue
             if kind not in ("result", "error"):
                 self._context.run(self._serve, kind, value)
-            elif self._reply_future is not None and not self._reply_future.done():
+                continue
+            if self._gauge_changes:
+                self._proxied.levels.update(key for (key, _), it in self._gauge_changes.items() if abs(it) > _ROUNDING)
+                self._gauge_changes.clear()
+            if self._reply_future is not None and not self._reply_future.done():
                 self._reply_future.set_result((kind, value))
         else:
             # bytes that are already read from the socket do not wake the loop's reader
@@ -222,15 +240,30 @@ class WorkerProcess:
         else:
             for key, method, arguments in value:
                 try:
-                    if key in self._proxied:  # a callback ends with its call
-                        getattr(self._proxied[key], method)(*arguments)
+                    owner = key.family if isinstance(key, SeriesKey) else key
+                    if owner in self._proxied:  # a callback ends with its call
+                        target = self._proxied.find(key)
+                        getattr(target, method)(*arguments)
+                        if isinstance(target, GaugeMetric):
+                            self._note_change((owner, target), method, *arguments)
                 except (Exception, SystemExit):
                     _log.exception("a worker of %s called %s%.80r, which failed", self._name, method, arguments)
 
-    async def _serve_request(self, key: int, method: str, arguments: Sequence[Any], keywords: dict[str, Any]) -> None:
+    def _note_change(self, gauge: tuple[int, GaugeMetric], method: str, amount: float = 1.0) -> None:
+        earlier = self._gauge_changes.pop(gauge, 0.0)
+        if method != "set":
+            self._gauge_changes[gauge] = earlier + (float(amount) if method == "inc" else -float(amount))
+
+    def _lower_gauges(self) -> None:
+        """Take back what a dead worker's call has added to gauges of work in progress, as its `finally` cannot run."""
+        for (key, gauge), change in self._gauge_changes.items() if self._exit_timer is None else ():
+            if change > _ROUNDING and key not in self._proxied.levels:
+                gauge.dec(change)
+
+    async def _serve_request(self, key: Any, method: str, arguments: Sequence[Any], keywords: dict[str, Any]) -> None:
         """Run a worker's request on a proxied object, and send the result or the error back."""
         try:
-            result = getattr(self if key == PARENT_KEY else self._proxied[key], method)(*arguments, **keywords)
+            result = getattr(self if key == PARENT_KEY else self._proxied.find(key), method)(*arguments, **keywords)
             reply = dumps(("result", await result if inspect.isawaitable(result) else result), self._proxied.replace)
         except (Exception, SystemExit) as error:
             reply = dumps(("error", PortableError(error)))
@@ -256,6 +289,7 @@ class WorkerProcess:
             self._pipe = None
             self._loop.remove_reader(pipe.socket)
             pipe.close()
+        self._lower_gauges()
         if self._exit_timer is not None:
             self._exit_timer.cancel()
         if self._request_task is not None:

@@ -1,0 +1,72 @@
+"""The metrics that a worker process changes."""
+
+import asyncio
+import os
+import signal
+
+import pytest
+
+import fdn
+from fdn.metrics.api import Metrics, own_readings
+from fdn.metrics.settings import MetricsSettings
+from tests.integration.workers.test_pool import closing
+
+
+@pytest.mark.parametrize("updates", [2, 100])
+def test_updates_reach_the_node_while_the_call_runs(updates):
+    def work(counter):
+        for _ in range(updates):
+            counter.inc()
+        signal.pause()
+
+    async def main():
+        counter = Metrics(MetricsSettings(), None).counter("steps")
+        async with closing(work, processes=1) as pool, asyncio.timeout(60):
+            call = asyncio.ensure_future(pool.run(counter))
+            while counter.read() < updates:
+                await asyncio.sleep(0.01)
+            call.cancel()
+            await asyncio.wait([call])
+
+    asyncio.run(main())
+
+
+def test_a_dead_worker_leaves_no_work_in_progress_and_keeps_a_level():
+    def work(metrics, dies):
+        metrics.gauge("stock").inc(5)
+        metrics.gauge("busy", labels=["kind"]).labels("a").inc()
+        if dies:
+            metrics.gauge("backlog").dec()
+            metrics.gauge("stock").read()  # a request sends all earlier updates
+            os._exit(1)
+        metrics.gauge("busy", labels=["kind"]).labels(kind="a").dec()
+
+    async def main():
+        metrics = Metrics(MetricsSettings(), None)
+        async with closing(work, processes=1) as pool:
+            await pool.run(metrics, False)
+            with pytest.raises(fdn.WorkerDied):
+                await pool.run(metrics, True)
+        return {name: [*it.series.values()] for name, it in own_readings(metrics).items()}
+
+    assert asyncio.run(main()) == {"stock": [10], "busy": [0], "backlog": [-1]}
+
+
+def test_a_worker_removes_a_series_and_records_a_removed_one_again():
+    def work(family, removes):
+        family.labels("a").inc()
+        if removes:
+            family.remove("a")
+
+    async def main():
+        metrics = Metrics(MetricsSettings(), None)
+        family = metrics.gauge("progress", labels=["job"])
+        async with closing(work, processes=1) as pool:
+            await pool.run(family, True)
+            assert not own_readings(metrics)["progress"].series
+            for _ in range(2):
+                await pool.run(family, False)
+                assert family.labels("a").read() == 1
+                family.remove("a")
+
+    asyncio.run(main())
