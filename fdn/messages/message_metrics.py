@@ -29,7 +29,7 @@ from typing import Any, Final, TypeVar, cast, get_args
 from fdn.errors import Cancelled, Error
 from fdn.messages.drop_log import DropLog
 from fdn.messages.observers import Activity, Observer, combined
-from fdn.messages.spans import SpanRing, group_key
+from fdn.messages.spans import CANCEL_SLACK_S, SpanRing, group_key
 from fdn.messages.subject_shapes import SubjectShapes, has_digit
 from fdn.metrics.error_share import is_callers_fault, is_handler_fault
 from fdn.metrics.histogram import HistogramMetric
@@ -48,7 +48,6 @@ _MAY_BE_SLOW: Final = ("call.out", "call.in", "cast.in", "event.in")
 _P99_SAMPLES_MIN: Final = 1000
 _ERROR_KINDS_MAX: Final = 16
 _TARGET_CHARACTERS_MAX: Final = 255
-_DEADLINE_SLACK_S: Final = 0.01  # a caller's CANCEL can arrive just before the receiver's copy of the deadline
 _FLOOD_WINDOW_S: Final = 0.05
 _FLOOD_MESSAGES: Final = 1000  # within one window
 _FLOOD_GAP_S: Final = _FLOOD_WINDOW_S / _FLOOD_MESSAGES
@@ -135,7 +134,7 @@ class Meter(HistogramMetric):
         # A cancellation that another node reports (it has a `node`) counts as an ordinary error.
         if not isinstance(error, asyncio.CancelledError | GeneratorExit | Cancelled) or getattr(error, "node", None):
             self.count_exception(error)
-        elif scope is not None and 0 < scope.deadline_at <= now + _DEADLINE_SLACK_S:
+        elif scope is not None and 0 < scope.deadline_at <= now + CANCEL_SLACK_S:
             self.count_error("DeadlineExceeded")
 
     def failed_again(self, kind: str) -> None:

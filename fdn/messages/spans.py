@@ -20,10 +20,21 @@ from fdn.runtime.diagnostics.log_ring import clipped
 from fdn.scopes.context import Scope, new_span, new_trace, scope_var
 from fdn.values.exception_reports import message_of
 
-__all__ = ("ErrorGroup", "RingEntry", "SpanFailure", "SpanRing", "Symptom", "group_key", "keep_trace", "trace_id_of")
+__all__ = (
+    "CANCEL_SLACK_S",
+    "ErrorGroup",
+    "RingEntry",
+    "SpanFailure",
+    "SpanRing",
+    "Symptom",
+    "group_key",
+    "keep_trace",
+    "trace_id_of",
+)
 
 _PACKAGE: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _STANDARD_LIBRARY: Final = os.path.dirname(os.__file__) + os.sep
+CANCEL_SLACK_S: Final = 0.01  # a caller's CANCEL can arrive just before the receiver's copy of the deadline
 _DEADLINE_SLACK_S: Final = 0.001
 # Each kind may report `kept_per_method` symptoms in this period.
 _QUOTA_S: Final = 60.0
@@ -164,6 +175,10 @@ class SpanRing:
         is_remote = isinstance(error, Error) and bool(vars(error).get("node"))  # a subclass may skip `__init__`
         if not call_id and not trace_id_of(entry):
             scope = Scope(new_trace(), new_span())
+        # A client cancels its call at the deadline, so its node sees a cancellation or a timeout, whichever is first.
+        is_timeout = meter.activity == "call.out" and _is_own_timeout(error, scope, began + seconds)
+        if is_timeout and not isinstance(error, DeadlineExceeded):
+            error = DeadlineExceeded(f"{meter.target} did not end before the caller's deadline")
         failure = _failure_of(error, is_handler)
         entry = named, began, seconds, scope, peer, call_id, failure
         self.entries.append(entry)
@@ -176,7 +191,7 @@ class SpanRing:
             return
         kind = group_key(failure.type, failure.file or meter.target, failure.line)
         self._offer("deadline" if failure.type == "DeadlineExceeded" else "error", kind, entry)
-        if isinstance(error, Error) and not _counts_here(error, meter.activity, scope, began + seconds):
+        if isinstance(error, Error) and not (_counts_here(error, meter.activity, scope, began + seconds) or is_timeout):
             return
         # Popping and inserting moves the group to the end, as the most recent.
         group = self.groups[kind] = self.groups.pop(kind, ErrorGroup(failure, meter.target, began + seconds))
@@ -224,6 +239,14 @@ def _headers_bytes(scope: Scope) -> int:
         for name, value in scope.headers.items():
             size += len(name) + len(value) + _HEADER_OVERHEAD_BYTES
     return size
+
+
+def _is_own_timeout(error: BaseException, scope: Scope | None, now: float) -> bool:
+    """Return whether an outgoing call has ended at a deadline that no incoming call has brought."""
+    if scope is None or getattr(getattr(scope, "call", scope), "call_id", None):
+        return False
+    is_cancelled = isinstance(error, asyncio.CancelledError | Cancelled) and not vars(error).get("node")
+    return (is_cancelled or type(error) is DeadlineExceeded) and 0 < scope.deadline_at <= now + CANCEL_SLACK_S
 
 
 def _counts_here(error: Error, activity: str, scope: Scope | None, now: float) -> bool:

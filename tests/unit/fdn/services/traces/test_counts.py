@@ -53,3 +53,25 @@ async def test_a_chain_of_events_is_whole_or_marked_as_truncated(pages):
         trace = await ask(cluster[0], "trace.get", trace_id=span.trace_id)
         assert (len(trace["spans"]), trace["truncated"]) == (min(pages, 30), pages > 30)
         assert f"page.{pages}" in [it["target"] for it in trace["spans"]]
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+@pytest.mark.parametrize("target", ["slow", "front"])
+@virtual
+async def test_each_timeout_of_a_client_counts_once(nodes, target):
+    async def slow() -> None:
+        await asyncio.sleep(30)
+
+    async def front(node: fdn.Node) -> None:
+        await node.call("slow")
+
+    async with Cluster(nodes, **ON) as cluster, cluster.client() as client:
+        cluster[nodes - 1].serve("slow", slow)
+        cluster[0].serve("front", front)
+        await cluster.settle()
+        for _ in range(5):
+            with pytest.raises(fdn.DeadlineExceeded):
+                await client.call(target, timeout=0.2)
+        await cluster.advance(1)
+        groups = (await ask(cluster[0], "trace.errors"))["groups"]
+        assert [(it["type"], it["count"]) for it in groups] == [("DeadlineExceeded", 5)]
