@@ -81,6 +81,7 @@ class PartOf(NamedTuple):
         module: The part's subclass of `fdn.runtime.parts.part.Part`, as `module:Class`.
         plane: The loop that the part runs on: "data" is the user's loop, "control" is the control plane's.
         needed: Gets the `fdn.assembly.kernel.Kernel`, and returns whether the part starts with the node.
+        needed_to_leave: Gets the kernel, and returns whether a stopping node starts the part, to call `Part.leave`.
         settings: Keys of `Settings` that configure the part. A `module:Class` entry adds the section `name`.
         commands: Subcommands of `fdn`: name to module and one line of help.
         subcommands: Modules that add subcommands to another part's command, by that command's name.
@@ -141,6 +142,7 @@ class PartOf(NamedTuple):
     backup: str = ""
     no_backup: str = ""
     transient_bytes_max: int = 0
+    needed_to_leave: Callable[[Any], object] = lambda kernel: False
 
 
 def resolve(reference: str) -> Any:
@@ -476,6 +478,7 @@ PARTS: Final = [
         "fdn.services.metrics.part:MetricsPart",
         plane="control",
         needed=lambda kernel: kernel.settings.data_dir and kernel.host.loop is not kernel.loop,
+        needed_to_leave=lambda kernel: resolve("fdn.metrics.hand_over:has_counts_to_hand_over")(kernel),
         settings=("fdn.metrics.settings:MetricsSettings",),
         commands={
             "metrics": ("fdn.services.metrics.commands", "Query counters, gauges and histograms of the whole cluster.")

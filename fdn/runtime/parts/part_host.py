@@ -238,7 +238,12 @@ class PartHost:
 
     async def leave(self) -> None:
         """Let each part hand its responsibilities over, in reverse order. Log what the cluster loses by the stop."""
-        for name in reversed(self.declared):
+        for name, declared in reversed(self.declared.items()):
+            if name not in self._started and declared.needed_to_leave(self._kernel):
+                try:
+                    await asyncio.wait_for(self.load(name), self._kernel.settings.stop_timeout_s / 4)
+                except Exception as error:
+                    _log.warning("part %s hands nothing over, because it did not start: %r", name, error)
             if (part := self._started.get(name)) is not None:
                 await self._run_guarded(part, part.leave())
         if risks := await self.risks_of_stop():

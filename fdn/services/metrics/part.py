@@ -1,4 +1,4 @@
-"""The node part for metrics. It starts with a node that has a data directory, and otherwise at the first query.
+"""The node part for metrics. It starts with a node that has a data directory, or else at the first query or stop.
 
 It runs on the control plane, so it replies even while user code blocks the user's loop. The data plane's metrics then
 keep their last known values. The computation runs on threads.
