@@ -16,7 +16,7 @@ from fdn.errors import BadRequest, ConfigError, Overloaded
 from fdn.metrics.fork_warning import orphan_class
 from fdn.metrics.histogram import HistogramMetric
 from fdn.metrics.query import MetricsQuery, MetricsResult
-from fdn.metrics.readings import MetricKind, MetricValues, Readings
+from fdn.metrics.readings import Labels, MetricKind, MetricValues, Readings, Value, fold_value
 from fdn.metrics.settings import MetricsSettings
 from fdn.system_requests.handle import Handle
 from fdn.values.durations import Duration, refuse_months, to_seconds
@@ -125,6 +125,9 @@ class MetricFamily(Generic[M]):
         self._labels = labels
         self._series_max = series_max
         self._series: dict[tuple[str, ...], M] = {}
+        # the last values of the counters and histograms that were removed since the history's last interval
+        self._removed: dict[Labels, Value] = {}
+        self._removing = threading.RLock()
         self._class = _CLASSES[kind]
         _families.add(self)
 
@@ -150,7 +153,12 @@ class MetricFamily(Generic[M]):
 
     def remove(self, /, *values: object) -> None:
         """Forget the series with these label values, in order, and free its place. An unknown series is ignored."""
-        self._series.pop(tuple(str(value).encode(errors="replace").decode() for value in values), None)
+        key = tuple(str(value).encode(errors="replace").decode() for value in values)
+        with self._removing:
+            metric = self._series.pop(key, None)
+            if metric is not None and self._kind != "gauge" and len(self._removed) < self._series_max:
+                labels = tuple(zip(self._labels, key, strict=True))
+                self._removed[labels] = fold_value(self._removed.get(labels), metric.read())
 
     def _add(self, key: tuple[str, ...]) -> M:
         if any(len(value) > _VALUE_CHARACTERS_MAX for value in key):
@@ -165,9 +173,16 @@ class MetricFamily(Generic[M]):
             )
         return self._series.setdefault(key, self._class(self._name))
 
-    def _read(self, restart: bool) -> MetricValues:
+    def _read(self, restart: bool, removed: Readings | None) -> MetricValues:
         values = MetricValues(self._kind, {}, self._help)
-        for key, each in self._series.copy().items():
+        with self._removing:
+            series = self._series.copy()
+            if removed is not None and self._removed:
+                copies = {labels: fold_value(None, it) for labels, it in self._removed.items()}
+                removed[self._name] = MetricValues(self._kind, copies, self._help)
+            if restart:
+                self._removed = {}
+        for key, each in series.items():
             labels = tuple(zip(self._labels, key, strict=True))
             values.series[labels] = value = each.read()
             if isinstance(each, GaugeMetric):
@@ -181,6 +196,7 @@ class MetricFamily(Generic[M]):
 def _after_fork() -> None:
     """In a forked child, make every inherited metric warn at its first change: see `fdn.metrics.fork_warning`."""
     for family in list(_families):
+        family._removing = threading.RLock()  # a thread of the parent may have held it
         family._class = orphan_class(_CLASSES[family._kind])
         for metric in family._series.values():
             metric.__class__ = family._class
@@ -351,9 +367,14 @@ class Metrics(Handle):
         return self._families.setdefault(name, MetricFamily(name, kind, help, labels, self._settings.series_max))
 
 
-def own_readings(metrics: Metrics, *, restart: bool = False) -> Readings:
-    """Read the metrics that the program has declared. `restart` begins a new interval for the peaks of gauges."""
-    return {name: family._read(restart) for name, family in metrics._families.copy().items()}
+def own_readings(metrics: Metrics, *, restart: bool = False, removed: Readings | None = None) -> Readings:
+    """Read the metrics that the program has declared.
+
+    Args:
+        restart: Begins a new interval, for the peaks of gauges and for the removed series.
+        removed: Receives the last values of the counters and histograms that were removed in this interval.
+    """
+    return {name: family._read(restart, removed) for name, family in metrics._families.copy().items()}
 
 
 def _plain(value: float) -> float:

@@ -29,7 +29,7 @@ import msgspec
 from fdn.errors import BadRequest, Overloaded
 from fdn.metrics.api import own_readings
 from fdn.metrics.query import READ, MetricSeries, MetricsQuery, MetricsResult
-from fdn.metrics.readings import Labels, MetricValues, Readings, readings_delta
+from fdn.metrics.readings import Labels, MetricValues, Readings, accumulate, readings_delta
 from fdn.metrics.settings import MetricsSettings
 from fdn.parts import PARTS, PartOf
 from fdn.runtime.control.request_fields import bounded, read
@@ -118,7 +118,7 @@ class MetricsPart(Part):
         if self._history is not None:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self.kernel.settings.stop_timeout_s / 4):
-                    await self._store(self.kernel.settings.stop_timeout_s / 16)
+                    await self._store(self.kernel.settings.stop_timeout_s / 16, is_last=True)
                     await self._hand_over(self._history)
 
     def on_view(self, view: View) -> None:
@@ -197,7 +197,7 @@ class MetricsPart(Part):
         """Evaluate a query over the current totals, or over the history and the unfinished interval."""
         history = self._history
         async with self._collecting:
-            totals = await self._collect(query)
+            totals, removed = await self._collect(query)
             end, stored, newest = self.kernel.wall(), self._stored, self._stored_number
             now = self.kernel.loop.time()
             start = end - (now - self._stored_at)
@@ -216,7 +216,8 @@ class MetricsPart(Part):
                 past = itertools.chain(self._departed.read(since, until, query.wants, running), past)
             if start >= until or end <= since:
                 return past
-            return itertools.chain(past, [MetricsInterval(start, end, self._change(totals, stored, keep_idle=True))])
+            change = self._change(totals, removed, stored, keep_idle=True)
+            return itertools.chain(past, [MetricsInterval(start, end, change)])
 
         return await self._compute(lambda: select(query, intervals(), self._labels_of, first))
 
@@ -229,8 +230,12 @@ class MetricsPart(Part):
             labels["service"] = target if target in self._services else target.rpartition(".")[0] or target
         return labels
 
-    def _change(self, totals: Readings, packed: _Packed, *, keep_idle: bool) -> Readings:
-        """Return the change of `totals` since the earlier totals `packed`."""
+    def _change(self, totals: Readings, removed: Readings, packed: _Packed, *, keep_idle: bool) -> Readings:
+        """Return the change of `totals` and of the `removed` series since the earlier totals `packed`."""
+        with_removed: Readings = {}
+        accumulate(with_removed, removed)
+        accumulate(with_removed, {name: totals[name] for name in removed.keys() & totals.keys()})
+        totals = totals | {name: it for name, it in with_removed.items() if name in totals}
         stored = {name: _unpack(packed[name]) for name in totals.keys() & packed.keys()}
         if _RESTARTS not in packed:  # the count outlives the process, and the history already has the earlier restarts
             counted = self._counted_boots - 1 if self._counted_boots else self._restarts() - 1
@@ -279,8 +284,9 @@ class MetricsPart(Part):
         self._data, self._data_plane = data_readings(stats, services), stats.data
         self._services = {*services, *(self._services if len(self._services) < _SERVICES_REMEMBERED_MAX else ())}
 
-    async def _collect(self, query: MetricsQuery, *, ends_interval: bool = False) -> Readings:
-        """Return the current totals of the metrics that `query` selects."""
+    async def _collect(self, query: MetricsQuery, *, ends_interval: bool = False) -> tuple[Readings, Readings]:
+        """Return the current totals of the metrics that `query` selects, and the series removed in this interval."""
+        removed: Readings = {}
         kernel = self.kernel
         control = kernel.control.stats()
         data = self._data_plane or control
@@ -289,13 +295,14 @@ class MetricsPart(Part):
         readings[_BOOTS] = MetricValues("gauge", {(): kernel.identity.generation}, "Starts with this data directory.")
 
         def rest() -> Readings:
-            found = readings | recorded_readings(kernel) | own_readings(kernel.node.metrics, restart=ends_interval)
+            own = own_readings(kernel.node.metrics, restart=ends_interval, removed=removed)
+            found = readings | recorded_readings(kernel) | own
             found |= self._channels.read({**control.listeners, **data.listeners}, {**control.links, **data.links})
             if any(map(query.wants, PROCESS_METRICS)):
                 found |= process_readings(kernel.settings.data_dir)
             return {name: metric for name, metric in found.items() if query.wants(name)}
 
-        return await self._compute(rest)
+        return await self._compute(rest), removed
 
     async def _keep_history(self) -> None:
         """Store an interval at each multiple of `DETAIL_S` on the wall clock, until cancelled."""
@@ -313,7 +320,7 @@ class MetricsPart(Part):
             except Exception:
                 _log.exception("an interval of metrics was not stored; the next one includes it")
 
-    async def _store(self, timeout_s: float = _LOOP_TIMEOUT_S) -> None:
+    async def _store(self, timeout_s: float = _LOOP_TIMEOUT_S, *, is_last: bool = False) -> None:
         """End the current interval, and append it to the history."""
         history = self._history
         assert history is not None
@@ -323,13 +330,14 @@ class MetricsPart(Part):
         await self.kernel.problems("control")
         async with self._storing:  # a lock of its own, so that queries do not wait for the disk
             async with self._collecting:
-                totals = await self._collect(MetricsQuery(), ends_interval=True)
+                totals, removed = await self._collect(MetricsQuery(), ends_interval=True)
+            if is_last:  # another member reports this node's tasks and queues at the end of the same step
+                totals |= {name: MetricValues("gauge", {}) for name, it in self._data.items() if it.kind == "gauge"}
             end, now = self.kernel.wall(), self.kernel.loop.time()
             start, stored = end - (now - self._stored_at), self._stored
             packed = await self._compute(lambda: {name: _pack(it) for name, it in totals.items()})
-            await self._compute(
-                lambda: history.append(MetricsInterval(start, end, self._change(totals, stored, keep_idle=False)))
-            )
+            change = await self._compute(lambda: self._change(totals, removed, stored, keep_idle=False))
+            await self._compute(lambda: history.append(MetricsInterval(start, end, change)))
             self._stored, self._stored_at, self._stored_number = stored | packed, now, history.newest
             # Adopting nothing only expires the old histories.
             self._departed.adopt((), end)

@@ -9,6 +9,7 @@ import pytest
 import fdn
 from fdn.metrics.api import Metrics, own_readings
 from fdn.metrics.settings import MetricsSettings
+from fdn.testing import until
 from tests.integration.workers.test_pool import closing
 
 
@@ -21,10 +22,9 @@ def test_updates_reach_the_node_while_the_call_runs(updates):
 
     async def main():
         counter = Metrics(MetricsSettings(), None).counter("steps")
-        async with closing(work, processes=1) as pool, asyncio.timeout(60):
+        async with closing(work, processes=1) as pool:
             call = asyncio.ensure_future(pool.run(counter))
-            while counter.read() < updates:
-                await asyncio.sleep(0.01)
+            await until(lambda: counter.read() == updates, timeout=60)
             call.cancel()
             await asyncio.wait([call])
 

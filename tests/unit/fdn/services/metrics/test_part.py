@@ -4,7 +4,7 @@ import threading
 import pytest
 
 import fdn
-from fdn.testing import Cluster, virtual
+from fdn.testing import Cluster, until, virtual
 
 
 @virtual
@@ -80,3 +80,54 @@ async def test_a_query_warns_once_of_a_label_that_no_series_has(caplog):
             await metrics.query("jobs", by=["node", "qeue"])
     warnings = [it.partition(";")[0] for it in caplog.messages if it.startswith("no series")]
     assert warnings == [f"no series of jobs has the label {label}" for label in ("queu", "qeue")]
+
+
+def test_a_node_that_was_never_queried_hands_its_counts_over(monkeypatch):
+    monkeypatch.setattr("fdn.services.metrics.part._HAND_OVER_S", 30)
+    options = {"bind": "tcp://127.0.0.1:0", "stop_timeout_s": 60}
+
+    async def main():
+        async with fdn.Node(name="a", **options) as first:
+            async with fdn.Node(name="b", join=[first.endpoint], **options) as second:
+                first.serve("ping", lambda: None)
+                await until(second.registry.services, timeout=60)
+                second.metrics.counter("sold").inc(50)
+            await until(lambda: all(it.me or it.status != "alive" for it in first.members()), timeout=60)
+            found = await first.metrics.query("sold", last="10m", timeout=30)
+            assert [it.value for it in found.series] == [50]
+
+    asyncio.run(main())
+
+
+@virtual
+async def test_the_history_keeps_the_counts_of_a_removed_series():
+    async with Cluster(1) as cluster:
+        metrics = cluster[0].metrics
+        sent, sizes = metrics.counter("sent", labels=["session"]), metrics.histogram("size", labels=["session"])
+        await metrics.query("sent")
+        for number in range(1, 13):
+            for _ in range(2):
+                sent.labels(number % 2).inc(50)
+                sizes.labels(number % 2).observe(1)
+                await cluster.advance(1.3)
+            sent.remove(number % 2)
+            sizes.remove(number % 2)
+            found = await metrics.query("sent", "size", last="10m", by=[])
+            assert [it.value for it in found.series] == [100 * number, 2 * number]
+        assert not (await metrics.query("sent", "size")).series
+
+
+@virtual
+async def test_the_last_interval_of_a_node_ends_the_gauges_that_its_successor_reports():
+    app = fdn.App()
+
+    @app.task()
+    async def job() -> None: ...
+
+    async with Cluster(1, app=app) as cluster:
+        await cluster[0].submit(job, after="1h")
+        part = await cluster[0]._parts.load("metrics")
+        await cluster.advance(21)
+        assert any(part._history.last("fdn_task_stored".__eq__)["fdn_task_stored"].series.values())
+        await part.leave()
+        assert not part._history.last("fdn_task_stored".__eq__)["fdn_task_stored"].series
