@@ -11,7 +11,7 @@ import struct
 import sys
 import threading
 import time
-from typing import Any, Final
+from typing import Any, Final, SupportsFloat
 
 from fdn.metrics.distribution import MAGNITUDE_MAX, STEPS, Distribution, bound, index_of, shared_index
 from fdn.transports.offload import EXECUTOR
@@ -46,7 +46,12 @@ class HistogramMetric:
         """Record one sample. NaN and infinities are dropped with a warning in the log."""
         pending = self._pending
         # Adding 0.0 turns an int into a float, and raises in the caller for a value that is no number.
-        pending.append(sample + 0.0)
+        try:
+            pending.append(sample + 0.0)
+        except TypeError:
+            if not isinstance(sample, SupportsFloat):
+                raise
+            pending.append(float(sample))  # a `Decimal`
         if len(pending) >= self._batch:
             self._fold()
 

@@ -1,3 +1,4 @@
+import decimal
 import math
 import random
 from concurrent.futures import ThreadPoolExecutor
@@ -54,3 +55,9 @@ def test_histograms_share_their_indexes(numpy, samples, monkeypatch):
         metric.observe(0.001)
     (one,), (other,) = (it.read().positive for it in metrics)
     assert one is other
+
+
+def test_a_decimal_is_a_sample():
+    histogram = HistogramMetric("euros")
+    histogram.observe(decimal.Decimal("1.5"))
+    assert histogram.read().sum == 1.5
