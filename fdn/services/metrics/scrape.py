@@ -1,5 +1,6 @@
 """`GET /metrics`: this node's metrics, or with `?cluster=1` those of every member."""
 
+import functools
 import gzip
 import logging
 import sys
@@ -92,7 +93,15 @@ def _client_families(taken: Collection[str]) -> list[Any]:
     except Exception:
         _log.exception("a collector of prometheus_client failed; /metrics leaves its registry out")
         return []
-    return [each for each in families if each.name not in taken and f"{each.name}_total" not in taken]
+    hidden = {each.name for each in families if each.name in taken or f"{each.name}_total" in taken}
+    for name in sorted(hidden):
+        _warn_of_hidden(name)
+    return [each for each in families if each.name not in hidden]
+
+
+@functools.cache
+def _warn_of_hidden(name: str) -> None:
+    _log.warning("/metrics leaves out %s of prometheus_client, because node.metrics has that name; rename one", name)
 
 
 def _flattened(families: list[Any]) -> list[MetricSeries]:

@@ -7,7 +7,7 @@ import pytest
 
 import fdn
 from fdn.metrics.settings import MetricsSettings
-from fdn.services.metrics.scrape import scrape
+from fdn.services.metrics.scrape import _client_families, scrape
 
 
 def test_pages(monkeypatch):
@@ -34,3 +34,11 @@ def test_a_node_with_a_key_serves_other_machines_only_on_request():
     settings = SimpleNamespace(key_file="a.key", http="0.0.0.0:80", section=lambda name: MetricsSettings())
     with pytest.raises(fdn.Denied, match=r"metrics\.public"):
         asyncio.run(scrape(None, SimpleNamespace(settings=settings), None))
+
+
+def test_a_metric_of_prometheus_client_with_a_taken_name_gets_one_warning(monkeypatch, caplog):
+    monkeypatch.setattr(prometheus_client, "REGISTRY", prometheus_client.CollectorRegistry())
+    prometheus_client.Counter("both", "", registry=prometheus_client.REGISTRY).inc()
+    for _ in range(2):
+        assert not _client_families({"both_total"})
+    assert sum("both" in it for it in caplog.messages) == 1
