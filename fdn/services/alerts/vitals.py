@@ -96,7 +96,7 @@ class Vitals(msgspec.Struct, omit_defaults=True):
         batches: The latest batch of calls, by method.
         resources: The resources that are full or forecast to be, by `memory`, `disk` or `descriptors`.
         callees: For each service of the member, the services that it has called.
-        wanted: Services to which a call failed within the last minute.
+        wanted: Services for which a call found no instance within the last minute.
         unknown: Targets that no known service has, and to which a call failed within the last minute.
         subjects: Subjects with recent events. An older release leaves out those without an error.
         problems: The problems that the member's parts report, and that its own records show.

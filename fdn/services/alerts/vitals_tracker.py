@@ -49,6 +49,7 @@ _ONSET_S: Final = 60.0
 _BATCH_STALE_S: Final = 600.0
 _RECENT_S: Final = 60.0
 _SHORT_S: Final = 10.0
+_UNSERVED: Final = ("NotFound", "Unreachable", "DeadlineExceeded")  # the errors of a call that finds no instance
 _UNKNOWN_MAX: Final = 20
 
 
@@ -263,7 +264,8 @@ class VitalsTracker:
             if key is None:
                 continue
             # `key[0]` is the service; it is empty if no known service has the target
-            if meter.activity == "call.out" and self._failed_recently(target, sum(by_kind.values()), now):
+            unserved = sum(by_kind.get(kind, 0) for kind in _UNSERVED)
+            if meter.activity == "call.out" and self._failed_recently(target, unserved, now):
                 if key[0]:
                     vitals.wanted.append(key[0])
                 elif "NotFound" in by_kind and len(vitals.unknown) < _UNKNOWN_MAX:

@@ -144,3 +144,10 @@ def test_all_processes_of_a_container_fill_it_and_the_page_cache_does_not(tmp_pa
     monkeypatch.setattr(process, "container_values", lambda root: read(tmp_path))
     used, limit, _ = read_resources("", 0)["memory"]
     assert used / limit == pytest.approx(share)
+
+
+@pytest.mark.parametrize(("error", "wanted"), [("RemoteError", []), ("NotFound", ["db"]), ("Unreachable", ["db"])])
+def test_only_a_call_that_finds_no_instance_shows_that_a_stopped_service_has_callers(error, wanted):
+    meter = Meter("call.out", "db.get", lambda: 0.0, SpanRing())
+    meter.count_error(error)
+    assert VitalsTracker(0).sample(10, [meter], {}, ["db"], {}).wanted == wanted
