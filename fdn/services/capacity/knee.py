@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 from fdn.services.capacity.requests import Bottleneck
 
-__all__ = ("CALLS_MIN", "InstanceResources", "Knee", "LoadSample", "find_knee")
+__all__ = ("CALLS_MIN", "InstanceResources", "Knee", "LoadSample", "current_samples", "find_knee")
 
 CALLS_MIN: Final = 100
 _SAMPLE_CALLS_MIN: Final = 20
@@ -32,6 +32,7 @@ _IDLE_SHARE_MAX: Final = 0.8
 _DISTINCT: Final = 0.7  # contention counts only below this share of the lowest other estimate
 _UNEXPLAINED_MAX: Final = 0.3  # share of the variance that a fit may leave unexplained
 _CALL_COST_S: Final = 0.001  # the most time that a node spends on a call outside its handler
+_CHANGE_MIN: Final = 1.5  # the factor from which a handler's time counts as changed
 _IDLE_MAX: Final = 0.95
 _OTHERS_MAX: Final = 0.1  # other work up to this share of a service's calls is negligible
 _CORRELATION_MIN: Final = 0.5  # correlation from which other work is taken to rise with the service's rate
@@ -143,6 +144,16 @@ def find_knee(samples: Sequence[LoadSample], resources: InstanceResources) -> Kn
         return None
     # a rate that has been served is a lower bound of the knee
     return Knee(max(limits[bottleneck], peak), bottleneck, peak, not is_own and bottleneck in ("event loop", "cores"))
+
+
+def current_samples(samples: Sequence[LoadSample], since_start: Sequence[LoadSample]) -> Sequence[LoadSample]:
+    """Return only the samples since the node's start if the handler's time has changed, as after a deployment."""
+    calls, handler_s = sum(it.calls for it in since_start), sum(it.handler_s for it in since_start)
+    earlier_calls = sum(it.calls for it in samples) - calls
+    if calls < CALLS_MIN or earlier_calls <= 0:
+        return samples
+    mean_s, earlier_s = handler_s / calls, (sum(it.handler_s for it in samples) - handler_s) / earlier_calls
+    return since_start if max(mean_s, earlier_s) > _CHANGE_MIN * min(mean_s, earlier_s) else samples
 
 
 def _ratio(amount: float, each: float) -> float:

@@ -15,7 +15,7 @@ from fdn.metrics.distribution import Distribution, bound
 from fdn.metrics.forecast import DAY_S
 from fdn.metrics.query import MetricSeries, MetricsQuery
 from fdn.runtime.loops.loop_call import run_on
-from fdn.services.capacity.knee import InstanceResources, LoadSample, find_knee
+from fdn.services.capacity.knee import InstanceResources, LoadSample, current_samples, find_knee
 from fdn.services.capacity.plan import ROUGH_BELOW, STEP_S
 from fdn.services.capacity.requests import InstanceKnee
 from fdn.services.metrics.part import MetricsPart
@@ -50,6 +50,7 @@ async def own_knees(kernel: "Kernel", metrics: MetricsPart) -> list[InstanceKnee
     has_thread = kernel.host.loop is not kernel.loop
     # this runs on the control thread, so `thread_time` is that thread's processor time
     control_load = time.thread_time() / max(1.0, kernel.loop.time() - kernel.started_at) if has_thread else 0.0
+    started_at = kernel.wall() - (kernel.loop.time() - kernel.started_at)
     for last_s, step_s in _PERIODS:
         # `load_seen` is the highest measured rate as a share of the knee; below `ROUGH_BELOW` the knee is a rough guess
         if all(it.load_seen >= ROUGH_BELOW for it in found.values()):
@@ -62,7 +63,7 @@ async def own_knees(kernel: "Kernel", metrics: MetricsPart) -> list[InstanceKnee
         series += await metrics.read(MetricsQuery([_EVENTS], {"direction": "in", "kind": "event"}, [], **period))
 
         def measure(series: Sequence[MetricSeries] = series) -> None:
-            for knee in _knees(kernel.identity.name, services, parts, series, control_load):
+            for knee in _knees(kernel.identity.name, services, parts, series, control_load, started_at):
                 if (before := found[knee.service]).load_seen < ROUGH_BELOW and knee.load_seen >= before.load_seen:
                     found[knee.service] = knee
 
@@ -76,13 +77,14 @@ def _knees(
     parts: Mapping[str, Any],
     series: Sequence[MetricSeries],
     control_load: float,
+    started_at: float,
 ) -> list[InstanceKnee]:
     """Estimate each service's knee from the series of one period. `parts` are the statistics of the node's parts."""
     inline = {name for name, it in services.items() if all(method.inline for method in it.methods.values())}
     quota = next((it.max for it in series if it.name == _QUOTA and it.max), cores())
     knees = []
     for name, service in services.items():
-        samples = _samples(name, inline, series)
+        samples = current_samples(_samples(name, inline, series), _samples(name, inline, series, started_at))
         pool = parts.get("workers", {}).get(name, {})
         if name in inline:
             workers = 1
@@ -113,7 +115,9 @@ def _knees(
     return knees
 
 
-def _samples(service: str, inline: Collection[str], series: Sequence[MetricSeries]) -> list[LoadSample]:
+def _samples(
+    service: str, inline: Collection[str], series: Sequence[MetricSeries], since: float = 0.0
+) -> list[LoadSample]:
     """Return one service's load in each interval. A plain `def` blocks the loop even while it uses no processor."""
     own: dict[float, Distribution] = {}
     # All are keyed by the time of an interval. `held_s` is the time for which inline services blocked the loop.
@@ -144,6 +148,7 @@ def _samples(service: str, inline: Collection[str], series: Sequence[MetricSerie
         for it in series
         if it.name == _CPU
         for point in it.points
+        if point.at >= since
         for times in (own.get(point.at) or Distribution(),)
     ]
 

@@ -8,7 +8,7 @@ import pytest
 
 import fdn
 from fdn.metrics.query import MetricPoint
-from fdn.services.capacity.knee import InstanceResources, LoadSample, find_knee
+from fdn.services.capacity.knee import InstanceResources, LoadSample, current_samples, find_knee
 from fdn.services.capacity.plan import STEP_S, WeeklyDemand, plan_service, weekly_demand
 from fdn.services.capacity.requests import InstanceKnee
 from fdn.testing import Cluster, virtual
@@ -101,3 +101,10 @@ async def test_a_cluster_reports_and_exports_what_its_traffic_needs(monkeypatch)
         assert [(it.labels["service"], it.value) for it in exported.series] == [("work", 3), ("work", 3)]
         with pytest.raises(fdn.NotFound, match="did you mean 'work'"):
             await cluster[0].capacity("wrok")
+
+
+@pytest.mark.parametrize(("handler_s", "calls", "knee"), [(0.2, 200, 20), (0.02, 200, 200), (0.2, 1, 190)])
+def test_the_knee_follows_a_deployment_that_changes_the_handlers_time(handler_s, calls, knee) -> None:
+    before, after = [LoadSample(10, 400, 8.0, 0, 0.1)] * 4, [LoadSample(10, calls, calls * handler_s, 0, 0.1)] * 3
+    found = find_knee(current_samples(before + after, after), InstanceResources(4))
+    assert found.rate == pytest.approx(knee, rel=0.1)
