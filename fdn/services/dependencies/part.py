@@ -14,7 +14,12 @@ class DependenciesPart(Part):
     """Serves `fdn.node.called` from the tables that the dispatcher and the directory keep."""
 
     async def handle_request(self, name: str, payload: Any) -> dict[str, Any]:
-        return called(self.kernel.dispatcher.callees(), tuple(self.kernel.directory.routes))
+        routes, callees = dict(self.kernel.directory.routes), self.kernel.dispatcher.callees()
+        # An actor class forwards calls to each actor's holder, with `@NODE`. That must not hide the first caller.
+        for target in (target for target, route in routes.items() if route.is_actor and "@" not in target):
+            if (name := target.rpartition(".")[0]) in callees:
+                callees[name] = tuple(it for it in callees[name] if it != target)
+        return called(callees, routes)
 
 
 def called(by_services: Mapping[str, Iterable[str]], by_node: Iterable[str]) -> dict[str, Any]:
