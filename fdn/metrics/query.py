@@ -68,6 +68,7 @@ class MetricSeries(MetricPoint, kw_only=True):
         help: The metric's description.
         points: The steps, oldest first, if the query gave `step`.
         stale_s: The age of the oldest reading, if a node's event loop was too busy for a new one; otherwise 0.
+        bucket_width: The most buckets of a histogram that the history has merged into one. 1 means exact quantiles.
     """
 
     name: str
@@ -76,6 +77,7 @@ class MetricSeries(MetricPoint, kw_only=True):
     help: str = ""
     points: list[MetricPoint] = []
     stale_s: float = 0.0
+    bucket_width: int = 1
 
     def quantile(self, q: float) -> float | None:
         """Return a quantile of a histogram, such as 0.99; None without samples."""

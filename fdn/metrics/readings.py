@@ -15,12 +15,16 @@ Value: TypeAlias = int | float | Distribution
 
 
 class MetricValues(msgspec.Struct, array_like=True):
-    """The series of one metric. `ranges` has the lowest and highest value of each gauge that has changed."""
+    """The series of one metric. `ranges` has the lowest and highest value of each gauge that has changed.
+
+    `bucket_width` is the number of a histogram's buckets that the history has merged into one.
+    """
 
     kind: MetricKind
     series: dict[Labels, Value]
     help: str = ""
     ranges: dict[Labels, tuple[int | float, int | float]] = {}
+    bucket_width: int = 1
 
     def range_of(self, labels: Labels) -> tuple[int | float, int | float]:
         """Return the lowest and the highest value of a gauge."""
@@ -64,6 +68,7 @@ def accumulate(total: Readings, later: Readings) -> None:
             total[name] = MetricValues(metric.kind, {})
         held = total[name]
         held.help = metric.help
+        held.bucket_width = max(held.bucket_width, metric.bucket_width)
         if metric.kind != "gauge":
             for labels, value in metric.series.items():
                 held.series[labels] = fold_value(held.series.get(labels), value)

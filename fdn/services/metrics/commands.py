@@ -156,6 +156,11 @@ def emit_merged(
     # The history has whole intervals, so a small excess over `--last` is normal, and gets no note.
     if last and covered_s > 1.1 * last + _PERIOD_SLACK_S:
         note(f"note: the figures cover up to {covered_s:.0f} s, because a node's history has no finer interval there")
+    if (width := max((each.bucket_width for each in result.series), default=1)) > 1:
+        # A histogram has 64 buckets in a doubling, and a quantile lies in the middle of its bucket.
+        note(
+            f"note: the history's quantiles may be off by {2 ** (width / 128) - 1:.0%}; raise metrics.history_bytes_max"
+        )
     return _report_coverage(result)
 
 

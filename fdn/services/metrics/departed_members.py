@@ -12,7 +12,6 @@ from typing import Final
 import msgspec
 
 from fdn.metrics.query import DEPARTED
-from fdn.metrics.readings import MetricValues
 from fdn.services.metrics.history import PackedInterval, unpacked
 from fdn.services.metrics.query_evaluation import MetricsInterval
 
@@ -56,7 +55,9 @@ class DepartedHistories:
                 if end > since and start < until:
                     with contextlib.suppress(zlib.error, msgspec.DecodeError):
                         readings = {
-                            name: MetricValues(it.kind, {(*labels, *origin): it.series[labels] for labels in it.series})
+                            name: msgspec.structs.replace(
+                                it, series={(*key, *origin): it.series[key] for key in it.series}
+                            )
                             for name, it in unpacked(data, wants).items()
                             if it.kind != "gauge"
                         }

@@ -198,7 +198,8 @@ def _half_hour(entry: _Entry) -> float:
 
 def _encode(metric: MetricValues, width: int) -> msgspec.Raw:
     series = {labels: _widened(value, width) for labels, value in metric.series.items()}
-    return msgspec.Raw(msgspec.msgpack.encode(MetricValues(metric.kind, series, "", metric.ranges)))
+    widest = max(width, metric.bucket_width) if metric.kind == "histogram" else 1
+    return msgspec.Raw(msgspec.msgpack.encode(MetricValues(metric.kind, series, "", metric.ranges, widest)))
 
 
 def _widened(value: Value, width: int) -> Value:

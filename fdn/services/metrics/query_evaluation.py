@@ -46,6 +46,7 @@ class SeriesMerger:
                 continue
             _add(existing, series)
             existing.stale_s = max(existing.stale_s, series.stale_s)
+            existing.bucket_width = max(existing.bucket_width, series.bucket_width)
             points = {point.at: point for point in existing.points}
             for point in series.points:
                 if points.setdefault(point.at, point) is not point:
@@ -90,6 +91,7 @@ class _Period:
                 series = MetricSeries(at=self.start, name=name, kind=metric.kind, labels=labels, help=metric.help)
                 series.value, series.seconds = value.count if isinstance(value, Distribution) else value, covered_s
                 series.distribution = value if isinstance(value, Distribution) else None
+                series.bucket_width = metric.bucket_width
                 if metric.kind == "gauge":
                     series.min, series.max = metric.range_of(stored)
                 else:

@@ -24,7 +24,7 @@ def test_updates_reach_the_node_while_the_call_runs(updates):
         counter = Metrics(MetricsSettings(), None).counter("steps")
         async with closing(work, processes=1) as pool:
             call = asyncio.ensure_future(pool.run(counter))
-            await until(lambda: counter.read() == updates, timeout=60)
+            await until(lambda: counter.read() == updates)
             call.cancel()
             await asyncio.wait([call])
 

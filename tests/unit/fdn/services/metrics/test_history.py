@@ -6,10 +6,11 @@ import msgspec
 import pytest
 
 from fdn.metrics.distribution import Distribution
+from fdn.metrics.query import MetricsQuery
 from fdn.metrics.readings import MetricValues
 from fdn.metrics.settings import MetricsSettings
 from fdn.services.metrics.history import MetricsHistory
-from fdn.services.metrics.query_evaluation import MetricsInterval
+from fdn.services.metrics.query_evaluation import MetricsInterval, select
 
 KEEP_S = MetricsSettings().history_s
 ONE = {"hits": MetricValues("counter", {(): 1})}
@@ -86,3 +87,13 @@ def test_an_interval_stays_within_its_share(tmp_path, caplog, share, counts):
     assert [sum(each.series[()].positive.values()) for each in stored.readings.values()] == counts
     assert next(tmp_path.iterdir()).stat().st_size <= share
     assert "history_bytes_max" in caplog.text
+
+
+@pytest.mark.parametrize(("bytes_max", "is_coarse"), [(2**26, False), (2**20, True)])
+def test_a_series_says_whether_the_history_has_merged_its_buckets(bytes_max, is_coarse):
+    samples = Distribution()
+    for number in range(1, 2000):
+        samples.add(1.01**number, number)
+    history = fill(None, [0], readings={"size": MetricValues("histogram", {(): samples})}, bytes_max=bytes_max)
+    (series,) = select(MetricsQuery(), history.read(-1, math.inf, bool, history.newest), lambda name, labels: {})
+    assert (series.bucket_width > 1) == is_coarse

@@ -90,9 +90,9 @@ def test_a_node_that_was_never_queried_hands_its_counts_over(monkeypatch):
         async with fdn.Node(name="a", **options) as first:
             async with fdn.Node(name="b", join=[first.endpoint], **options) as second:
                 first.serve("ping", lambda: None)
-                await until(second.registry.services, timeout=60)
+                await until(second.registry.services)
                 second.metrics.counter("sold").inc(50)
-            await until(lambda: all(it.me or it.status != "alive" for it in first.members()), timeout=60)
+            await until(lambda: all(it.me or it.status != "alive" for it in first.members()))
             found = await first.metrics.query("sold", last="10m", timeout=30)
             assert [it.value for it in found.series] == [50]
 
