@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 
 from fdn import __version__
-from fdn.assembly.instrumentation import HAS_TRACES, span_ring, with_opentelemetry
+from fdn.assembly.instrumentation import HAS_TRACES, otel_observer, span_ring
 from fdn.assembly.lazy import Closer, Lazy
 from fdn.assembly.lazy_routes import LazyRoutes
 from fdn.assembly.planes import PlaneFactory, TransportFactory, connect_planes
@@ -47,7 +47,7 @@ from fdn.events.delivery.wire_format import SEQUENCE_BITS
 from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.interceptors import Interceptor, sees_messages
 from fdn.messages.message_metrics import Recorder
-from fdn.messages.observers import Observer
+from fdn.messages.observers import Observer, combined
 from fdn.messages.offers import Offer
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.spans import SpanRing
@@ -139,6 +139,7 @@ class Assembly:
         self._runner = Runner(interceptors)
         self._interceptors = tuple(filter(sees_messages, interceptors))
         self._observer = observer
+        self._otel: Observer | None = None
         self._has_seen_otel = False
         self._attach_opentelemetry()
         self._inline = inline
@@ -238,6 +239,7 @@ class Assembly:
             self._span_ring(),
             self._warnings,
         )
+        self._recorder.otel = self._otel
         warning_logs.add(self._warnings)  # the set is shared by all nodes of the process
         created: list[ControlPlane] = []  # lets a start that is cancelled during the construction still close the plane
 
@@ -296,7 +298,8 @@ class Assembly:
         if self._has_seen_otel or not imported("opentelemetry.sdk.trace"):
             return
         self._has_seen_otel = True
-        self._observer = with_opentelemetry(self._observer, self.settings)
+        self._otel = otel_observer(self.settings)
+        self._observer = combined([it for it in (self._otel, self._observer) if it is not None])
 
     def _span_ring(self) -> SpanRing:
         """Create the ring buffer of recent spans, which loads the traces part when it needs it."""

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final
 
-from fdn.messages.observers import Observer, combined
+from fdn.messages.observers import Observer
 from fdn.messages.spans import SpanRing
 from fdn.metrics.interpreter_pauses import GC
 from fdn.parts import PARTS
@@ -21,7 +21,7 @@ from fdn.settings import Settings
 from fdn.values.pinned_release import RELEASE
 from fdn.values.process_hooks import ProcessHooks
 
-__all__ = ("HAS_TRACES", "install_hooks", "span_ring", "with_opentelemetry")
+__all__ = ("HAS_TRACES", "install_hooks", "otel_observer", "span_ring")
 
 _log = logging.getLogger("fdn.assembly")
 HAS_TRACES: Final = any(part.name == "traces" for part in PARTS)
@@ -56,16 +56,16 @@ def _run_in_executor(run_in_executor: Callable[..., Any], executor: Any, func: C
     return track_thread(submit, functools.partial(func, *args), run.threads)
 
 
-def with_opentelemetry(observer: Observer | None, settings: Settings) -> Observer | None:
-    """Return `observer` combined with the OpenTelemetry observer, if the settings ask for that one."""
+def otel_observer(settings: Settings) -> Observer | None:
+    """Return the OpenTelemetry observer, if the settings ask for it."""
     if not HAS_TRACES or not settings.section("traces").opentelemetry:
-        return observer
+        return None
     try:
         from fdn.services.traces.otel_spans import OtelObserver
     except ImportError as error:
         _log.warning("this version of OpenTelemetry gets no spans from fdn: %s", error)
-        return observer
-    return combined([it for it in (OtelObserver(), observer) if it is not None])
+        return None
+    return OtelObserver()
 
 
 def span_ring(settings: Settings, load_traces: Callable[[], None], *, is_inline: bool) -> SpanRing:

@@ -346,6 +346,7 @@ class Recorder(Observer):
         now: The loop's clock, without the method call around it where that is possible.
         drops: Takes the casts and events that this node drops, also while the recorder is off.
         superseded: The number of waiting casts and events that a newer one with `latest=` has replaced.
+        otel: The observer that gives spans to OpenTelemetry, for work that is no message. None without the SDK.
     """
 
     def __init__(
@@ -363,6 +364,7 @@ class Recorder(Observer):
             logging.getLogger("fdn.messaging.drops").warning, lambda seconds: loop.call_later(seconds, self.drops.flush)
         )
         self.superseded = 0
+        self.otel: Observer | None = None
         self.tables = {
             activity: MeterTable(activity, targets_max, self.now, self.spans) for activity in get_args(Activity)
         }

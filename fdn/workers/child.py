@@ -77,6 +77,7 @@ class WorkerCall(NamedTuple):
     scope: Scope | None
     clock_offset_s: float  # the node's loop time minus the monotonic time
     levels: dict[str, int]
+    has_otel: bool = False  # whether the node's process shares its spans with OpenTelemetry
 
 
 class _NodeLink(logging.Handler):
@@ -290,12 +291,16 @@ class _CallRunner:
 
     def call(self, buffers: Sequence[bytes | memoryview]) -> Any:
         """Unpickle and run one `WorkerCall`, with its scope and the node's clock and log levels."""
-        function, arguments, keywords, scope, offset_s, levels = loads(buffers)
+        function, arguments, keywords, scope, offset_s, levels, has_otel = loads(buffers)
         if levels != self._levels:
             # also reset the loggers that only the previous call has named
             for name in self._levels | levels:
                 logging.getLogger(name).setLevel(levels.get(name, logging.NOTSET))
             self._levels = levels
+        if has_otel and "opentelemetry.trace" in sys.modules:
+            from fdn.scopes.otel import wrap_otel_context
+
+            wrap_otel_context()
         scope_var.set(scope)
         clock_var.set(lambda: time.monotonic() + offset_s)
         context = contextvars.copy_context()  # shared, because the coroutine exits the hooks that the call has entered

@@ -33,6 +33,7 @@ from fdn.settings.workers import WorkerSettings
 from fdn.values.backoff import Backoff
 from fdn.values.durations import Duration
 from fdn.values.exception_reports import message_of
+from fdn.values.imported_modules import imported
 from fdn.values.units import format_duration, format_size
 from fdn.workers.child import WorkerCall
 from fdn.workers.forkserver import ForkServer
@@ -231,8 +232,9 @@ class WorkerPool:
         loop, proxied, worker = asyncio.get_running_loop(), ProxiedObjects(), None
         timers: _Timers = {}
         try:
+            has_otel = imported("fdn.scopes.otel") is not None
             # 0.0 is a placeholder for `clock_offset_s`, which is set once a worker is taken
-            call = WorkerCall(function, arguments, keywords, plain_scope(), 0.0, _log_levels())
+            call = WorkerCall(function, arguments, keywords, plain_scope(), 0.0, _log_levels(), has_otel)
             if not self._idle:
                 self._pack(call, ProxiedObjects())  # only to collect the modules to preload
             worker = await self._take_worker(holding)

@@ -96,6 +96,7 @@ class TasksPart(Part):
             kernel.rng,
             supplied=kernel.injected,
             spans=kernel.recorder.spans,
+            otel=kernel.recorder.otel,
             runner=kernel.runner,
             clock=kernel.boottime,
             is_upgraded=self._takes_new_options,

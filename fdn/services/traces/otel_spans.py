@@ -12,7 +12,7 @@ from opentelemetry.sdk.trace.sampling import Decision
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
 from fdn.errors import Error
-from fdn.messages.observers import Activity, Observer
+from fdn.messages.observers import Observer
 from fdn.runtime.diagnostics.redaction import redacted
 from fdn.scopes.context import new_span, scope_var
 from fdn.scopes.otel import has_sampling_decision, span_context, with_decision, wrap_otel_context
@@ -26,17 +26,18 @@ _KINDS: Final = {
     "call.in": trace.SpanKind.SERVER,
     "cast.in": trace.SpanKind.CONSUMER,
     "event.in": trace.SpanKind.CONSUMER,
+    "task.in": trace.SpanKind.CONSUMER,
     "call.out": trace.SpanKind.CLIENT,
 }
 
 
 class OtelObserver(Observer):
-    """Exports one span for each handler run, and one for each call that fails without a reply."""
+    """Exports one span for each handler run and task run, and one for each call that fails without a reply."""
 
     def __init__(self) -> None:
         wrap_otel_context()
 
-    def begin(self, activity: Activity, target: str, envelope: Envelope | None) -> Any:
+    def begin(self, activity: str, target: str, envelope: Envelope | None) -> Any:
         scope, kind = scope_var.get(), _KINDS.get(activity)
         if scope is None or kind is None or not scope.trace_id:
             return None
@@ -48,7 +49,9 @@ class OtelObserver(Observer):
             result = provider.sampler.should_sample(context.Context(), int.from_bytes(scope.trace_id), target, kind)
             state = result.trace_state.to_header() if result.trace_state else scope.tracestate
             is_sampled = result.decision is Decision.RECORD_AND_SAMPLE
-            scope, parent_id = with_decision(scope, scope.flags | is_sampled, state), b""
+            scope = with_decision(scope, scope.flags | is_sampled, state)
+            if activity != "task.in":  # a task stores its submitter's span, but not the sampler's decision
+                parent_id = b""
             scope_var.set(scope)
         # Bit 0 of the W3C trace flags means sampled. The tuple is the token that `end` receives.
         return (provider, scope, parent_id, kind, target, time.time_ns()) if scope.flags & 1 else None

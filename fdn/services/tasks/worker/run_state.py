@@ -14,6 +14,7 @@ from fdn.errors import (
     Conflict,
     Error,
 )
+from fdn.messages.observers import Observer
 from fdn.messages.spans import SpanRing
 from fdn.runner.function_runner import Runner
 from fdn.runner.slots import HeldSlots, Slots
@@ -69,6 +70,7 @@ class RunnerHost:
     rng: random.Random
     supplied: Mapping[type, object] = dataclasses.field(default_factory=dict)
     spans: SpanRing = dataclasses.field(default_factory=SpanRing)
+    otel: Observer | None = None  # gives the spans of runs to OpenTelemetry, if the program has the SDK
     quarantine: Slots = dataclasses.field(default_factory=lambda: Slots(1, lent_max=math.inf))
     runner: Runner = dataclasses.field(default_factory=Runner)
     clock: Callable[[], float] = _loop_time

@@ -29,8 +29,8 @@ import functools
 import itertools
 import logging
 import math
-from collections.abc import Awaitable, Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
@@ -45,6 +45,7 @@ from fdn.errors import (
     WorkerDied,
     to_wire,
 )
+from fdn.messages import observers
 from fdn.messages.interceptors import FunctionRun, RunKind
 from fdn.messages.message_metrics import Meter
 from fdn.runner.function_executor import FunctionExecutor
@@ -520,7 +521,8 @@ class TaskRunner:
             scope_var.set(scope)
             holding_var.set(run.holding)
             is_called = True
-            result = await self._invoke(run, scope, values, packed)
+            with self._exported_span():
+                result = await self._invoke(run, scope, values, packed)
             if run.is_ending:  # the function has caught its cancellation, so its result may be partial
                 return RunReport(grant.token, "stopped")
             is_called, has_returned = False, True
@@ -550,6 +552,21 @@ class TaskRunner:
             self.run_s += self._loop.time() - began
         self._meter.done(began, scope, "")
         return report
+
+    @contextlib.contextmanager
+    def _exported_span(self) -> Iterator[None]:
+        """Make the block a span of OpenTelemetry, and the parent of the spans that the task starts."""
+        if (otel := self._host.otel) is None:
+            yield
+            return
+        token, failure = observers.begin(otel, cast(observers.Activity, "task.in"), self._name), None
+        try:
+            yield
+        except Exception as error:
+            failure = None if isinstance(error, RunInterrupted) else error
+            raise
+        finally:
+            observers.end(otel, token, "", failure)
 
     def _mismatch_report(self, grant: TaskGrant, error: BadRequest) -> RunReport:
         """Report arguments that do not fit this node's function. The leader decides whether the task fails."""

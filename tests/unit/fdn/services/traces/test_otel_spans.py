@@ -128,3 +128,37 @@ def test_an_upstream_decision_about_sampling_is_respected(monkeypatch, flags):
     spans = [call.args[0] for call in processor.on_end.call_args_list]
     assert len(spans) == flags
     assert not any("hunter2" in f"{it.status.description} {dict(it.events[0].attributes)}" for it in spans)
+
+
+TASKS = """
+import fdn, fdn.sync
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+
+trace.set_tracer_provider(TracerProvider())
+span, app = trace.get_tracer("t").start_as_current_span, fdn.App()
+
+def trace_id() -> str:
+    with span("db") as own:
+        return hex(own.get_span_context().trace_id)
+
+app.service("process", processes=1)(trace_id)
+app.task(name="task")(trace_id)
+
+@app.workflow()
+async def flow(flow: fdn.Flow) -> str:
+    return await flow.step(trace_id)
+
+if __name__ == "__main__":
+    with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node, span("web"):
+        found = [node.submit(name).result(timeout=60) for name in ("task", "flow")]
+        assert [*found, node.call("process", timeout=60)] == [trace_id()] * 3, found
+"""
+
+
+@pytest.mark.long
+def test_the_spans_of_tasks_steps_and_worker_processes_join_their_callers_trace(tmp_path):
+    (tmp_path / "program.py").write_text(TASKS)
+    command = [sys.executable, tmp_path / "program.py"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=200, check=False)
+    assert done.returncode == 0, done.stderr
