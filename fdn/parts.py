@@ -478,7 +478,7 @@ PARTS: Final = [
         "fdn.services.metrics.part:MetricsPart",
         plane="control",
         needed=lambda kernel: kernel.settings.data_dir and kernel.host.loop is not kernel.loop,
-        needed_to_leave=lambda kernel: resolve("fdn.metrics.hand_over:has_counts_to_hand_over")(kernel),
+        needed_to_leave=lambda kernel: resolve("fdn.services.metrics.hand_over:has_counts_to_hand_over")(kernel),
         settings=("fdn.metrics.settings:MetricsSettings",),
         commands={
             "metrics": ("fdn.services.metrics.commands", "Query counters, gauges and histograms of the whole cluster.")

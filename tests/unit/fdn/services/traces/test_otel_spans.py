@@ -136,7 +136,8 @@ from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 
 trace.set_tracer_provider(TracerProvider())
-span, app = trace.get_tracer("t").start_as_current_span, fdn.App()
+span = trace.get_tracer("t").start_as_current_span
+app = fdn.App()
 
 def trace_id() -> str:
     with span("db") as own:
@@ -149,7 +150,7 @@ app.task(name="task")(trace_id)
 async def flow(flow: fdn.Flow) -> str:
     return await flow.step(trace_id)
 
-if __name__ == "__main__":
+def main():
     with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node, span("web"):
         found = [node.submit(name).result(timeout=60) for name in ("task", "flow")]
         assert [*found, node.call("process", timeout=60)] == [trace_id()] * 3, found
@@ -159,6 +160,6 @@ if __name__ == "__main__":
 @pytest.mark.long
 def test_the_spans_of_tasks_steps_and_worker_processes_join_their_callers_trace(tmp_path):
     (tmp_path / "program.py").write_text(TASKS)
-    command = [sys.executable, tmp_path / "program.py"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=200, check=False)
+    command = [sys.executable, "-c", "import program; program.main()"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=200, check=False)
     assert done.returncode == 0, done.stderr
