@@ -160,6 +160,16 @@ def typed_request(name: str) -> "tuple[PartOf, type[Request[Any]]] | None":
     return None
 
 
+def _has_counts_to_hand_over(kernel: Any) -> bool:
+    """Return whether the program has used metrics or messages, and another member serves. It imports nothing."""
+    # A simulation's traffic must not depend on its metrics, unless the test queries them.
+    if kernel.host.loop is kernel.loop:
+        return False
+    if not any(it.reachable and it.state == "serving" and not it.me for it in kernel.view().members.values()):
+        return False
+    return hasattr(kernel.node, "_metrics") or any(not it.target.startswith("fdn.") for it in kernel.recorder.meters())
+
+
 def _each(prefix: str, names: str, permission: Permission) -> dict[str, Permission]:
     """Map each of the space-separated request names under `prefix` to one permission."""
     return {f"{prefix}.{name}": permission for name in names.split()}
@@ -478,7 +488,7 @@ PARTS: Final = [
         "fdn.services.metrics.part:MetricsPart",
         plane="control",
         needed=lambda kernel: kernel.settings.data_dir and kernel.host.loop is not kernel.loop,
-        needed_to_leave=lambda kernel: resolve("fdn.services.metrics.hand_over:has_counts_to_hand_over")(kernel),
+        needed_to_leave=_has_counts_to_hand_over,
         settings=("fdn.metrics.settings:MetricsSettings",),
         commands={
             "metrics": ("fdn.services.metrics.commands", "Query counters, gauges and histograms of the whole cluster.")
