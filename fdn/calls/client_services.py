@@ -218,8 +218,8 @@ class ClientServices:
         if (liveness := self._liveness.pop(session, None)) is not None:
             liveness.close()
         for key in [key for key in self._by_number if key[0] is session]:
-            if not session.has_sent_bye:
-                window = self._windows[key]
+            window = self._windows[key]
+            if window.has_marks and not session.has_sent_bye:  # a client without marks confirms no cast
                 unconfirmed = window.sent_messages - window.arrived_messages
                 warn_of_unconfirmed(unconfirmed, "cast", self._by_number[key], session.peer)
             self._remove(*key)

@@ -53,6 +53,7 @@ from fdn.values.transit_time import CLOCK, clock_ms
 
 __all__ = ("ClientSubscriptions", "SubscribeBody")
 
+_LOST_WINDOWS: Final = 4  # the bytes that a node keeps for all lost connections together, in client windows
 _RUN: Final = int(Kind.RUN)  # looking up an enum member costs as much as making an envelope
 _HEADERS: Final = int(MetaKey.HEADERS)
 _STAMP: Final = int(MetaKey.STAMP)
@@ -154,7 +155,8 @@ class ClientSubscriptions:
         self._windows: dict[tuple[Session, int], ClientWindow] = {}  # same keys as `_forwarding`
         self._queues: dict[tuple[Session, int], ClientEventQueue] = {}  # same keys as `_forwarding`
         self._unconfirmed: dict[tuple[Session, int], UnconfirmedEvents] = {}  # only outside queue groups
-        self._lost = LostSubscriptions(settings.delivery.member_wait_s, loop)
+        lost_bytes_max = _LOST_WINDOWS * settings.data.client_window_bytes
+        self._lost = LostSubscriptions(settings.delivery.member_wait_s, lost_bytes_max, loop)
         self._window_bytes = settings.data.client_window_bytes
         self._drain_timeout_s = settings.drain_timeout_s
         self._draining: set[tuple[Session, int]] = set()

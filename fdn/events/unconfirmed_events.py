@@ -33,12 +33,21 @@ class UnconfirmedEvents(collections.deque[SentEvents]):
         while self and self[0].total <= total:
             self.popleft()
 
+    def payload_bytes(self) -> int:
+        """Return the size of all bodies."""
+        return sum(len(it.envelope.body) for it in self)
+
 
 class LostSubscriptions:
-    """Keeps the unconfirmed events of lost connections for `wait_s`, and then logs them."""
+    """Keeps the unconfirmed events of lost connections for `wait_s`, and then logs them.
 
-    def __init__(self, wait_s: float, loop: asyncio.AbstractEventLoop) -> None:
+    Beyond `bytes_max` of payloads in total, it gives up the oldest connections early.
+    """
+
+    def __init__(self, wait_s: float, bytes_max: int, loop: asyncio.AbstractEventLoop) -> None:
         self._wait_s = wait_s
+        self._bytes_max = bytes_max
+        self._bytes = 0
         self._loop = loop
         self._kept: dict[_Key, tuple[str, UnconfirmedEvents, asyncio.TimerHandle]] = {}
 
@@ -46,14 +55,16 @@ class LostSubscriptions:
         """Keep a subscription's events for the return of its client."""
         self._give_up(key)
         self._kept[key] = pattern, unconfirmed, self._loop.call_later(self._wait_s, self._give_up, key)
+        self._bytes += unconfirmed.payload_bytes()
+        while self._bytes > self._bytes_max:
+            self._give_up(next(iter(self._kept)))
 
     def resume(self, key: _Key, pattern: str, received: int) -> UnconfirmedEvents:
         """Return the kept events after the first `received` of their connection, as the first events of a new one."""
         resumed = UnconfirmedEvents()
         if key not in self._kept or self._kept[key][0] != pattern:
             return resumed
-        _, unconfirmed, timer = self._kept.pop(key)
-        cancel(timer)
+        _, unconfirmed = self._remove(key)
         unconfirmed.confirm(received)
         total = expiring = 0
         for envelope, events, _ in unconfirmed:
@@ -71,8 +82,13 @@ class LostSubscriptions:
         for key in list(self._kept):
             self._give_up(key)
 
+    def _remove(self, key: _Key) -> tuple[str, UnconfirmedEvents]:
+        pattern, unconfirmed, timer = self._kept.pop(key)
+        cancel(timer)
+        self._bytes -= unconfirmed.payload_bytes()
+        return pattern, unconfirmed
+
     def _give_up(self, key: _Key) -> None:
         if key in self._kept:
-            pattern, unconfirmed, timer = self._kept.pop(key)
-            cancel(timer)
+            pattern, unconfirmed = self._remove(key)
             warn_of_unconfirmed(sum(it.events for it in unconfirmed), "event", pattern, key[0])

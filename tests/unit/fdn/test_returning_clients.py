@@ -5,7 +5,9 @@ import asyncio
 import pytest
 
 import fdn
+from fdn.events.unconfirmed_events import LostSubscriptions, SentEvents, UnconfirmedEvents
 from fdn.testing import Cluster, until, virtual
+from fdn.transports.wire.envelope import Envelope, Kind
 
 
 def break_connection(client):
@@ -177,3 +179,28 @@ async def test_a_returning_client_gets_no_expired_event(caplog):
         await until(lambda: events)
         assert events[0].payload == 2
         assert "1 event(s) for 'commands' may be lost" in caplog.text
+
+
+@virtual
+async def test_a_node_names_no_cast_of_a_client_that_cannot_confirm_any(caplog, monkeypatch):
+    monkeypatch.setattr("fdn.calls.client_window.MARKS", "a feature that the client lacks")
+    casts = []
+    async with Cluster(1) as cluster, cluster.client() as client:
+        await client.serve("motor", casts.append)
+        await cluster[0].cast("motor", 1)
+        await until(lambda: casts)
+        break_connection(client)()
+        await asyncio.sleep(90)
+    assert "may be lost" not in caplog.text
+
+
+@virtual
+async def test_a_node_gives_up_the_oldest_lost_connections_beyond_its_limit_of_bytes(caplog):
+    lost = LostSubscriptions(60, 250, asyncio.get_running_loop())
+    sent = SentEvents(Envelope(Kind.EVENT, "frames", 1, 0, None, bytes(100)), 1, 1)
+    for epoch in range(5):
+        lost.keep(("camera", epoch, 1), "frames", UnconfirmedEvents([sent]))
+        if epoch == 2:
+            assert lost.resume(("camera", epoch, 1), "frames", 0)
+    assert [len(lost.resume(("camera", epoch, 1), "frames", 0)) for epoch in range(5)] == [0, 0, 0, 1, 1]
+    assert caplog.text.count("may be lost") == 2
