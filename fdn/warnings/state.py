@@ -69,7 +69,8 @@ BATCH_ACKNOWLEDGED: Final = WarningKind(
     id="batch_acknowledged",
     harm="A loop over a durable subscription passes events to a batch, a queue or a pool. Each read acknowledges the "
     "previous event, so a failure or a crash loses it. fdn notices a failure while the program still refers to the "
-    "previous event or its structured payload, and a helper's `mark_handled` that finds no event.",
+    "previous event or its structured payload, and a helper's `mark_handled` that finds no event. "
+    "A loop that only caches finished payloads gets this warning too, and loses nothing.",
     remedy="finish each event before the next read; for a batch, subscribe with a handler and concurrency=, "
     "and let each run wait for the batch's write",
 )

@@ -11,7 +11,6 @@ import sys
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Iterator
-from concurrent.futures.thread import _WorkItem
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
@@ -97,9 +96,12 @@ class _ThreadReader:
 
 
 def _current_job() -> "concurrent.futures.Future[Any] | None":
-    """Return the future of the `ThreadPoolExecutor` job that this thread runs. Only the pool's own frame knows it."""
+    """Return the future of the `ThreadPoolExecutor` job that this thread runs. Only the pool's own frame knows it.
+
+    That frame is private to CPython. Without it, the result is None, and the jobs of one thread count as one reader.
+    """
     frame: FrameType | None = sys._getframe()
-    while frame is not None and frame.f_code is not _WorkItem.run.__code__:
+    while frame is not None and frame.f_code.co_qualname != "_WorkItem.run":
         frame = frame.f_back
     return getattr(frame and frame.f_locals.get("self"), "future", None)
 
@@ -113,6 +115,12 @@ class _LoopIterator(Generic[T]):
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._events, name)  # programs use the result of `iter` as the subscription
+
+    def __enter__(self) -> "BlockingDurableSubscription[T]":
+        return self._events
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._events.__exit__(kind, error, traceback)
 
     def __iter__(self) -> Iterator[DurableEvent[T]]:
         return iter(self._events)
@@ -203,8 +211,8 @@ class BlockingDurableSubscription(Generic[T]):
     def close(self) -> None:
         """Let the running handler finish, and give all other events back. Repeated calls are harmless.
 
-        The loop of another thread gets 5 s to finish its event. So does a loop that a signal handler has interrupted:
-        the signal handler's call only begins the close.
+        The loop of another thread gets 5 s to finish its event, which goes back unless that thread marks it.
+        So does a loop that a signal handler has interrupted: the signal handler's call only begins the close.
         """
         if self._pid != os.getpid():
             return
@@ -386,4 +394,6 @@ def _run_handler(handler: Callable[[DurableEvent[Any]], object], event: DurableE
         result.close()
         raise TypeError("the handler has returned a coroutine, which nothing awaits; pass a plain function")
     if inspect.isgenerator(result) or inspect.isasyncgen(result):
-        raise TypeError("the handler is a generator, so its body has not run")
+        function = inspect.unwrap(handler)  # a plain function may return a generator after its work
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise TypeError("the handler is a generator, so its body has not run")

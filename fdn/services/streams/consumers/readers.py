@@ -41,15 +41,16 @@ class ReadRequest:
     Attributes:
         reader: The reading task, while it holds the event.
         is_taken_over: Whether another owner's request has acknowledged the event, as if the owners took turns.
+        is_left: Whether the `async for` loop has ended at this event.
         is_cancelled: Whether a cancellation has ended the `async for` loop at this event.
     """
 
-    __slots__ = ("is_cancelled", "is_taken_over", "reader", "subscription")
+    __slots__ = ("is_cancelled", "is_left", "is_taken_over", "reader", "subscription")
 
     def __init__(self, subscription: object) -> None:
         self.subscription = weakref.ref(subscription)
         self.reader: Reader | None = None
-        self.is_taken_over = self.is_cancelled = False
+        self.is_taken_over = self.is_left = self.is_cancelled = False
 
 
 class AsyncLoopIterator:
@@ -63,6 +64,12 @@ class AsyncLoopIterator:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._events, name)  # programs use the result of `aiter` as the subscription
 
+    def __aenter__(self) -> Any:
+        return self._events.__aenter__()
+
+    def __aexit__(self, *details: object) -> Any:
+        return self._events.__aexit__(*details)
+
     def __aiter__(self) -> Any:
         return self._events.__aiter__()
 
@@ -71,8 +78,9 @@ class AsyncLoopIterator:
         return request
 
     def __del__(self) -> None:
-        if self._task.cancelling() > self._cancellations and (request := self._events._held.get(self._task)):
-            request.is_cancelled = True
+        if request := self._events._held.get(self._task):
+            request.is_left = True
+            request.is_cancelled |= self._task.cancelling() > self._cancellations
 
 
 # the last request of this context to each subscription

@@ -16,7 +16,8 @@ A subscription is in one of four states:
   into the subscription's `error`.
 - Running: it has a feed. `_pause` suspends it without leaving the group.
 - Closing: `close` or an error has set `_closing`. No event begins, and running handlers finish. So do the readers
-  that do not wait for the end themselves, within `_FINISH_S`.
+  that do not wait for the end themselves, within `_FINISH_S`. A reader may abandon its event because of the close,
+  so only a mark gives that event an outcome.
 - Ended: `_ended` is set, after the feeds have left their groups or `_leave_s` has passed.
 
 When a feed fails, `_read` decides:
@@ -190,7 +191,7 @@ class DurableSubscription(Generic[T]):
             if not self._reading:  # a batch's write has failed after an empty read
                 self._check_batch()
             self._end_reading(error)
-        elif error is None and not self.closed:  # a loop that a close has made leave may have abandoned its event
+        elif error is None and not self.closed:
             for reader in [it for it, request in self._held.items() if request.is_cancelled]:
                 self._end_read(reader, "interrupted")
             if self._has_looped and self._holds_event():
@@ -209,7 +210,7 @@ class DurableSubscription(Generic[T]):
         After an exception that is a mistake. Without one, it may be harmless.
         """
         self._has_looped = True
-        if self._holds_event():
+        if self._holds_event() and not self.closed:
             place = f"the loop over the durable group {self.durable}"
             detail = "a new loop acknowledges the event at which the last loop was left"
             kind = LOOP_ACKNOWLEDGES if is_after_error else LOOP_ACKNOWLEDGES.never_refused
@@ -334,14 +335,14 @@ class DurableSubscription(Generic[T]):
         elif self._caller() not in self._readers:
             ended = self.handled + self.failed
             if request is None or request.reader is None:
-                self._end_reading(error, is_helper=True)
+                self._end_reading(error, is_helper=True, is_marked=True)
             if self.handled + self.failed == ended:
                 self._mark_request(request, error)
         elif request is not None and request.is_taken_over and error is not None:
             self._is_shared = True  # the owners work side by side after all
             self._mark_request(request, error)
         else:
-            self._end_reading(error)
+            self._end_reading(error, is_marked=True)
 
     def _mark_request(self, request: ReadRequest | None, error: BaseException | None) -> None:
         """End the event of a request, or warn of a mark that comes too late."""
@@ -357,7 +358,7 @@ class DurableSubscription(Generic[T]):
     async def close(self) -> None:
         """Let running handlers finish, and give all other events back to the group. Repeated calls are harmless.
 
-        The loop of another task gets 5 s to finish its event. The caller's own event goes back.
+        The loop of another task gets 5 s to finish its event, which goes back unless that task marks it.
         """
         self._is_noticed = True
         self._add_closer()
@@ -489,7 +490,8 @@ class DurableSubscription(Generic[T]):
             self._closers.add(self._caller())
 
     def _has_busy_reader(self) -> bool:
-        return any(self._closers.awaits(it, self._owners.get(it, it)) for it in self._reading.keys() - self._released)
+        readers = (it for it, request in self._held.items() if not request.is_left and it not in self._released)
+        return any(self._closers.awaits(it, self._owners.get(it, it)) for it in readers)
 
     def _warn_still_running(self) -> None:
         detail = "the end of the subscription gives back an event that may still be running"
@@ -685,13 +687,18 @@ class DurableSubscription(Generic[T]):
         return owner if is_kept or owner.done() else reader
 
     def _end_reading(
-        self, error: BaseException | None, own: tuple[Reader | None, ...] = (), is_helper: bool = False
+        self,
+        error: BaseException | None,
+        own: tuple[Reader | None, ...] = (),
+        is_helper: bool = False,
+        is_marked: bool = False,
     ) -> None:
         """End the caller's event, and those of finished tasks and threads.
 
         Args:
             own: The tasks and threads that count as the caller. The default is `_caller()`.
             is_helper: Whether the caller has never read, and so can only mean an event that an owner has passed to it.
+            is_marked: Whether the program has stated the outcome.
         """
         own = own or (self._caller(),)
         for reader in tuple(self._reading):
@@ -700,12 +707,15 @@ class DurableSubscription(Generic[T]):
                 self._end_read(reader, "interrupted")
             elif holder is None or holder.done() or holder in own:
                 cause = (holder.exception() if holder is not None and holder.done() else None) or error
-                self._end_read(reader, "handled" if cause is None else "failed", cause)
+                if self.closed and (not is_marked or (holder is not None and self._owners.get(reader, holder).done())):
+                    self._end_read(reader, "interrupted")
+                else:
+                    self._end_read(reader, "handled" if cause is None else "failed", cause)
 
     def _on_reader_done(self, done: Reader) -> None:
         """Release the event of a task or thread that has died. No other one may ever read again."""
         for reader in [it for it in self._reading if done in (it, self._owners.get(it))]:
-            if done.cancelled():
+            if done.cancelled() or (self.closed and done is self._owners.get(reader, reader)):
                 self._end_read(reader, "interrupted")
             elif isinstance(error := done.exception(), Exception):
                 self._end_read(reader, "failed", error)
@@ -719,7 +729,7 @@ class DurableSubscription(Generic[T]):
 
         The waiting request may need the next event of the same key, so no further request may ever come.
         """
-        if reader in self._passed_over and self._waiting:
+        if reader in self._passed_over and self._waiting and not self.closed:
             self._end_read(reader, "handled")
         elif reader in self._reading:
             self._released.add(reader)

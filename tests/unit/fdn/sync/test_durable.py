@@ -1,5 +1,6 @@
 import asyncio
 import contextlib
+import functools
 import itertools
 import queue
 import signal
@@ -127,13 +128,37 @@ def test_a_thread_takes_over_from_an_idle_one_that_has_left_its_loop(shop, overl
 def test_a_handler_whose_body_has_not_run_fails_its_event(shop, kind):
     called = threading.Event()
 
+    def generate(event):
+        yield event
+
+    @functools.wraps(generate if kind == "generator" else print)
     def handle(event):
         called.set()
-        return (it for it in [event]) if kind == "generator" else asyncio.sleep(0)
+        return generate(event) if kind == "generator" else asyncio.sleep(0)
 
     with shop.subscribe("orders", handle, durable=kind) as events:
         called.wait()
     assert (events.handled, events.failed > 0) == (0, True)
+
+
+@pytest.mark.timeout(120)
+def test_a_handler_that_returns_a_generator_after_its_work_has_handled_its_event(shop):
+    called = threading.Event()
+
+    def handle(event):
+        called.set()
+        return (it for it in [event])
+
+    with shop.subscribe("orders", handle, durable="rows") as events:
+        called.wait()
+    assert (events.handled > 0, events.failed) == (True, 0)
+
+
+@pytest.mark.timeout(120)
+def test_the_result_of_iter_works_as_the_subscription(shop):
+    with iter(shop.subscribe("orders", durable="iterator")) as events:
+        next(events)
+    assert (events.closed, events.handled) == (True, 1)
 
 
 @pytest.mark.timeout(120)
@@ -166,6 +191,7 @@ def test_a_close_in_a_signal_handler_lets_the_interrupted_loop_finish_its_event(
     try:
         for _ in events:
             signal.raise_signal(signal.SIGUSR1)
+            events.mark_handled()
     finally:
         signal.signal(signal.SIGUSR1, before)
     events.wait_closed()

@@ -38,9 +38,10 @@ async def test_an_idle_reader_holds_up_no_key_after_two_readers_have_overlapped(
         assert (events.handled, "loop_acknowledges" in caplog.text) == ((1, True) if key else (0, False))
 
 
+@pytest.mark.parametrize("marks", [False, True])
 @pytest.mark.parametrize("closer", ["subscription", "client", "node"])
 @virtual
-async def test_a_drain_lets_the_loop_of_another_task_finish_its_event(closer, caplog):
+async def test_a_drain_lets_the_loop_of_another_task_finish_its_event(closer, marks, caplog):
     async with ordering() as cluster:
         face = await cluster.start("worker", stateless=True) if closer == "node" else cluster.client()
         leaving, writes = await face.subscribe("orders.>", durable="g"), []
@@ -49,6 +50,8 @@ async def test_a_drain_lets_the_loop_of_another_task_finish_its_event(closer, ca
             async for event in events:
                 await asyncio.sleep(seconds)
                 writes.append(event.payload)
+                if marks:
+                    events.mark_handled()
 
         await publish_keyed(cluster[0], 2)
         first = asyncio.create_task(write(leaving, 3))
@@ -58,7 +61,7 @@ async def test_a_drain_lets_the_loop_of_another_task_finish_its_event(closer, ca
             await (leaving if closer == "subscription" else face).drain()
             await cluster.advance(5)
         await asyncio.gather(first, second)
-        assert (writes, "fdn warning" in caplog.text) == ([0, 1], False)
+        assert (writes, "fdn warning" in caplog.text) == ([0, 1] if marks else [0, 0, 1], False)
 
 
 @pytest.mark.parametrize("closer", ["reader", "helper", "node", "other task"])
@@ -134,20 +137,75 @@ async def test_a_mark_behind_a_queue_warns(caplog):
         assert "batch_acknowledged" in caplog.text
 
 
+@pytest.mark.parametrize("ending", ["break", "continue", "raise", "new loop"])
+@pytest.mark.parametrize("has_block", [False, True])
 @virtual
-async def test_a_loop_that_abandons_its_event_at_a_close_gives_it_back():
+async def test_a_loop_that_abandons_its_event_at_a_close_gives_it_back(has_block, ending, caplog):
     async with ordering(events=[1]) as cluster:
-        events = await cluster[0].subscribe("orders.>", durable="g")
+        events = await cluster[0].subscribe("orders.>", durable="g", retries=0)
 
         async def read():
-            async with events:
+            async with events if has_block else contextlib.nullcontext():
                 async for _ in events:
                     await asyncio.sleep(2)
-                    if events.closed:
+                    if ending == "raise":
+                        raise ConnectionError
+                    if ending != "continue":
                         break
+                if ending == "new loop":
+                    assert [it async for it in events] == []
 
         reader = asyncio.create_task(read())
         await cluster.advance(1)
         await events.close()
-        await reader
+        with contextlib.suppress(ConnectionError):
+            await reader
+        assert await group(cluster[0], "handled", "dead", "lag") == [0, 0, 1]
+        assert "fdn warning" not in caplog.text
+
+
+@virtual
+async def test_a_mark_during_a_close_spares_the_event_that_another_task_has_abandoned():
+    async with ordering(events=range(2)) as cluster:
+        events = await cluster[0].subscribe("orders.>", durable="g")
+
+        async def read(seconds):
+            await anext(events)
+            await asyncio.sleep(seconds)
+            if seconds == 3:
+                events.mark_handled()
+
+        readers = asyncio.gather(read(2), read(3))
+        await cluster.advance(1)
+        await events.close()
+        await readers
+        assert events.handled == 1
+
+
+@virtual
+async def test_the_result_of_aiter_works_as_the_subscription():
+    async with ordering(events=[1]) as cluster:
+        async with aiter(await cluster[0].subscribe("orders.>", durable="g")) as events:
+            await anext(events)
+        assert (events.closed, events.handled) == (True, 1)
+
+
+@virtual
+async def test_a_stopping_node_does_not_wait_for_a_task_that_has_left_its_loop(caplog):
+    async with ordering(events=[1]) as cluster:
+        worker, has_left = await cluster.start("worker", stateless=True), asyncio.Event()
+
+        async def read_one():
+            async for _ in await worker.subscribe("orders.>", durable="g"):
+                break
+            has_left.set()
+            await asyncio.Event().wait()
+
+        reader = asyncio.create_task(read_one())
+        await has_left.wait()
+        began = asyncio.get_running_loop().time()
+        await worker.stop()
+        assert asyncio.get_running_loop().time() - began < 4
+        assert "event_still_running" not in caplog.text
         assert await group(cluster[0], "handled", "lag") == [0, 1]
+        reader.cancel()
