@@ -16,8 +16,7 @@ A subscription is in one of four states:
   into the subscription's `error`.
 - Running: it has a feed. `_pause` suspends it without leaving the group.
 - Closing: `close` or an error has set `_closing`. No event begins, and running handlers finish. So do the readers
-  that do not wait for the end themselves, within `_FINISH_S`. A reader may abandon its event because of the close,
-  so only a mark gives that event an outcome.
+  that do not wait for the end themselves, within `_FINISH_S`. Their events go back unless they are marked.
 - Ended: `_ended` is set, after the feeds have left their groups or `_leave_s` has passed.
 
 When a feed fails, `_read` decides:
@@ -36,7 +35,7 @@ import itertools
 import logging
 import sys
 import weakref
-from collections.abc import Awaitable, Callable, Coroutine, Sized
+from collections.abc import Awaitable, Callable, Coroutine, Sequence, Sized
 from typing import Any, Final, Generic, Self, TypeVar, cast
 
 from fdn.errors import BadRequest, Error, NotFound, is_outage
@@ -143,8 +142,7 @@ class DurableSubscription(Generic[T]):
         self._is_noticed = False  # whether the program has closed the subscription, or has seen its error
         self._is_paused = False
         self._has_looped = False  # whether the program has begun a `for` loop, or has read more than once
-        self._has_read = False
-        self._is_aborted = False
+        self._has_read = self._is_aborted = False
         self._watchers = 0  # tasks in `wait_closed`
         self._joins = itertools.count()
         # wakes `_join_forever`; `ConsumersPart` also sets it when a stream begins to store matching subjects
@@ -687,11 +685,7 @@ class DurableSubscription(Generic[T]):
         return owner if is_kept or owner.done() else reader
 
     def _end_reading(
-        self,
-        error: BaseException | None,
-        own: tuple[Reader | None, ...] = (),
-        is_helper: bool = False,
-        is_marked: bool = False,
+        self, error: BaseException | None, own: Sequence[object] = (), is_helper: bool = False, is_marked: bool = False
     ) -> None:
         """End the caller's event, and those of finished tasks and threads.
 
@@ -708,7 +702,7 @@ class DurableSubscription(Generic[T]):
             elif holder is None or holder.done() or holder in own:
                 cause = (holder.exception() if holder is not None and holder.done() else None) or error
                 if self.closed and (not is_marked or (holder is not None and self._owners.get(reader, holder).done())):
-                    self._end_read(reader, "interrupted")
+                    self._end_read(reader, "interrupted")  # the reader may have abandoned it because of the close
                 else:
                     self._end_read(reader, "handled" if cause is None else "failed", cause)
 
