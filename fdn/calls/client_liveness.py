@@ -38,15 +38,16 @@ class ClientLiveness:
     Attributes:
         has_begun_feature: Whether the client has the feature `begun`.
         is_blocked: Whether a ping has timed out, and is still unanswered.
-        is_frozen: Whether the client has been blocked for a long time, or is blocked and its host is unreachable.
+        is_frozen: Whether the client has been blocked for a long time.
+        is_unreachable: Whether the client is blocked, and its host has stopped acknowledging packets.
         last_heard_at: The loop time of the thread's last reply.
-        watchers: Called at each change of `is_blocked` or `is_frozen`.
+        watchers: Called at each change of `is_blocked`, `is_frozen` or `is_unreachable`.
         unannounced: The callback for the client's announcement that a run has begun, by the id of its CALL.
     """
 
     def __init__(self, session: Session, streams: StreamCaller, clients: Sized = ()) -> None:
         self.has_begun_feature = BEGUN in session.hello.features
-        self.is_blocked = self.is_frozen = False
+        self.is_blocked = self.is_frozen = self.is_unreachable = False
         self._freeze_timer: asyncio.TimerHandle | None = None
         self.last_heard_at = 0.0
         self.watchers: set[Callable[[], None]] = set()
@@ -69,8 +70,9 @@ class ClientLiveness:
             await asyncio.wait([ping], timeout=timeout_s)
         if not ping.done():
             self._set_blocked(True)
-            if not self.is_frozen and self._session.listener.loses_packets(self._session.source):
-                self._notify(True)
+            if not self.is_unreachable and self._session.listener.loses_packets(self._session.source):
+                self.is_unreachable = True
+                self._notify(self.is_frozen)
         return ping.done()
 
     def close(self) -> None:
@@ -103,6 +105,7 @@ class ClientLiveness:
     def _set_blocked(self, is_blocked: bool) -> None:
         if is_blocked != self.is_blocked:
             self.is_blocked = is_blocked
+            self.is_unreachable = False
             cancel(self._freeze_timer)
             self._freeze_timer = self._loop.call_later(_FROZEN_S, self._notify, True) if is_blocked else None
             self._notify(False)

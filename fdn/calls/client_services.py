@@ -322,6 +322,7 @@ class ClientServices:
             window=window,
             variant=Variant(options.version, tuple(sorted(options.capabilities))),
             hash_id=f"{session.peer}/{next(self._serials)}",
+            joined_at=self._loop.time(),
         )
         served.providers.append(provider)
         self._by_number[session, number] = name

@@ -63,6 +63,7 @@ class ServingClient:
         number: The id of the client's SUBSCRIBE.
         variant: Its version and capabilities.
         hash_id: Its unique name in the rendezvous hashing of keys.
+        joined_at: The loop time of its SUBSCRIBE.
         running: The number of its open calls, plus the jobs that are being sent to it.
         calls: The calls that await its reply, except the switched ones.
         is_full: Whether a cast waits for capacity on its connection. No later job may overtake that cast.
@@ -80,6 +81,7 @@ class ServingClient:
     window: ClientWindow
     variant: Variant
     hash_id: str
+    joined_at: float
     running: int = 0
     queued: int = 0
     calls: set[OpenCall] = dataclasses.field(default_factory=set)
@@ -186,7 +188,7 @@ class ServingClients:
         if key is None and len(clients) == len(self.providers) and len(set(scores.values())) <= 1:
             return None
         clients = _staying(clients)
-        clients = [it for it in clients if not (it.is_blocked if key is None else it.liveness.is_frozen)] or clients
+        clients = [it for it in clients if not (it.is_blocked if key is None else self._loses_keys(it))] or clients
         if scores and clients:
             best = max(scores[it] for it in clients)
             clients = [it for it in clients if scores[it] == best]
@@ -391,6 +393,18 @@ class ServingClients:
             else:
                 return True
         return False
+
+    def _loses_keys(self, provider: ServingClient) -> bool:
+        """Return whether a client is frozen, or is unreachable and has a successor.
+
+        A short cut must not reorder a key's messages. A successor has joined since the client's last reply, and so has
+        changed the keys' owners anyway.
+        """
+        liveness = provider.liveness
+        if liveness.is_frozen or not liveness.is_unreachable:
+            return liveness.is_frozen
+        heard_at = max(liveness.last_heard_at, provider.joined_at)
+        return any(it is not provider and it.joined_at >= heard_at for it in self.providers)
 
     def _must_ping(self, provider: ServingClient, selected: list[ServingClient]) -> bool:
         return len(selected) > 1 and not provider.is_blocked and self.needs_ping(provider, self._loop.time())

@@ -86,3 +86,24 @@ async def test_mqtt_wildcards_cause_a_warning(is_client, caplog):
         for pattern in ("dev/+/temp", "dev/#", "#", "dev.+.temp", "dev.#"):
             await subscriber.subscribe(pattern)
             assert f"the subscription to {pattern}: " in caplog.text
+
+
+@virtual
+async def test_a_serving_client_without_a_successor_keeps_its_keys_through_a_short_cut():
+    handled = {key: [] for key in "abcdefghijklmnop"}
+
+    def handle(step):
+        handled[step[0]].append(step[1])
+
+    async with Cluster(1) as cluster, cluster.client() as device, cluster.client() as other:
+        for client in (device, other):
+            await client.serve("drive", handle)
+        await asyncio.sleep(2)
+        cluster.partition(device, cluster.nodes)
+        for n in range(12):
+            for key in handled:
+                await cluster[0].cast("drive", [key, n], key=key)
+            await asyncio.sleep(0.25)
+        cluster.heal()
+        await asyncio.sleep(5)
+        assert handled == {key: [*range(12)] for key in handled}
