@@ -24,13 +24,18 @@ _DRIFT: Final = 500e-6  # seconds per second: the fastest correction by NTP
 _JITTER_S: Final = 0.1  # two ages within this distance count as the same
 _SHIFT_S: Final = 2.0  # the time for which an age must stay the same
 
+_slept_s = -math.inf  # the largest reading of the host's total sleep
+
 
 def clock_ms(now: float) -> int:
     """Return the reading of this process's clock at the monotonic time `now`. It includes the host's sleep."""
+    global _slept_s
     if not hasattr(time, "CLOCK_BOOTTIME"):
         return int(now * 1000)
     slept_s = time.clock_gettime(time.CLOCK_BOOTTIME) - time.clock_gettime(time.CLOCK_MONOTONIC)
-    return int((now + round(slept_s, 1)) * 1000)
+    # A thread that is preempted between the two clocks reads too little.
+    _slept_s = max(_slept_s, round(slept_s, 1))
+    return int((now + _slept_s) * 1000)
 
 
 class TransitTime:

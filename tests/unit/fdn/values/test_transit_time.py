@@ -1,5 +1,7 @@
 """The age of a message between a client and its node errs towards 0."""
 
+import time
+
 import pytest
 
 from fdn.values.transit_time import CLOCK, TransitTime, clock_ms
@@ -20,3 +22,10 @@ def test_ages(messages, ages):
     transit = TransitTime()
     found = [transit.age_s({CLOCK: clock_ms(sent + 500)}, arrived) for sent, arrived in [(0, 0), *messages]]
     assert found == pytest.approx([0, *ages], abs=0.1)
+
+
+@pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="needs CLOCK_BOOTTIME")
+def test_a_thread_that_is_preempted_between_two_clock_readings_does_not_shift_the_clock(monkeypatch):
+    before, read = clock_ms(0), time.clock_gettime
+    monkeypatch.setattr(time, "clock_gettime", lambda clock: read(clock) + (clock == time.CLOCK_MONOTONIC))
+    assert clock_ms(0) == before
