@@ -31,9 +31,10 @@ async def start_elsewhere(streams: StreamsPart, join: JoinGroup) -> float | None
 async def unfinished_streams(streams: StreamsPart, query: FindFormerStreams) -> tuple[list[str], str]:
     """Return the former streams of a pattern in which a group has unfinished events, and any that did not answer."""
     names: list[str] = []
+    wait_s = query.wait_s if 0 < query.wait_s < _TIMEOUT_S else _TIMEOUT_S
     for stream in streams.formerly_storing(query.pattern):
         try:
-            found = await _find(streams, FindGroup(stream, query.pattern, query.group))
+            found = await _find(streams, FindGroup(stream, query.pattern, query.group), wait_s)
         except Error:
             return names, stream
         if found is not None and not found["is_finished"]:
@@ -41,11 +42,11 @@ async def unfinished_streams(streams: StreamsPart, query: FindFormerStreams) -> 
     return names, ""
 
 
-async def _find(streams: StreamsPart, query: FindGroup) -> FoundGroup | None:
+async def _find(streams: StreamsPart, query: FindGroup, timeout_s: float = _TIMEOUT_S) -> FoundGroup | None:
     """Return a stream's share of a group. Only an outage raises: a refusal, as by an earlier release, finds none."""
     try:
         found: FoundGroup | None = await streams.request_leader(
-            query.stream, "consumers.group.find", query, timeout_s=_TIMEOUT_S
+            query.stream, "consumers.group.find", query, timeout_s=timeout_s
         )
     except Error as error:
         if is_outage(error):

@@ -132,8 +132,9 @@ class _FormerCursor(ReplayCursor):
 
 async def find_former_streams(port: Port, pattern: str, group: str = "", timeout_s: float | None = None) -> list[str]:
     """Return the reply to `FindFormerStreams`. A node of an earlier release refuses that request, and finds none."""
+    wait_s = (timeout_s or port.timeout_s) / 2  # a former stream without a leader must not use up the timeout
     try:
-        return await port.send_request(FindFormerStreams(pattern, group), timeout_s)
+        return await port.send_request(FindFormerStreams(pattern, group, wait_s), timeout_s)
     except Error as error:
         if is_outage(error):
             raise

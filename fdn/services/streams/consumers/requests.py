@@ -62,11 +62,13 @@ class FindStreams(Request[list[str]]):
 class FindFormerStreams(Request[list[str]]):
     """Requests the names of the streams that have stopped storing `pattern`, and may still hold its events.
 
-    With `group`, the reply has only the streams in which that group has unfinished events.
+    With `group`, the reply has only the streams in which that group has unfinished events. A positive `wait_s`
+    shortens the wait for each stream's leader.
     """
 
     pattern: str
     group: str = ""
+    wait_s: float = 0.0
 
 
 class LeaderQuery(Request[A]):

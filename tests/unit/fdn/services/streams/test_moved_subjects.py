@@ -179,3 +179,17 @@ async def test_a_former_stream_without_a_leader_delays_only_its_own_events():
         await cluster.start(holder)
         await cluster.advance(20)
         assert seen == [2, 1]
+
+
+@pytest.mark.parametrize("is_client", [False, True])
+@virtual
+async def test_a_former_stream_without_a_leader_does_not_use_up_a_short_timeout(is_client):
+    async with Cluster(3) as cluster:
+        holder = (await cluster[0].streams.create("shop", "a,b", copies=1)).holders[0]
+        node = next(it for it in (cluster[0], cluster[1]) if it.name != holder)
+        await node.streams.update("shop", subjects="a")
+        await node.streams.create("refunds", "b")
+        cluster.kill(holder)
+        await cluster.advance(20)
+        await node.publish("b", 1)
+        assert await received(cluster.client(node) if is_client else node, "b", timeout=1) == [1]
