@@ -9,6 +9,7 @@ and its host may sleep. So this estimate errs towards an age of 0:
 
 - The smallest difference rises with time, faster than two clocks drift apart.
 - An age that stays the same counts as a shift of the clocks.
+- An age that grows slowly counts as a faulty clock, and the smallest difference then rises faster.
 """
 
 import math
@@ -20,7 +21,8 @@ __all__ = ("CLOCK", "TransitTime", "clock_ms")
 
 CLOCK: Final = 33  # the meta key, as a plain number
 _EXPIRES_MS: Final = 29
-_DRIFT: Final = 500e-6  # seconds per second: the fastest correction by NTP
+_DRIFT: Final = 500e-6  # seconds per second: the fastest correction by ntpd
+_FAULTY_DRIFT: Final = 0.02  # seconds per second
 _JITTER_S: Final = 0.1  # two ages within this distance count as the same
 _SHIFT_S: Final = 2.0  # the time for which an age must stay the same
 
@@ -41,9 +43,10 @@ def clock_ms(now: float) -> int:
 class TransitTime:
     """The estimate for the messages of one connection."""
 
-    __slots__ = ("_least_s", "_read_at", "_steady_age_s", "_steady_since")
+    __slots__ = ("_drift", "_least_s", "_read_at", "_steady_age_s", "_steady_since")
 
     def __init__(self) -> None:
+        self._drift = _DRIFT
         self._least_s = math.inf
         self._read_at = self._steady_age_s = self._steady_since = 0.0
 
@@ -54,10 +57,14 @@ class TransitTime:
         if now < self._read_at:  # a held message, perhaps of a former node with another clock
             return 0.0
         difference_s = (clock_ms(now) - sent_ms) / 1000
-        self._least_s = min(self._least_s + _DRIFT * (now - self._read_at), difference_s)
+        self._least_s = min(self._least_s + self._drift * (now - self._read_at), difference_s)
         self._read_at = now
         age_s = difference_s - self._least_s
-        if abs(age_s - self._steady_age_s) > _JITTER_S:
+        growth_s = age_s - self._steady_age_s
+        is_faulty = self._steady_age_s > _JITTER_S and _JITTER_S < growth_s < _FAULTY_DRIFT * (now - self._steady_since)
+        if is_faulty:
+            self._drift = _FAULTY_DRIFT
+        if abs(growth_s) > _JITTER_S and not is_faulty:
             self._steady_age_s = age_s
             self._steady_since = now
         elif now - self._steady_since > _SHIFT_S:

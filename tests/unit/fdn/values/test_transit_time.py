@@ -16,6 +16,7 @@ DAY_S = 86_400
         pytest.param([(DAY_S, DAY_S + 8)], [0], id="a day of drift"),
         pytest.param([(1, 11), (2, 12), (4, 14), (5, 15)], [10, 10, 0, 0], id="a clock that has stood still"),
         pytest.param([(10, 14), (60, 67)], [4, 7], id="two cuts"),
+        pytest.param([(297, 300), (594, 600), (891, 900), (1188, 1200)], [2.85, 0, 0, 0], id="a slow clock"),
     ],
 )
 def test_ages(messages, ages):
