@@ -118,6 +118,8 @@ _CLASSES: Final[Mapping[str, Any]] = {"counter": CounterMetric, "gauge": GaugeMe
 class MetricFamily(Generic[M]):
     """A metric with labels. `labels` returns the handle of one combination."""
 
+    _removing = threading.RLock()  # one for all families, because a lock in an instance forbids its pickling
+
     def __init__(self, name: str, kind: MetricKind, help: str, labels: tuple[str, ...], series_max: int) -> None:
         self._name = name
         self._kind = kind
@@ -127,7 +129,6 @@ class MetricFamily(Generic[M]):
         self._series: dict[tuple[str, ...], M] = {}
         # the last values of the counters and histograms that were removed since the history's last interval
         self._removed: dict[Labels, Value] = {}
-        self._removing = threading.RLock()
         self._class = _CLASSES[kind]
         _families.add(self)
 
@@ -154,7 +155,7 @@ class MetricFamily(Generic[M]):
     def remove(self, /, *values: object) -> None:
         """Forget the series with these label values, in order, and free its place. An unknown series is ignored."""
         key = tuple(str(value).encode(errors="replace").decode() for value in values)
-        with self._removing:
+        with MetricFamily._removing:
             metric = self._series.pop(key, None)
             if metric is not None and self._kind != "gauge" and len(self._removed) < self._series_max:
                 labels = tuple(zip(self._labels, key, strict=True))
@@ -175,7 +176,7 @@ class MetricFamily(Generic[M]):
 
     def _read(self, restart: bool, removed: Readings | None) -> MetricValues:
         values = MetricValues(self._kind, {}, self._help)
-        with self._removing:
+        with MetricFamily._removing:
             series = self._series.copy()
             if removed is not None and self._removed:
                 copies = {labels: fold_value(None, it) for labels, it in self._removed.items()}
@@ -195,8 +196,8 @@ class MetricFamily(Generic[M]):
 
 def _after_fork() -> None:
     """In a forked child, make every inherited metric warn at its first change: see `fdn.metrics.fork_warning`."""
+    MetricFamily._removing = threading.RLock()  # a thread of the parent may have held it
     for family in list(_families):
-        family._removing = threading.RLock()  # a thread of the parent may have held it
         family._class = orphan_class(_CLASSES[family._kind])
         for metric in family._series.values():
             metric.__class__ = family._class

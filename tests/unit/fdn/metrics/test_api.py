@@ -1,4 +1,6 @@
+import copy
 import math
+import pickle
 
 import pytest
 
@@ -41,3 +43,10 @@ def test_a_name_and_labels_give_one_handle(metrics):
 def test_refusals(metrics, use, error, text):
     with pytest.raises(error, match=text):
         use(metrics)
+
+
+@pytest.mark.parametrize("clone", [copy.deepcopy, lambda it: pickle.loads(pickle.dumps(it))])  # noqa: S301
+def test_an_object_that_holds_a_family_of_counters_can_be_copied(metrics, clone):
+    family = metrics.counter("sent", labels=["kind"])
+    family.labels("a").inc()
+    assert clone({"family": family})["family"].labels("a").read() == 1
