@@ -29,7 +29,7 @@ import functools
 import itertools
 import logging
 import math
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
@@ -521,8 +521,8 @@ class TaskRunner:
             scope_var.set(scope)
             holding_var.set(run.holding)
             is_called = True
-            with self._exported_span():
-                result = await self._invoke(run, scope, values, packed)
+            invoke = self._invoke if self._host.otel is None else self._invoke_in_span
+            result = await invoke(run, scope, values, packed)
             if run.is_ending:  # the function has caught its cancellation, so its result may be partial
                 return RunReport(grant.token, "stopped")
             is_called, has_returned = False, True
@@ -553,15 +553,14 @@ class TaskRunner:
         self._meter.done(began, scope, "")
         return report
 
-    @contextlib.contextmanager
-    def _exported_span(self) -> Iterator[None]:
-        """Make the block a span of OpenTelemetry, and the parent of the spans that the task starts."""
-        if (otel := self._host.otel) is None:
-            yield
-            return
+    async def _invoke_in_span(self, run: HeldRun, scope: Scope, values: dict[str, Any], packed: bytes) -> Any:
+        """Call the function in a span of OpenTelemetry, which is the parent of the spans that the task starts."""
+        # This is no `contextmanager`, because that would assign to the `__traceback__` of a frozen exception.
+        otel = self._host.otel
+        assert otel is not None
         token, failure = observers.begin(otel, cast(observers.Activity, "task.in"), self._name), None
         try:
-            yield
+            return await self._invoke(run, scope, values, packed)
         except Exception as error:
             failure = None if isinstance(error, RunInterrupted) else error
             raise
