@@ -24,6 +24,7 @@ from fdn.transports.offload import offload
 from fdn.values.imported_modules import imported
 from fdn.workers.child import PARENT_KEY, CallbackProxy, MetricProxy, NodeProxy, SeriesKey
 from fdn.workers.forkserver import ForkServer
+from fdn.workers.gauge_ledger import GaugeChanges, GaugeLedger
 from fdn.workers.pickling import PortableError, dumps, loads
 from fdn.workers.pipe import WorkerPipe
 
@@ -34,7 +35,6 @@ _METRICS: Final = (Metrics, MetricFamily, CounterMetric, GaugeMetric, HistogramM
 _COPIED_ON_LOOP_BYTES_MAX: Final = 2 * 1024 * 1024
 # messages that `_read` handles before it yields to the loop
 _MESSAGES_PER_TURN: Final = 16
-_ROUNDING: Final = 1e-9  # a smaller sum of a gauge's changes counts as 0
 
 
 class Callback:
@@ -53,11 +53,11 @@ class ProxiedObjects(dict[int, Any]):
     """The node, metrics and callbacks, by id. They stay in the node's process, and a worker gets proxies.
 
     Attributes:
-        levels: The ids of the gauges and families that a finished call has left changed, such as a stock.
+        gauges: Lowers the gauges of work in progress that the pool's dead workers have left raised.
     """
 
     def __init__(self) -> None:
-        self.levels: set[int] = set()
+        self.gauges = GaugeLedger()
 
     def find(self, key: int | SeriesKey) -> Any:
         """Return the object of a worker's key."""
@@ -106,8 +106,7 @@ class WorkerProcess:
         # during `exchange`, the caller's context, in which the worker's logs and requests are handled
         self._context = contextvars.Context()
         self._request_task: asyncio.Task[None] | None = None
-        # the running call's net `inc` and `dec`, by the id that the worker has used and the gauge
-        self._gauge_changes: dict[tuple[int, GaugeMetric], float] = {}
+        self._gauge_changes: GaugeChanges = {}  # of the running call
 
     async def fork(self, modules: Collection[str]) -> None:
         """Request the process from the forkserver."""
@@ -214,7 +213,7 @@ class WorkerProcess:
                 self._context.run(self._serve, kind, value)
                 continue
             if self._gauge_changes:
-                self._proxied.levels.update(key for (key, _), it in self._gauge_changes.items() if abs(it) > _ROUNDING)
+                self._proxied.gauges.on_finished(self._gauge_changes)
                 self._gauge_changes.clear()
             if self._reply_future is not None and not self._reply_future.done():
                 self._reply_future.set_result((kind, value))
@@ -238,27 +237,30 @@ class WorkerProcess:
         elif kind == "ask":
             self._request_task = start_task(self._serve_request(*value), self._loop)
         else:
-            for key, method, arguments in value:
-                try:
-                    owner = key.family if isinstance(key, SeriesKey) else key
-                    if owner in self._proxied:  # a callback ends with its call
-                        target = self._proxied.find(key)
-                        getattr(target, method)(*arguments)
-                        if isinstance(target, GaugeMetric):
-                            self._note_change((owner, target), method, *arguments)
-                except (Exception, SystemExit):
-                    _log.exception("a worker of %s called %s%.80r, which failed", self._name, method, arguments)
+            self._apply_notifications(value)
+
+    def _apply_notifications(self, batch: Sequence[tuple[Any, str, Sequence[Any]]]) -> None:
+        targets: dict[int | SeriesKey, Any] = {}  # saves the look-up of a series for each update of a burst
+        for key, method, arguments in batch:
+            try:
+                owner = key.family if isinstance(key, SeriesKey) else key
+                if (target := targets.get(key)) is None:
+                    if owner not in self._proxied:  # a callback ends with its call
+                        continue
+                    target = targets[key] = self._proxied.find(key)
+                getattr(target, method)(*arguments)
+                if isinstance(target, GaugeMetric):
+                    self._note_change((owner, target), method, *arguments)
+                elif method not in ("inc", "observe"):  # `remove` or a callback may have removed a series
+                    targets.clear()
+            except (Exception, SystemExit):
+                _log.exception("a worker of %s called %s%.80r, which failed", self._name, method, arguments)
 
     def _note_change(self, gauge: tuple[int, GaugeMetric], method: str, amount: float = 1.0) -> None:
-        earlier = self._gauge_changes.pop(gauge, 0.0)
-        if method != "set":
-            self._gauge_changes[gauge] = earlier + (float(amount) if method == "inc" else -float(amount))
-
-    def _lower_gauges(self) -> None:
-        """Take back what a dead worker's call has added to gauges of work in progress, as its `finally` cannot run."""
-        for (key, gauge), change in self._gauge_changes.items() if self._exit_timer is None else ():
-            if change > _ROUNDING and key not in self._proxied.levels:
-                gauge.dec(change)
+        if method == "set":
+            self._proxied.gauges.levels.add(gauge[0])
+        elif change := float(amount) if method == "inc" else -float(amount):
+            self._gauge_changes[gauge] = self._gauge_changes.get(gauge, 0.0) + change
 
     async def _serve_request(self, key: Any, method: str, arguments: Sequence[Any], keywords: dict[str, Any]) -> None:
         """Run a worker's request on a proxied object, and send the result or the error back."""
@@ -289,8 +291,9 @@ class WorkerProcess:
             self._pipe = None
             self._loop.remove_reader(pipe.socket)
             pipe.close()
-        self._lower_gauges()
-        if self._exit_timer is not None:
+        if self._exit_timer is None:
+            self._proxied.gauges.on_death(self._gauge_changes)
+        else:
             self._exit_timer.cancel()
         if self._request_task is not None:
             self._request_task.cancel()

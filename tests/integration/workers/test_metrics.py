@@ -70,3 +70,47 @@ def test_a_worker_removes_a_series_and_records_a_removed_one_again():
                 family.remove("a")
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(("finished", "stock"), [([], 5), ([0], 5), ([2], 7)])
+def test_a_death_before_any_finished_call_keeps_a_stock_and_lowers_work_in_progress_later(finished, stock):
+    def work(stock, busy, amount, dies):
+        stock.inc(amount)
+        busy.inc()
+        if dies:
+            busy.read()  # a request sends all earlier updates
+            os._exit(1)
+        busy.dec()
+
+    async def main():
+        metrics = Metrics(MetricsSettings(), None)
+        gauges = metrics.gauge("stock"), metrics.gauge("busy")
+        async with closing(work, processes=1) as pool:
+            with pytest.raises(fdn.WorkerDied):
+                await pool.run(*gauges, 5, True)
+            for amount in finished:
+                await pool.run(*gauges, amount, False)
+        return [it.read() for it in gauges]
+
+    assert asyncio.run(main()) == [stock, 0 if finished else 1]
+
+
+def test_a_dead_worker_takes_no_gauge_below_zero_that_the_node_has_reset():
+    def work(busy, hangs):
+        busy.inc()
+        if hangs:
+            signal.pause()
+        busy.dec()
+
+    async def main():
+        busy = Metrics(MetricsSettings(), None).gauge("busy")
+        async with closing(work, processes=1) as pool:
+            await pool.run(busy, False)
+            call = asyncio.ensure_future(pool.run(busy, True))
+            await until(busy.read)
+            busy.set(0)
+            call.cancel()
+            await asyncio.wait([call])
+        return busy.read()
+
+    assert asyncio.run(main()) == 0
