@@ -100,7 +100,6 @@ class _NodeLink(logging.Handler):
         self._sent = 0
         self._window_at = 0.0
         self._has_timer = False
-        self._flushing = threading.RLock()  # keeps the batches of several threads in order
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
@@ -135,7 +134,8 @@ class _NodeLink(logging.Handler):
         if os.getpid() != self.pid:
             self._notifications = []
             return
-        with self._flushing:
+        # Keeps the batches of several threads in order. A second lock could deadlock with a finalizer inside a send.
+        with self.pipe.sending:
             notifications, self._notifications = self._notifications, []
             if notifications:
                 self._sent += 1

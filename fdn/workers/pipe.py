@@ -91,6 +91,7 @@ class WorkerPipe:
     Attributes:
         socket: The blocking socket. Its buffer holds a whole message, so a send to a waiting peer never blocks.
         is_ended: Whether the peer has closed its end.
+        sending: The lock that each send holds.
     """
 
     def __init__(self, connected: socket.socket) -> None:
@@ -103,7 +104,7 @@ class WorkerPipe:
         # received descriptors in arrival order, until `_parse` reaches their frames
         self._descriptors: collections.deque[int] = collections.deque()
         self._spares: list[_SharedFile] = []
-        self._sending = threading.RLock()
+        self.sending = threading.RLock()
 
     def send(self, buffers: Sequence[bytes | memoryview], descriptor: int = -1) -> None:
         """Send a message. A message with a `descriptor` has one buffer.
@@ -111,7 +112,7 @@ class WorkerPipe:
         Raises:
             OSError: The peer is gone, or memory is exhausted.
         """
-        with self._sending:
+        with self.sending:
             if self.is_ended:
                 raise BrokenPipeError
             if descriptor >= 0:
@@ -147,7 +148,7 @@ class WorkerPipe:
 
     def close(self) -> None:
         """Close the socket and the files. Idempotent."""
-        with self._sending:
+        with self.sending:
             self.is_ended = True
             self.socket.close()
             while self._spares:
