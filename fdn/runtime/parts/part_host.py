@@ -242,6 +242,8 @@ class PartHost:
             if name not in self._started and declared.needed_to_leave(self._kernel):
                 try:
                     await asyncio.wait_for(self.load(name), self._kernel.settings.stop_timeout_s / 4)
+                except TimeoutError:  # the program has asked for a quick stop
+                    _log.info("part %s hands nothing over, because stop_timeout_s leaves no time for its start", name)
                 except Exception as error:
                     _log.warning("part %s hands nothing over, because it did not start: %r", name, error)
             if (part := self._started.get(name)) is not None:

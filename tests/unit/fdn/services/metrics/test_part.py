@@ -131,3 +131,20 @@ async def test_the_last_interval_of_a_node_ends_the_gauges_that_its_successor_re
         assert any(part._history.last("fdn_task_stored".__eq__)["fdn_task_stored"].series.values())
         await part.leave()
         assert not part._history.last("fdn_task_stored".__eq__)["fdn_task_stored"].series
+
+
+def test_a_stop_without_time_for_the_hand_over_logs_no_warning_about_it(monkeypatch, caplog):
+    monkeypatch.setattr("fdn.services.metrics.part.MetricsPart.start", lambda self: asyncio.Event().wait())
+    caplog.set_level("INFO", "fdn")
+
+    async def main():
+        async with (
+            fdn.Node(bind="tcp://127.0.0.1:0") as first,
+            fdn.Node(bind="tcp://127.0.0.1:0", join=[first.endpoint], stop_timeout_s=2) as second,
+        ):
+            first.serve("ping", lambda: None)
+            await until(second.registry.services)
+            second.metrics.counter("sold").inc()
+
+    asyncio.run(main())
+    assert {it.levelname for it in caplog.records if "hands nothing over" in it.getMessage()} <= {"INFO"}
