@@ -16,7 +16,12 @@ __all__ = ("CREATOR_NAMES", "ExternalThreads")
 
 _RESULT_WAIT_S: Final = 10.0
 # The functions that create a future for a thread's result, with their modules.
-CREATOR_NAMES: Final = {"wrap_future": "asyncio.futures", "_execute": "aiosqlite.core", "_connect": "aiosqlite.core"}
+CREATOR_NAMES: Final = {
+    "wrap_future": "asyncio.futures",
+    "_connect": "aiosqlite.core",
+    "_execute": "aiosqlite.core",
+    "stop": "aiosqlite.core",
+}
 _ANYIO_MODULE: Final = "anyio._backends._asyncio"
 
 

@@ -288,11 +288,11 @@ async def test_the_clock_waits_for_a_wrapped_future_of_a_thread():
 
 
 @virtual
-async def test_the_clock_waits_for_the_threads_of_aiosqlite_and_anyio():
+async def test_the_clock_waits_for_the_threads_of_aiosqlite_and_anyio(monkeypatch):
     aiosqlite, to_thread = pytest.importorskip("aiosqlite"), pytest.importorskip("anyio.to_thread")
+    monkeypatch.setattr(aiosqlite.core.LOG, "debug", lambda *_: time.sleep(0.02))  # slows each job of its thread
     async with asyncio.timeout(30), aiosqlite.connect(":memory:") as database:
-        await database.create_function("nap", 1, time.sleep)
-        await database.execute("select nap(0.05)")
+        await database.execute("select 1")
         await to_thread.run_sync(time.sleep, 0.05)
     await asyncio.sleep(86_400)
 
