@@ -97,7 +97,6 @@ class ClientServices:
     ) -> None:
         self._is_offered_elsewhere = is_offered_elsewhere
         self._score = score
-        self._serials = itertools.count()
         self._is_backlogged = is_backlogged
         self._liveness: dict[Session, ClientLiveness] = {}
         self._make_workers = make_workers
@@ -321,7 +320,7 @@ class ClientServices:
             concurrency=options.concurrency,
             window=window,
             variant=Variant(options.version, tuple(sorted(options.capabilities))),
-            hash_id=f"{session.peer}/{next(self._serials)}",
+            hash_id=_hash_id(served, session),
             joined_at=self._loop.time(),
         )
         served.providers.append(provider)
@@ -486,6 +485,13 @@ def _update_offer(served: ServingClients) -> Offer:
 def _extent_of_drain(served: ServingClients, provider: ServingClient) -> int:
     """Return what ends with a draining client: nothing (0), its variant (1), or also the name (2)."""
     return served.is_irreplaceable(provider) + served.is_draining
+
+
+def _hash_id(served: ServingClients, session: Session) -> str:
+    """Return a new provider's `hash_id`. A client has the same one for all its names, and on all nodes."""
+    taken = {it.hash_id for it in served.providers if it.session is session}
+    candidates = (f"{session.peer}/{number}" for number in itertools.count())
+    return next(it for it in candidates if it not in taken)
 
 
 def _provider_of(served: ServingClients, session: Session, number: int) -> ServingClient:

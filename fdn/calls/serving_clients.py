@@ -62,7 +62,7 @@ class ServingClient:
     Attributes:
         number: The id of the client's SUBSCRIBE.
         variant: Its version and capabilities.
-        hash_id: Its unique name in the rendezvous hashing of keys.
+        hash_id: Its name in the rendezvous hashing of keys. Among a client's connections, the newest one wins the tie.
         joined_at: The loop time of its SUBSCRIBE.
         running: The number of its open calls, plus the jobs that are being sent to it.
         calls: The calls that await its reply, except the switched ones.
@@ -195,7 +195,7 @@ class ServingClients:
         if key is None:
             return clients
         rank = rank_by(key)
-        return [max(clients, key=lambda it: rank(it.hash_id))]
+        return [max(clients, key=lambda it: (rank(it.hash_id), it.joined_at))]
 
     def exchange(self, acquired: ServingClient, selected: list[ServingClient]) -> ServingClient | None:
         """Move the count of `acquire` to a selected client. Return None if the job must wait for that client."""

@@ -135,3 +135,15 @@ async def test_the_waiting_calls_of_a_frozen_client_move_with_their_keys(app):  
             await cluster.advance(25)
             assert [it.done() and it.result() for it in waiting] == [*workers] * 2
         assert await sent == owner
+
+
+@virtual
+async def test_a_key_reaches_one_client_for_all_its_names_in_any_order_of_registration():
+    async with Cluster(1) as cluster:
+        clients = [cluster.client() for _ in range(3)]
+        for name, order in (("chat.say", clients), ("chat.reply", clients[::-1])):
+            for client in order:
+                await client.serve(name, lambda me=client.id: me)
+        said = [await cluster[0].call("chat.say", key=key) for key in KEYS]
+        assert [await cluster[0].call("chat.reply", key=key) for key in KEYS] == said
+        assert len(set(said)) > 1
