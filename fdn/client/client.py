@@ -683,10 +683,26 @@ class Client(ClientMethods):
             raise error
         return raised_by_handler(error)
 
-    async def _request_items(self, job: ClientJob) -> AsyncIterator[Any]:
-        """Yield the items of a job's request stream."""
-        while (item := await self._run_steps(self._operations.next_request(job))) is not END:
-            yield item
+    def _request_items(self, job: ClientJob) -> AsyncIterator[Any]:
+        """Return the items of a job's request stream."""
+        from fdn.client.handlers import RequestReader
+
+        has_failed = False
+
+        async def read() -> Any:
+            nonlocal has_failed
+            if has_failed:  # a handler that ignores the stream's error must stay cancellable
+                await load_asyncio().sleep(0)
+            try:
+                item = await self._run_steps(self._operations.next_request(job))
+            except Error:
+                has_failed = True
+                raise
+            if item is END:
+                raise StopAsyncIteration
+            return item
+
+        return RequestReader(read)
 
     # -- request streams
 

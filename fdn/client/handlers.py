@@ -6,7 +6,7 @@ The client imports this module on first use, because `inspect` and `typing` impo
 import collections.abc
 import inspect
 import typing
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from fdn.client.plain_types import checker_for, classes_of, is_plain
@@ -17,7 +17,7 @@ from fdn.values import annotations
 from fdn.warnings.log import WarningLog
 from fdn.warnings.messages import WRONG_PLAIN_TYPE
 
-__all__ = ("ClientContext", "Handler")
+__all__ = ("ClientContext", "Handler", "RequestReader")
 
 _STREAMS = (
     collections.abc.AsyncIterator,
@@ -42,6 +42,26 @@ class ClientContext(NamedTuple):
     caller: str
     headers: Mapping[str, str]
     deadline_at: float
+
+
+class RequestReader:
+    """The request stream of an asyncio handler. Unlike an async generator, it outlives a cancelled or failed read."""
+
+    def __init__(self, read: Callable[[], Awaitable[Any]]) -> None:
+        self._read = read
+        self._is_closed = False
+
+    def __aiter__(self) -> "RequestReader":
+        return self
+
+    async def __anext__(self) -> Any:
+        if self._is_closed:
+            raise StopAsyncIteration
+        return await self._read()
+
+    async def aclose(self) -> None:
+        """End the iteration, for `contextlib.aclosing`."""
+        self._is_closed = True
 
 
 class Handler:
@@ -168,7 +188,10 @@ def _converted(items: Any, convert: Callable[[Any], Any]) -> Any:
             blame_caller(error)
             raise
 
-    return (read(it) async for it in items) if isinstance(items, AsyncIterator) else map(read, items)
+    async def read_next() -> Any:
+        return read(await anext(items))
+
+    return RequestReader(read_next) if isinstance(items, AsyncIterator) else map(read, items)
 
 
 def _checking(name: str, parameter: inspect.Parameter, kind: Any, warnings: WarningLog) -> Callable[[Any], Any]:

@@ -1,0 +1,46 @@
+"""Streaming handlers and request streams behave on a client as they do on a node."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+
+import pytest
+
+import fdn
+from fdn.testing import Cluster, virtual
+
+
+async def slow_numbers() -> AsyncIterator[int]:
+    for number in range(5):
+        yield number
+        await asyncio.sleep(0.3)
+
+
+@virtual
+async def test_a_request_stream_outlives_a_read_that_times_out():
+    async def listen(items: AsyncIterator[int]) -> list[int]:
+        heard = []
+        async with contextlib.aclosing(items):
+            while True:
+                try:
+                    heard.append(await asyncio.wait_for(anext(items), 0.2))
+                except TimeoutError:
+                    continue
+                except StopAsyncIteration:
+                    return heard
+
+    async with Cluster(1) as cluster, cluster.client() as client:
+        await client.serve("listen", listen)
+        assert await cluster[0].call("listen", items=slow_numbers()) == [0, 1, 2, 3, 4]
+
+
+@virtual
+async def test_a_request_stream_outlives_an_invalid_item():
+    async def add(items: AsyncIterator[fdn.Retry]) -> int:
+        with pytest.raises(fdn.BadRequest):
+            await anext(items)
+        return len([it async for it in items])
+
+    async with Cluster(1) as cluster, cluster.client() as client:
+        await client.serve("add", add)
+        assert await cluster[0].call("add", items=["invalid", {}, {}]) == 2
