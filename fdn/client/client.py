@@ -644,7 +644,7 @@ class Client(ClientMethods):
             self._core.abandon(job, EXITS, self._clock())
             return
         handler: Handler = job.service.handler
-        if handler.is_async or handler.is_generator or handler.wraps_async:
+        if handler.is_async or handler.is_generator or handler.wraps_async or handler.wraps_generator:
             if self._jobs is None:
                 from fdn.client.job_tasks import JobTasks
 

@@ -320,7 +320,7 @@ class Driver:
         handler = Handler(name, function, self._warnings)
         if self._BLOCKS and handler.is_async:
             raise ConfigError(f"handler {name} is an `async def`", hint="serve it with fdn.Client, or make it a `def`")
-        if not self._BLOCKS and handler.takes_items and not handler.is_async:
+        if not self._BLOCKS and handler.takes_items and not handler.may_suspend:
             raise ConfigError(f"handler {name} takes a stream", hint="make it an `async def` with an AsyncIterator")
         return self._operations.serve(
             name,

@@ -7,7 +7,7 @@ client's lock.
 
 import contextlib
 import functools
-from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterable, Callable, Generator, Iterable
 from typing import Any, TypeAlias
 
 from fdn.client.client_operations import Steps, resolved
@@ -30,7 +30,7 @@ async def serve_job(client: Driver, job: ClientJob) -> None:
         return
     try:
         result = handler.call(job, client._request_items(job) if handler.takes_items else None)
-        if handler.is_generator:
+        if handler.is_generator or (handler.wraps_generator and _is_iterable_generator(client, result)):
             try:
                 await _put_all(client, result, functools.partial(client._operations.put_reply, job))
             finally:
@@ -44,6 +44,11 @@ async def serve_job(client: Driver, job: ClientJob) -> None:
                 replied()
     except BaseException as error:  # SystemExit, too: the caller needs a reply
         client._run_now(core.fail, job, client._failure(error), client._clock())
+
+
+def _is_iterable_generator(client: Driver, result: object) -> bool:
+    """Return whether a decorator has returned a generator that this client can run, and not its collected items."""
+    return isinstance(result, Generator) or (isinstance(result, AsyncGenerator) and not client._BLOCKS)
 
 
 async def send_items(client: Driver, pending: Pending, items: Items) -> None:

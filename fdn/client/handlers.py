@@ -85,6 +85,8 @@ class Handler:
         is_async: Whether the function is an `async def`, with or without `yield`.
         wraps_async: Whether the function is a decorator's wrapper around an `async def`, and so may return a coroutine.
         is_generator: Whether the function's reply is a stream.
+        wraps_generator: Whether the function is a decorator's wrapper around a generator, and so may return one.
+        may_suspend: Whether the function's result may be a coroutine or an async generator.
 
     Raises:
         ConfigError: The function takes `*args`, `**kwargs` or two streams, or an annotation cannot be resolved.
@@ -109,7 +111,10 @@ class Handler:
         called = _annotated(function)
         self.is_generator = inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called)
         self.is_async = inspect.iscoroutinefunction(called) or inspect.isasyncgenfunction(called)
-        self.wraps_async = inspect.iscoroutinefunction(inspect.unwrap(called))
+        inner = inspect.unwrap(called)
+        self.wraps_async = inspect.iscoroutinefunction(inner)
+        self.wraps_generator = inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner)
+        self.may_suspend = self.is_async or self.wraps_async or inspect.isasyncgenfunction(inner)
         self._name = name
         self._stream = streams[0] if streams else None
         self._contexts = contexts

@@ -58,6 +58,7 @@ class TaskWorker(ServedName):
     replies_if_cancelled = True
     is_async = True
     is_generator = False
+    wraps_generator = False
 
     def __init__(self, client: Any, function: Callable[..., Any]) -> None:
         name, definition = definition_of(function)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 from collections.abc import AsyncIterator
 
 import pytest
@@ -44,3 +45,30 @@ async def test_a_request_stream_outlives_an_invalid_item():
     async with Cluster(1) as cluster, cluster.client() as client:
         await client.serve("add", add)
         assert await cluster[0].call("add", items=["invalid", {}, {}]) == 2
+
+
+def logged(function):
+    @functools.wraps(function)
+    def wrapper(*arguments, **keywords):
+        return function(*arguments, **keywords)
+
+    return wrapper
+
+
+@virtual
+async def test_a_decorated_generator_streams_unless_its_decorator_collects_the_items():
+    def numbers():
+        yield from range(5)
+
+    async def echo(items: AsyncIterator[int]):
+        async for item in items:
+            yield item
+
+    async with Cluster(1) as cluster, cluster.client() as client:
+        await client.serve("plain", logged(numbers))
+        await client.serve("slow", logged(slow_numbers))
+        await client.serve("echo", logged(echo))
+        await client.serve("collected", functools.wraps(numbers)(lambda: list(numbers())))
+        for name, items in (("plain", None), ("slow", None), ("echo", range(5))):
+            assert [it async for it in cluster[0].stream(name, items=items)] == [0, 1, 2, 3, 4]
+        assert await cluster[0].call("collected") == [0, 1, 2, 3, 4]
