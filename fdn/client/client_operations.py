@@ -361,6 +361,14 @@ class ClientOperations:
             yield Wait(stream.signal, silent_at)
         return self.core.take_item(stream)
 
+    def wait_first_credit(self, pending: Pending) -> Steps[bool]:
+        """Wait until the callee is ready for a request stream. Return False if the call has ended or expired."""
+        while not pending.over and not pending.request.may_send:
+            if self._clock() >= pending.deadline_at:
+                return False
+            yield Wait(pending.signal, pending.deadline_at)
+        return not pending.over
+
     def put_item(self, pending: Pending, value: Any) -> Steps[bool]:
         """Send one item of a request stream, after waiting for credit.
 

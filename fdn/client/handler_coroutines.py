@@ -53,6 +53,9 @@ def _is_iterable_generator(client: Driver, result: object) -> bool:
 
 async def send_items(client: Driver, pending: Pending, items: Items) -> None:
     """Send a request stream. If `items` raises, end the stream with that error, and raise it again."""
+    # A refused call must leave `items` unread, so that the caller can send them elsewhere.
+    if not await client._await_steps(client._operations.wait_first_credit(pending)):
+        return
     try:
         if await _put_all(client, items, functools.partial(client._operations.put_item, pending)):
             client._run_now(client._core.end_items, pending)

@@ -72,3 +72,16 @@ async def test_a_decorated_generator_streams_unless_its_decorator_collects_the_i
         for name, items in (("plain", None), ("slow", None), ("echo", range(5))):
             assert [it async for it in cluster[0].stream(name, items=items)] == [0, 1, 2, 3, 4]
         assert await cluster[0].call("collected") == [0, 1, 2, 3, 4]
+
+
+@virtual
+async def test_a_refused_call_leaves_its_items_unread():
+    async def collect(items: AsyncIterator[int]) -> list[int]:
+        return [it async for it in items]
+
+    async with Cluster(1) as cluster, cluster.client() as client:
+        await client.serve("collect", collect)
+        source = slow_numbers()
+        with pytest.raises(fdn.NotFound):
+            await client.call("absent", items=source)
+        assert await client.call("collect", items=source) == [0, 1, 2, 3, 4]
