@@ -71,7 +71,7 @@ class Stream(Generic[T]):
             Error: As `Node.call` raises.
         """
         if self._closed:
-            raise BadRequest(f"this stream of {self.target} has been closed", hint="create a new Node")
+            raise BadRequest(f"this stream of {self.target} has been closed", hint="begin it again")
         if self._call is None:
             await self._open()
         return self

@@ -436,7 +436,9 @@ class StreamCaller:
         self.switch.promote(lambda call: True)
         self.switch.deadlines.close()
         for call in list(self._open.values()):
-            self.fail(call, self._stopped())
+            # This node may only relay the call, so the reader can be another process.
+            message = f"node {self._node} has stopped during the call of {call.to}"
+            self.fail(call, Unreachable(message, hint="call again through a running node"))
 
     # -- one call
 

@@ -85,3 +85,21 @@ async def test_a_refused_call_leaves_its_items_unread():
         with pytest.raises(fdn.NotFound):
             await client.call("absent", items=source)
         assert await client.call("collect", items=source) == [0, 1, 2, 3, 4]
+
+
+@virtual
+async def test_a_stream_that_ends_with_the_node_of_its_client_names_that_node():
+    async def endless():
+        while True:
+            yield 1
+            await asyncio.sleep(0.1)
+
+    async with Cluster(2, drain_timeout_s=1) as cluster:
+        await cluster.client("n2").serve("endless", endless)
+        stream = cluster[0].stream("endless")
+        await anext(stream)
+        await cluster[1].stop()
+        with pytest.raises(fdn.Unreachable, match=r"node n2\S* has stopped") as caught:
+            async for _ in stream:
+                pass
+        assert "new Node" not in caught.value.hint
