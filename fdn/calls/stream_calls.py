@@ -65,6 +65,8 @@ class OpenCall:
         pump: The task that sends the request stream, or None.
         ends_at: The deadline as loop time.
         first_reply: Resolves at the first reply, item or error, for the route's watcher. None without a watcher.
+            At an item, its result is `stream_end`.
+        stream_end: Resolves when a watched reply stream has ended. None before its first item.
         on_end: Reports the end of the call, with its error, to the observer. None without an observer.
         on_progress: Receives the progress that a worker reports, or None.
         is_withdrawn: Returns whether the client of a relayed request stream has lost its session or permission.
@@ -84,6 +86,7 @@ class OpenCall:
         "received",
         "send_exempt",
         "sender",
+        "stream_end",
         "to",
     )
 
@@ -106,7 +109,8 @@ class OpenCall:
         self.ends_at = math.inf
         self.sender: StreamSender | None = None
         self.pump: asyncio.Task[None] | None = None
-        self.first_reply: asyncio.Future[None] | None = None
+        self.first_reply: asyncio.Future[Any] | None = None
+        self.stream_end: asyncio.Future[None] | None = None
         self.on_end: Callable[[BaseException | None], None] | None = None
         self.on_progress: Callable[[Body], None] | None = None
         self.is_withdrawn: Callable[[], bool] = bool
@@ -171,7 +175,7 @@ class OpenCall:
         if first is None or first.done():
             return
         if error is None:
-            first.set_result(None)
+            first.set_result(self.stream_end)
         else:
             first.set_exception(error)
             first.exception()  # mark it as retrieved: the stream raises it, and the watcher may never read it
@@ -372,6 +376,7 @@ class StreamCaller:
             call.on_progress(envelope.body)
             return
         if call.first_reply is not None:
+            call.stream_end = self._loop.create_future()
             call.resolve_first_reply(None)
         if self._observer is not None:
             observe_instant(self._observer, "item.in", call.to, envelope, call.node)
@@ -549,6 +554,8 @@ class StreamCaller:
         """Remove a call from the table, and stop its request stream. Return False if it was not open."""
         if self._open.pop(call.call_id, None) is None:
             return False
+        if call.stream_end is not None:
+            call.stream_end.set_result(None)
         if call.sender is not None:
             call.sender.fail(Unreachable(f"{call.to} has answered, or was given up"))
         if call.pump is not None:

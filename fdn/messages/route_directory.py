@@ -26,7 +26,10 @@ class BalancingPolicy(Protocol):
 
     @property
     def watch(self) -> "Callable[[str, asyncio.Future[Any]], None] | None":
-        """Called with each call to a node and the future of its outcome; None if calls are not watched."""
+        """Called with each call to a node and the future of its outcome; None if calls are not watched.
+
+        A reply stream resolves that future at its first item. The result is a second future, for the stream's end.
+        """
 
 
 class Route:

@@ -22,6 +22,7 @@ class Backend:
     Attributes:
         tags: The tags of the instance's node, with the instance's labels.
         calls: This node's calls in flight to the instance.
+        streams: This node's open reply streams from the instance. Before its first item, a stream counts in `calls`.
         latency: The estimate of the instance's latency.
         credit: The current weight of smooth weighted round robin; see `strategies.round_robin`.
         failures: Consecutive failed calls.
@@ -40,6 +41,7 @@ class Backend:
         "node",
         "since",
         "slow_start_s",
+        "streams",
         "tags",
     )
 
@@ -50,6 +52,7 @@ class Backend:
         self._weight = weight
         self.tags: Mapping[str, str] = {}
         self.calls = 0
+        self.streams = 0
         self.latency = PeakEwma()
         self.credit = 0.0
         self.failures = 0
@@ -65,6 +68,10 @@ class Backend:
             self.slow_start_s = 0.0
             return self._weight
         return self._weight * max(share, _SLOW_START_SHARE_MIN)
+
+    def load(self, now: float) -> float:
+        """Return the calls in flight and the open streams, per weight."""
+        return (self.calls + self.streams) / self.weight(now)
 
     def set_weight(self, weight: float) -> None:
         """Set the full weight."""

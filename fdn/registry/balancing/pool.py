@@ -286,3 +286,10 @@ class ObservingPicker(InstancePicker):
         if not reply.cancelled() and "refused_early" not in getattr(reply.exception(), "facts", ()):
             failed = isinstance(reply.exception(), _FAILURES)
         self._pool.end(backend, now - began_at, now, failed)
+        if failed is False and reply.exception() is None and isinstance(stream_end := reply.result(), asyncio.Future):
+            backend.streams += 1
+            stream_end.add_done_callback(functools.partial(self._on_stream_end, backend))
+
+    @staticmethod
+    def _on_stream_end(backend: Backend, stream_end: "asyncio.Future[None]") -> None:
+        backend.streams -= 1

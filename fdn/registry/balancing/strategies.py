@@ -52,8 +52,8 @@ def weighted_random(backends: Backends, now: float, rng: random.Random) -> Backe
 
 
 def least_loaded(backends: Backends, now: float, rng: random.Random) -> Backend:
-    """Pick the instance with the fewest calls in flight per weight. Round robin breaks ties."""
-    loads = [backend.calls / backend.weight(now) for backend in backends]
+    """Pick the instance with the fewest open calls and streams per weight. Round robin breaks ties."""
+    loads = [backend.load(now) for backend in backends]
     least = min(loads)
     tied = [backend for backend, load in zip(backends, loads, strict=True) if load == least]
     if not backends.even:
@@ -63,13 +63,13 @@ def least_loaded(backends: Backends, now: float, rng: random.Random) -> Backend:
 
 
 def power_of_two_choices(backends: Backends, now: float, rng: random.Random) -> Backend:
-    """Pick two random instances, and return the one with fewer calls in flight per weight.
+    """Pick two random instances, and return the one with fewer open calls and streams per weight.
 
     That is nearly as good as the least loaded of all, and inspects only two. Callers with the same information also do
     not all rush to the same instance.
     """
     one, other = _draw_two(backends, now, rng)
-    return other if other.calls / other.weight(now) < one.calls / one.weight(now) else one
+    return other if other.load(now) < one.load(now) else one
 
 
 def peak_ewma(backends: Backends, now: float, rng: random.Random) -> Backend:
@@ -105,7 +105,7 @@ def _wait_s(backend: Backend, now: float) -> float:
     if not latency_s:
         return _UNKNOWN_LATENCY_S * backend.calls  # allow one call to measure the latency, before sending more
     # Among idle instances the weight counts only in the random draw, and not a second time here.
-    return latency_s * (1.0 + backend.calls / backend.weight(now))
+    return latency_s * (1.0 + backend.load(now))
 
 
 def _draw_two(backends: Backends, now: float, rng: random.Random) -> tuple[Backend, Backend]:

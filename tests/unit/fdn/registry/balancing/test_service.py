@@ -10,6 +10,7 @@ import pytest
 
 import fdn
 from fdn.runtime.diagnostics.facts import Fact, InstanceEjected, InstanceReturned
+from fdn.testing import Cluster
 from tests.unit.fdn.harness import World, until, virtual
 
 
@@ -234,3 +235,26 @@ async def test_a_node_without_the_service_reports_it_whatever_the_policy() -> No
         caller = await started(world, {"who": fdn.Policy(balance="hash")}, count=1)
         with pytest.raises(fdn.NotFound):
             await caller.call("who.name@caller", key="k")
+
+
+@pytest.mark.parametrize("balance", ["least-loaded", "p2c"])
+@pytest.mark.parametrize("is_client", [False, True])
+@virtual
+async def test_a_stream_counts_as_load_until_it_ends(balance, is_client):
+    made = fdn.App()
+
+    @made.service("tokens")
+    async def tokens(context: fdn.Context) -> AsyncIterator[str]:
+        yield context.node
+        await asyncio.sleep(60)
+
+    async with Cluster(2, app=made, services={"tokens": fdn.Policy(balance=balance)}) as cluster:
+        caller = cluster.client("n1") if is_client else cluster[0]
+        held = [caller.stream("tokens@n1") for _ in range(6)]
+        added = [caller.stream("tokens") for _ in range(6)]
+        assert [await anext(it) for it in held + added] == ["n1"] * 6 + ["n2"] * 6
+        for stream in held:
+            await stream.aclose()
+        await asyncio.sleep(1)
+        later = [caller.stream("tokens") for _ in range(6)]
+        assert [await anext(it) for it in later] == ["n1"] * 6
