@@ -36,7 +36,7 @@ from fdn.runtime.data.data_plane import Origin, Ticket
 from fdn.runtime.data.outlets import Outlet
 from fdn.runtime.data.send_options import SendOptions
 from fdn.runtime.links.sessions import Session
-from fdn.scopes.background import start_task
+from fdn.scopes.background import TimeSlice, start_task
 from fdn.scopes.context import DEADLINE_S_MAX, current_meta, scope_var
 from fdn.settings import Settings
 from fdn.transports.buffer_ownership import owned_parcel
@@ -516,6 +516,7 @@ class StreamCaller:
     async def _send_all(self, to: str, sender: StreamSender, items: Items) -> None:
         """Send each item with its own buffers, because a generator may refill them for the next item."""
         checked_body = self._caller.checked_body
+        time_slice = TimeSlice()
         if isinstance(items, AsyncIterable):
             async for item in items:
                 body = checked_body(to, item)
@@ -523,6 +524,8 @@ class StreamCaller:
                     body = owned_parcel(body)
                 if not sender.try_send(body):
                     await sender.send(body)
+                if time_slice.is_used_up():
+                    await time_slice.pause()
         else:
             for item in items:
                 body = checked_body(to, item)
@@ -530,6 +533,8 @@ class StreamCaller:
                     body = owned_parcel(body)
                 if not sender.try_send(body):
                     await sender.send(body)
+                if time_slice.is_used_up():
+                    await time_slice.pause()
 
     def _end(self, call: OpenCall, error: Exception | None, discard: bool = False) -> None:
         """End a call that its callee has ended, so no CANCEL is sent. `discard` drops the unread items."""

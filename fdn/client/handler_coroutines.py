@@ -80,10 +80,17 @@ async def feed(client: Driver, pending: Pending, items: Items) -> None:
 
 async def _put_all(client: Driver, items: Items, put: Callable[[Any], Steps[bool]]) -> bool:
     """Send each item. Return False as soon as the receiver wants no more."""
+    time_slice = None
+    if not client._BLOCKS:
+        from fdn.scopes.background import TimeSlice  # imports asyncio
+
+        time_slice = TimeSlice()
     async with contextlib.aclosing(_each(items, client._BLOCKS)) as each:
         async for item in each:
             if not await client._await_steps(put(item)):
                 return False
+            if time_slice is not None and time_slice.is_used_up():
+                await time_slice.pause()
     return True
 
 

@@ -26,6 +26,7 @@ from fdn.metrics.error_share import is_handler_fault
 from fdn.runner.call_admission import admission_refusal
 from fdn.runner.run_limits import RunLimits
 from fdn.runtime.data.send_options import key_of
+from fdn.scopes.background import TimeSlice
 from fdn.scopes.context import Context, Scope, set_scope
 from fdn.scopes.process_exits import ends_task
 from fdn.transports.parcel import Parcel
@@ -228,11 +229,14 @@ class JobRunner:
         function, body_of, try_send = job.method.function, self._results.body_of, sender.try_send
 
         async def handler(*values: Any) -> None:
+            time_slice = TimeSlice()
             async with contextlib.aclosing(function(*values, **keywords)) as items:
                 async for item in items:
                     body = body_of(item)
                     if not try_send(body):
                         await sender.send(body)
+                    if time_slice.is_used_up():
+                        await time_slice.pause()
 
         # True is `is_call`: only a call can have a streamed reply.
         incoming = Incoming(job.envelope.to, arguments, True, context, handler)

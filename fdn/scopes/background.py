@@ -7,12 +7,13 @@ wait for its cancelled tasks, because their clean-up may still use its sockets a
 import asyncio
 import contextvars
 from collections.abc import Awaitable, Coroutine, Iterable
-from typing import Any, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from fdn.transports.task_start import as_future, start_task
 
 __all__ = (
     "TaskSet",
+    "TimeSlice",
     "as_future",
     "cancel",
     "cancel_all",
@@ -24,6 +25,7 @@ __all__ = (
 )
 
 _T = TypeVar("_T")
+_SLICE_S: Final = 0.02
 
 
 class TaskSet(set[asyncio.Task[Any]]):
@@ -46,6 +48,43 @@ class TaskSet(set[asyncio.Task[Any]]):
         self.add(task)
         task.add_done_callback(self.discard)
         return task
+
+
+class TimeSlice:
+    """Tells a task that iterates over user code when it has blocked the event loop for too long.
+
+    The loop sends the task's items and receives its cancellation. A task that suspends by itself never has to pause.
+    """
+
+    __slots__ = ("_clock", "_ends_at", "_has_loop_run", "_loop")
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._clock = self._loop.time
+        self._ends_at = self._clock() + _SLICE_S
+        self._has_loop_run = True  # the first slice is not watched, so a short stream costs no callback
+
+    def is_used_up(self) -> bool:
+        """Return whether the task must await `pause`."""
+        if self._clock() < self._ends_at:
+            return False
+        if not self._has_loop_run:
+            return True
+        self._begin()
+        return False
+
+    async def pause(self) -> None:
+        """Let the loop run for one iteration, and begin the next slice."""
+        await asyncio.sleep(0)
+        self._begin()
+
+    def _begin(self) -> None:
+        self._ends_at = self._clock() + _SLICE_S
+        self._has_loop_run = False
+        self._loop.call_soon(self._on_loop_run)
+
+    def _on_loop_run(self) -> None:
+        self._has_loop_run = True
 
 
 class _Cancellable(Protocol):

@@ -103,3 +103,30 @@ async def test_a_stream_that_ends_with_the_node_of_its_client_names_that_node():
             async for _ in stream:
                 pass
         assert "new Node" not in caught.value.hint
+
+
+@pytest.mark.parametrize("on_client", [False, True])
+@pytest.mark.parametrize("is_request", [False, True])
+@virtual
+async def test_the_items_of_a_blocking_generator_arrive_while_it_runs(on_client, is_request):
+    produced = []
+
+    async def tokens():
+        for number in range(100):
+            asyncio.get_running_loop().advance_clock(0.03)
+            produced.append(number)
+            yield number
+
+    async def largest_lead(items: AsyncIterator[int]) -> int:
+        return max([len(produced) - number async for number in items])
+
+    app = fdn.App()
+    app.service("tokens")(tokens)
+    app.service("lead")(largest_lead)
+    async with Cluster(1, app=app) as cluster, cluster.client() as client:
+        await client.serve("client_tokens", tokens)
+        if is_request:
+            lead = await (client if on_client else cluster[0]).call("lead", items=tokens())
+        else:
+            lead = await largest_lead(cluster[0].stream("client_tokens" if on_client else "tokens"))
+        assert lead < 30
