@@ -44,7 +44,7 @@ async def test_a_request_stream_outlives_an_invalid_item():
 
     async with Cluster(1) as cluster, cluster.client() as client:
         await client.serve("add", add)
-        assert await cluster[0].call("add", items=["invalid", {}, {}]) == 2
+        assert await cluster[0].call("add", items=["invalid", fdn.Retry(1), fdn.Retry(2)]) == 2
 
 
 def logged(function):
