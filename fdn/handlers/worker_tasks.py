@@ -19,6 +19,7 @@ Casts that arrive together for one handler, and need neither a deadline nor a sc
 import asyncio
 import collections
 import contextvars
+import logging
 import operator
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
@@ -41,6 +42,8 @@ if TYPE_CHECKING:
 
 __all__ = ("GRACE_S", "CastRun", "WorkItem", "WorkerTasks", "yield_to_loop")
 
+_log = logging.getLogger("fdn.messaging.reporting")
+_CLEANUP_S = 10.0  # how long a cancelled handler may clean up before a second cancellation reaches it
 _JOBS_PER_PASS_MAX = 256  # jobs that one worker may finish without suspending before it yields to the loop
 _SLICE_S = 0.005  # the same limit in seconds, while calls queue: replies leave only when the worker yields
 _GROUP_MAX = 64  # workers that are woken for one iteration of the loop
@@ -555,7 +558,7 @@ class WorkerTasks:
             if not run.left:
                 self._drop(run)
         # While its job is suspended, this worker does not check the queue, and so does not count in `_awake`.
-        waiting = self._running[job] = _SuspendedJob(task)
+        waiting = self._running[job] = _SuspendedJob(task, self._name)
         self._awake -= 1
         if self._jobs and not self._awake:
             self._wake_group()
@@ -570,6 +573,8 @@ class WorkerTasks:
         finally:
             if bucket is not None:
                 bucket.discard(waiting)
+            if waiting.second_cancel is not None:
+                waiting.second_cancel.cancel()
             del self._running[job]
             self._awake += 1
         # Take back the cancellations that were meant for the job, so that only those of the worker remain.
@@ -605,12 +610,18 @@ class _JobSeries:
 
 
 class _SuspendedJob:
-    """A job whose handler is suspended. It counts the cancellations that are meant for the job, not its worker."""
+    """A job whose handler is suspended. It counts the cancellations that are meant for the job, not its worker.
 
-    __slots__ = ("_task", "cancels", "expired")
+    A deadline cancels a call twice: by the caller's CANCEL, and by this node's timer. The second cancellation would
+    interrupt the handler's clean-up, so it waits for `_CLEANUP_S`.
+    """
 
-    def __init__(self, task: asyncio.Task[None]) -> None:
+    __slots__ = ("_service", "_task", "cancels", "expired", "second_cancel")
+
+    def __init__(self, task: asyncio.Task[None], service: str) -> None:
         self._task = task
+        self._service = service
+        self.second_cancel: asyncio.TimerHandle | None = None
         self.cancels = 0
         self.expired = False
 
@@ -618,8 +629,19 @@ class _SuspendedJob:
         return hash(self._task) < hash(other._task)  # in virtual time, the order in which the tasks began
 
     def cancel(self) -> bool:
+        if not self.cancels:
+            self.cancels = 1
+            return self._task.cancel()
+        if self.second_cancel is None:
+            self.second_cancel = self._task.get_loop().call_later(_CLEANUP_S, self._cancel_again)
+        return True
+
+    def _cancel_again(self) -> None:
+        _log.warning(
+            "a handler of %s still runs %g s after its cancellation; cancelling it again", self._service, _CLEANUP_S
+        )
         self.cancels += 1
-        return self._task.cancel()
+        self._task.cancel()
 
     def expire(self) -> None:
         self.expired = True
