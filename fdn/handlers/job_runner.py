@@ -251,6 +251,8 @@ class JobRunner:
             await sender.end(self._results.error_body(may_have_run(error), job.envelope.to))
             job.cancelled = True  # the caller has its reply, so only the observer still sees the error
             raise
+        if not job.cancelled and job.method.workers is not None and job.method.workers.is_cancelled(job):
+            raise asyncio.CancelledError  # the generator has swallowed it, and its reply is incomplete
         await sender.end()
         # This sentinel tells `QueuedJobs.end_job` that the reply has been sent.
         return STREAMED

@@ -282,6 +282,11 @@ class WorkerTasks:
         waiting = self._running.get(job)
         return waiting is not None and waiting.cancel()
 
+    def is_cancelled(self, job: WorkItem) -> bool:
+        """Return whether `cancel`, `close` or the deadline has cancelled a running job's handler."""
+        waiting = self._running.get(job)
+        return type(waiting) is _SuspendedJob and (waiting.cancels > 0 or self._closing)
+
     def holdup(self, executor: "FunctionExecutor | None" = None) -> Holdup | None:
         """Return a holdup for the newest running job, if messages queue because no worker or thread is free."""
         if executor is not None and executor.slots is not None and executor.slots.waiting:

@@ -70,10 +70,10 @@ def with_time_limit(what: str, handler: Callable[..., Any], seconds: float | Non
         )
 
     @contextlib.asynccontextmanager
-    async def until(ends_at: float) -> AsyncIterator[None]:
+    async def until(ends_at: float) -> AsyncIterator[asyncio.Timeout]:
         try:
             async with asyncio.timeout_at(ends_at) as limit:
-                yield
+                yield limit
         except TimeoutError as error:
             if not limit.expired():
                 raise
@@ -89,9 +89,11 @@ def with_time_limit(what: str, handler: Callable[..., Any], seconds: float | Non
         ends_at = loop.time() + seconds
         async with contextlib.aclosing(handler(*args, **kwargs)) as items:
             while loop.time() < ends_at:
-                async with until(ends_at):
+                async with until(ends_at) as limit:
                     item = await anext(items, _END)
                 if item is _END:
+                    if limit.expired():  # the generator has swallowed its cancellation
+                        break
                     return
                 yield item
         raise handler_timeout_error(what, seconds)
