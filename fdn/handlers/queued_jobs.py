@@ -133,6 +133,20 @@ class QueuedJobs:
             self._drain_waiters.append(drained)
             await drained
 
+    def cancel_streams(self) -> bool:
+        """Cancel the application's running generators, and refuse its queued ones. Return whether any still runs."""
+        is_any_running = False
+        for job in list(self._calls.values()):
+            method = job.method
+            if not method.is_stream or method.relay is not None or method.service.system or method.workers is None:
+                continue
+            if method.workers.is_cancelled(job) or method.workers.cancel(job):
+                is_any_running = True
+            elif not job.cancelled:
+                job.cancelled = True
+                self._reply_not_begun(job, "is stopping")
+        return is_any_running
+
     @property
     def unfinished(self) -> int:
         """The number of queued or running calls and casts. A queued run of casts counts as one."""
@@ -164,9 +178,12 @@ class QueuedJobs:
             job.ticket.release()
             self._finish(job)
             if job.is_call and not job.cancelled:
-                not_started = Unreachable(f"node {self._node_name!r} {why}", hint="call another node", not_begun=True)
-                self._reply_error(job.origin, job.envelope.id, not_started)
+                self._reply_not_begun(job, why)
         await workers.close()
+
+    def _reply_not_begun(self, job: Job, why: str) -> None:
+        not_begun = Unreachable(f"node {self._node_name!r} {why}", hint="call another node", not_begun=True)
+        self._reply_error(job.origin, job.envelope.id, not_begun)
 
     def _enqueue(
         self, method: Method, origin: Origin, envelope: Envelope, ticket: Ticket, receipt: Receipt | None = None
