@@ -15,10 +15,12 @@ from fdn.client.client_link import ClientLink
 from fdn.client.client_send_queue import QueuedEnvelope
 from fdn.client.codec import TO_CALLEE, Kind, ReceivedEnvelope, encode
 from fdn.client.connection import ConnectionEffect
+from fdn.client.core_notices import CoreNotices
 from fdn.client.pending import Confirmation
 from fdn.client.serving import CancelJob, ClientJob, ServedName, StartJob
 from fdn.errors import (
     BadRequest,
+    Cancelled,
     Error,
     NotFound,
     Overloaded,
@@ -45,6 +47,7 @@ class CoreJobs:
     """The base of `fdn.client.core.Core` that starts, queues and ends jobs. That class creates the attributes."""
 
     drops: DropLog
+    notices: CoreNotices
     reads_paused_until: float
     _effects: list[ConnectionEffect | StartJob | CancelJob]
     _services: dict[str, ServedName]
@@ -97,14 +100,17 @@ class CoreJobs:
         self.abandon(job, EXPIRED, now)
 
     def fail(self, job: ClientJob, error: BaseException, now: float) -> None:
-        """End a job with its handler's exception. A failed cast is logged, because it has no waiting caller."""
+        """End a job with its handler's exception. The exception is logged if no caller waits for it."""
         from fdn.values.exception_reports import message_of, release_frames
 
-        if not job.number and not job.done:
+        if not job.done and (not job.number or _is_failed_cleanup(job, error)):
             from fdn.runtime.diagnostics.redaction import redacted
 
             failure = redacted(f"{type(error).__name__}: {message_of(error)}")
-            self.drops.report("cast", job.service.name, f"the handler has failed with {failure}")
+            if job.number:
+                self.notices.warn(f"the handler of {job.service.name} has failed after its cancellation: {failure}")
+            else:
+                self.drops.report("cast", job.service.name, f"the handler has failed with {failure}")
         # Called for its side effect: it stores its verdict on the error.
         is_handler_fault(error)
         body = encode(to_wire(may_have_run(error) if job.streamed else error))
@@ -280,3 +286,10 @@ class CoreJobs:
 def refuse(link: ClientLink, number: int, error: Error) -> None:
     """Answer an incoming call with an error."""
     link.send_queue.put(QueuedEnvelope(Kind.ERROR, "", number, encode(to_wire(error))))
+
+
+def _is_failed_cleanup(job: ClientJob, error: BaseException) -> bool:
+    """Return whether a cancelled handler has raised something other than its cancellation."""
+    handler = job.service.handler
+    is_cancelled = job.over and not job.service.replies_if_cancelled and (handler.is_async or handler.is_generator)
+    return is_cancelled and isinstance(error, Exception) and not isinstance(error, Cancelled)

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 from fdn.client.handler_coroutines import serve_job
 from fdn.client.scopes import needs_scope
 from fdn.client.serving import ClientJob, own_service_var
-from fdn.errors import Error
+from fdn.errors import Cancelled, Error
 from fdn.scopes.background import start_task
 from fdn.scopes.context import client_scope, set_scope
 
@@ -141,7 +141,9 @@ class JobTasks:
         self.running.pop(job, None)
         if not job.done:
             client = self._client
-            client._run_now(client._core.fail, job, Error("the handler was cancelled"), client._clock())
+            # `fail` would log any other error of a job that is over.
+            error = Cancelled("the handler was cancelled") if job.over else Error("the handler was cancelled")
+            client._run_now(client._core.fail, job, error, client._clock())
 
 
 def _differ(one: contextvars.Context, other: contextvars.Context) -> bool:

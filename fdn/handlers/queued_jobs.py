@@ -457,8 +457,10 @@ class QueuedJobs:
             from fdn.handlers.self_calls import report_self_wait
 
             cause = report_self_wait(job.method)
-        if job.cancelled:
-            pass  # no caller waits for a reply
+        if job.cancelled:  # no caller waits for a reply
+            # A stream whose sender has not failed has sent its error in its END.
+            if type(job) is CallJob and (job.sender is None or job.sender.failure is not None):
+                self.results.report_failed_cleanup(job.method, error)
         elif error is None:
             if is_call and result is not STREAMED:
                 try:
@@ -472,6 +474,7 @@ class QueuedJobs:
             if is_call:
                 end_deadline(job.scope)
         elif expired:
+            self.results.report_failed_cleanup(job.method, error)
             self._n_expired += 1
             job.method.counts.expired += 1
             late = DeadlineExceeded(

@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec import Raw
 
-from fdn.errors import BadRequest, Error, Overloaded, to_wire
+from fdn.errors import BadRequest, Cancelled, Error, Overloaded, to_wire
 from fdn.handlers.services import Method
 from fdn.messages.failure_log import FailureLog
 from fdn.messages.payloads import encode
@@ -40,6 +40,7 @@ class ResultEncoder:
         self.plain_bytes = min(body_bytes_max, ATTACHED_BYTES_MIN)  # a shorter `bytes` result is sent as it is
         self._log = FailureLog(loop, "%d cast(s) failed, the last to %s: %s")
         self._calls_log = FailureLog(loop, "%d call(s) failed, the last to %s: %s")
+        self._cleanups_log = FailureLog(loop, "%d handler(s) failed after their cancellation, the last of %s: %s")
 
     def body_of(self, result: Any) -> Any:
         """Encode a result as the body of a reply.
@@ -82,6 +83,13 @@ class ResultEncoder:
         if not isinstance(error, Overloaded):
             self._count(target)
         self._log.report(target, error)
+
+    def report_failed_cleanup(self, method: Method, error: BaseException | None) -> None:
+        """Log the error of an application's cancelled handler, unless the error is the cancellation itself."""
+        if method.relay is not None or method.service.system:
+            return
+        if isinstance(error, Exception) and not isinstance(error, Cancelled):
+            self._cleanups_log.report(method.target, error)
 
     def _count(self, target: str) -> None:
         self.failed += 1
