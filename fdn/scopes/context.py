@@ -56,6 +56,7 @@ __all__ = (
     "get_scope",
     "headers",
     "inherited_meta",
+    "joined",
     "lift_callbacks",
     "loop_time",
     "nested",
@@ -301,6 +302,28 @@ def headers(added: Mapping[str, str]) -> Iterator[None]:
         )
     with ScopeBlock(scope_var, outer, nested(outer, headers=merged, added={**(outer.added or _NONE), **added})):
         yield
+
+
+@contextlib.contextmanager
+def joined(earlier: Scope) -> Iterator[None]:
+    """Apply the scope in which a message was made, beside the scope of the code that sends it.
+
+    The earlier of each two time limits applies. The headers of blocks override inherited headers, and among each kind
+    those of `earlier` win. The sending code's trace continues, if it has one.
+    """
+    outer, made = nested(scope_var.get()), nested(earlier)
+    inner = nested(
+        outer, until=_earliest(outer.until, made.deadline_at), expires_at=_earliest(outer.expires_at, expiry_of(made))
+    )
+    if not outer.trace_id:
+        inner = nested(inner, trace_id=made.trace_id, span_id=made.span_id, flags=made.flags, tracestate=made.tracestate)
+    baggage = {**(made.headers or _NONE), **(outer.added or _NONE), **(made.added or _NONE)}
+    with ScopeBlock(scope_var, outer, inner), headers(baggage):
+        yield
+
+
+def _earliest(one: float, other: float) -> float:
+    return min(one, other) if one and other else one or other
 
 
 def current_meta() -> dict[int, Any]:

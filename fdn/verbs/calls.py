@@ -35,7 +35,7 @@ from fdn.messages.interceptors import Outgoing, compose_one_way, compose_send
 from fdn.messages.observers import observed, observed_eagerly
 from fdn.messages.payloads import PLAIN, decode, decoder_for
 from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions
-from fdn.scopes.context import nested, scope_var
+from fdn.scopes.context import Scope, joined, nested, scope_var
 from fdn.scopes.scope_blocks import ScopeBlock
 from fdn.settings.policy import Policy
 from fdn.values.durations import Duration, to_seconds
@@ -303,6 +303,8 @@ class NodeCallMethods(Assembly):
         opener = functools.partial(self._open_call, target, payload, items, timeout_s, options, tried)
         if headers:
             opener = functools.partial(with_headers, headers, opener)
+        if (scope := scope_var.get()) is not None:
+            opener = functools.partial(_open_in, scope, opener)
         return Stream(target, opener, decoder, timeout_s, self._loop, tried)
 
     def proxy(
@@ -514,3 +516,11 @@ class NodeCallMethods(Assembly):
             finally:
                 call.close()
                 await call.wait_closed()
+
+
+async def _open_in(scope: Scope, opener: Callable[[], Awaitable[OpenCall]]) -> OpenCall:
+    """Open a stream under the headers and the deadline of the code that has made it."""
+    if scope is scope_var.get():
+        return await opener()
+    with joined(scope):
+        return await opener()
