@@ -40,7 +40,7 @@ from fdn.scopes.scope_blocks import ScopeBlock
 from fdn.settings.policy import Policy
 from fdn.values.durations import Duration, to_seconds
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
-from fdn.warnings.messages import MESSAGE_OPTION_IGNORED
+from fdn.warnings.messages import LIMIT_SKIPS_STREAMS, MESSAGE_OPTION_IGNORED
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -476,6 +476,8 @@ class NodeCallMethods(Assembly):
     ) -> OpenCall:
         """Open a streaming call through the interceptors. Close each opened call that they do not return."""
         self._check_running()
+        if self.settings.services:
+            self._warn_of_skipped_limits(target)
         if not self._interceptors:
             return await self._streams.open(target, payload, items, timeout_s, tried, options)
         opened: list[OpenCall] = []
@@ -494,6 +496,13 @@ class NodeCallMethods(Assembly):
                 if call is not chosen:
                     call.close()
         return chosen
+
+    def _warn_of_skipped_limits(self, target: str) -> None:
+        policies, name = self.settings.services, str(target).partition("@")[0]
+        policy = policies.get(name) or policies.get(name.rpartition(".")[0]) or policies.get("*")
+        if policy is not None and (policy.rate_max or policy.calls_max) and not name.startswith("fdn."):
+            detail = "rate_max and calls_max of its policy do not limit streaming calls"
+            self._warnings.warn(LIMIT_SKIPS_STREAMS, f"the stream of {name}", detail)
 
     async def _call_with_items(
         self,

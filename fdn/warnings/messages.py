@@ -10,6 +10,7 @@ __all__ = (
     "DELIVERY_ENDS_EARLY",
     "HEADERS_NOT_FORWARDED",
     "LATEST_NAME_SHARED",
+    "LIMIT_SKIPS_STREAMS",
     "MESSAGE_OPTION_IGNORED",
     "MQTT_WILDCARD",
     "ORDER_FIELD_MISSING",
@@ -30,6 +31,12 @@ MESSAGE_OPTION_IGNORED: Final = WarningKind(
     "or `fdn.deadline` around a client's at-least-once event.",
     remedy="omit the option",
     is_refused=True,
+)
+LIMIT_SKIPS_STREAMS: Final = WarningKind(
+    id="limit_skips_streams",
+    harm="A node opens a streaming call to a service whose policy has `rate_max` or `calls_max`. "
+    "These limits neither count nor refuse streaming calls.",
+    remedy="limit streams with the service's concurrency=, or in an interceptor",
 )
 DELIVERY_ENDS_EARLY: Final = WarningKind(
     id="delivery_ends_early",
