@@ -66,14 +66,17 @@ class ScopeBlock:
                 self._variable.reset(self._tokens[0])
                 _innermost.reset(self._tokens[1])
                 self._is_open, self._watches = False, []
-        elif self._is_open and exception[0] is not GeneratorExit and self._has_lost_context():
+        elif self._is_open and exception[0] is not GeneratorExit and self._has_lost_context(sys._getframe(1)):
             _warn_of_lost_context(sys._getframe(1))
         self._revoke()
 
-    def _has_lost_context(self) -> bool:
-        """Return whether a thread ends the block in another context than it began in, and not merely out of order."""
+    def _has_lost_context(self, frame: types.FrameType) -> bool:
+        """Return whether a block that is missing from the context at its end has failed to apply to its own code.
+
+        On a loop, that holds for an async generator. On a thread, it holds if the block began in another context.
+        """
         if asyncio._get_running_loop() is not None:
-            return False
+            return bool(self._watches) and not _is_context_manager(frame)
         innermost = _innermost.get()
         try:
             _innermost.reset(self._tokens[1])
@@ -98,6 +101,13 @@ class ScopeBlock:
                 msgspec.structs.force_setattr(scope, name, getattr(self._outer, name))
         if self._parent is not None:
             self._parent._revoked_within = scopes
+
+
+def _is_context_manager(frame: types.FrameType | None) -> bool:
+    """Return whether `contextlib` drives the nearest async generator, whose block then serves its user."""
+    while frame is not None and not frame.f_code.co_flags & inspect.CO_ASYNC_GENERATOR:
+        frame = frame.f_back
+    return frame is not None and frame.f_back is not None and frame.f_back.f_globals is vars(contextlib)
 
 
 def _warn_of_lost_context(frame: types.FrameType) -> None:

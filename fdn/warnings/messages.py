@@ -53,8 +53,9 @@ BUFFER_IN_USE: Final = WarningKind(
 BLOCK_LOSES_CONTEXT: Final = WarningKind(
     id="block_loses_context",
     harm="A block of `fdn.headers`, `fdn.deadline` or `fdn.trace` encloses a `yield`, and each step runs in its own "
-    "copy of the context. FastAPI runs a plain `def` dependency in that way, so the block misses the endpoint.",
-    remedy="write the generator as `async def`, or open the block around the sending code",
+    "copy of the context. FastAPI runs a plain `def` dependency in that way, so the block misses the endpoint. "
+    "An async generator loses its block if each read is a task, or if it is read in turn with another such generator.",
+    remedy="open the block around the sending code, without a `yield` inside, or write a dependency as `async def`",
 )
 WRONG_PLAIN_TYPE: Final = WarningKind(
     id="wrong_plain_type",

@@ -129,3 +129,49 @@ async def test_break_ends_the_blocks_of_nested_generators(block):
         assert is_clean()
         await asyncio.sleep(1)
         assert is_clean()
+
+
+async def read_in_tasks():
+    generator = rows(all_three)
+    for _ in range(3):
+        await asyncio.ensure_future(anext(generator, None))
+
+
+async def read_in_turn():
+    for generator in (rows(all_three), rows(all_three)) * 3:
+        await anext(generator, None)
+
+
+async def read_nested():
+    async for _ in rows(all_three):
+        async for _ in rows(all_three):
+            pass
+
+
+async def read_the_rest_in_a_task():
+    async def rest():
+        return [it async for it in generator]
+
+    await anext(generator := rows(all_three))
+    await asyncio.create_task(rest())
+
+
+async def exit_a_context_manager_in_another_task():
+    @contextlib.asynccontextmanager
+    async def managed():
+        with all_three():
+            yield
+
+    stack = contextlib.AsyncExitStack()
+    await asyncio.create_task(stack.enter_async_context(managed()))
+    await stack.aclose()
+
+
+@pytest.mark.parametrize(
+    "read", [read_in_tasks, read_in_turn, read_nested, read_the_rest_in_a_task, exit_a_context_manager_in_another_task]
+)
+@virtual
+async def test_an_async_generator_that_loses_its_block_warns(read, caplog):
+    async with Cluster(1):
+        await read()
+    assert ("block_loses_context" in caplog.text) == (read in (read_in_tasks, read_in_turn))
