@@ -255,7 +255,10 @@ class Context(msgspec.Struct, frozen=True):
         return self.node
 
     def remaining_s(self) -> float:
-        """Seconds left before the deadline; negative when it has passed, `math.inf` without one. Thread-safe."""
+        """Seconds left before the deadline; negative when it has passed, `math.inf` without one. Thread-safe.
+
+        A streaming call without a deadline has a limit of one year.
+        """
         return self.deadline_at - loop_time() if self.deadline_at else math.inf
 
 
@@ -316,7 +319,9 @@ def joined(earlier: Scope) -> Iterator[None]:
         outer, until=_earliest(outer.until, made.deadline_at), expires_at=_earliest(outer.expires_at, expiry_of(made))
     )
     if not outer.trace_id:
-        inner = nested(inner, trace_id=made.trace_id, span_id=made.span_id, flags=made.flags, tracestate=made.tracestate)
+        inner = nested(
+            inner, trace_id=made.trace_id, span_id=made.span_id, flags=made.flags, tracestate=made.tracestate
+        )
     baggage = {**(made.headers or _NONE), **(outer.added or _NONE), **(made.added or _NONE)}
     with ScopeBlock(scope_var, outer, inner), headers(baggage):
         yield
