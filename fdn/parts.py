@@ -682,6 +682,7 @@ PARTS: Final = [
         "http_dns",
         "fdn.services.http.part:HttpDns",
         needed=lambda kernel: kernel.settings.http or kernel.settings.dns,
+        record_bytes_max=4,
         settings=("http", "dns", "open_catalog"),
         routes={"/livez": "public", "/readyz": "public", "/sd": "public", "/v1/": "public"},
         exports=("fdn.services.http.listener", "fdn.services.http.ports"),

@@ -85,6 +85,7 @@ from fdn.values.process_hooks import ProcessHooks
 from fdn.warnings.log import WarningLog
 
 if TYPE_CHECKING:
+    from fdn.discovery.discovery_loop import DiscoveryLoop
     from fdn.assembly.access_control import AccessControl
     from fdn.assembly.client_gateways import ClientGateways
     from fdn.assembly.client_list import ClientLists
@@ -172,6 +173,7 @@ class Assembly:
         self._draining = False
         self._hands_over = False  # whether this node drains, and its clients can move to another member
         self._has_drained_for_stop = False
+        self._discovery: DiscoveryLoop | None = None
         self._stopping: asyncio.Task[None] | None = None
         self._announcer = RecordAnnouncer(
             compose=lambda: self._own_services.compose(self._dispatcher.offers().services),
@@ -506,6 +508,7 @@ class Assembly:
             blobs=self._blobs,
             view=lambda: self._view,
             is_ready=self._is_ready,
+            is_discovery_failing=lambda: self._discovery is not None and self._discovery.is_failing,
             publish_fact=self._facts.publish,
             publish_offers=self._announcer.publish,
             offer_bytes_left=self._announcer.bytes_left,
@@ -546,7 +549,7 @@ class Assembly:
             DiscoveryLoop,  # imported lazily, because only nodes with discovery need it
         )
 
-        discovery = await self._host.call(
+        discovery = self._discovery = await self._host.call(
             lambda: DiscoveryLoop(
                 self.settings, self._endpoints, self._control, self._host.loop, self._rng.getrandbits(64)
             )

@@ -151,6 +151,7 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     blobs: NodeBlobStore
     view: Callable[[], View]
     is_ready: Callable[[], bool]  # whether the node takes new work
+    is_discovery_failing: Callable[[], bool]  # whether the latest lookup of each discovery source has failed
     publish_fact: Callable[[Fact], object]
     publish_offers: Callable[[], None]
     offer_bytes_left: Callable[[], int]

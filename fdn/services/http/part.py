@@ -2,7 +2,9 @@
 
 import logging
 import random
-from typing import TYPE_CHECKING, Any
+import zlib
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import ConfigError
 from fdn.parts import PartOf
@@ -22,6 +24,8 @@ if TYPE_CHECKING:
 __all__ = ("HttpDns", "OutsideStats")
 
 _log = logging.getLogger("fdn.services.outside")
+# The longest time for which a start fails `/readyz`. The generated startup probe kills a pod after 180 s.
+_STARTING_S_MAX: Final = 150.0
 
 
 class HttpDns(Part):
@@ -35,6 +39,9 @@ class HttpDns(Part):
         self._catalog = Catalog(self._registry, int(kernel.wall() * 1000))
         self._http: HttpService | None = None
         self._dns: DnsService | None = None
+        self._has_started = False
+        names = " ".join(sorted(app.name for app in kernel.node._apps))
+        self._apps_digest = zlib.crc32(names.encode(errors="replace")).to_bytes(4) if names else b""
 
     @property
     def http(self) -> str:
@@ -82,6 +89,12 @@ class HttpDns(Part):
                 key=key,
             ) from error
 
+    def on_ready(self) -> None:
+        """Tell the members that this node has started its apps."""
+        self._has_started = True
+        if self._apps_digest and self._http is not None:
+            self.publish_record(self._apps_digest)
+
     async def close(self) -> None:
         """Close both listeners. Idempotent."""
         for service in (self._http, self._dns):
@@ -93,11 +106,26 @@ class HttpDns(Part):
         assert self._http is not None
         if route == "/readyz":
             problems = (*await self.kernel.problems("data"), *await self.kernel.problems("control"))
-            if reasons := "".join(f"not ready: {each.sentence}\n" for each in problems if each.unready):
+            sentences = (*self._start_obstacles(), *(each.sentence for each in problems if each.unready))
+            if reasons := "".join(f"not ready: {sentence}\n" for sentence in sentences):
                 from aiohttp import web
 
                 return web.Response(status=503, text=reasons)
         return await self._http.handle_http(route, request)
+
+    def _start_obstacles(self) -> Iterator[str]:
+        """Yield the reasons for which a new node must not replace an old one yet.
+
+        A lifespan may wait for nodes that discovery lists, or an orchestrator starts, only after this node is ready.
+        So a lifespan counts only once a member has shown that the apps can start in the present cluster.
+        """
+        kernel, view = self.kernel, self.kernel.view()
+        if self._loop.time() - kernel.started_at > _STARTING_S_MAX:
+            return
+        if not self._has_started and self._apps_digest in self.records(view).values():
+            yield "the apps are starting"
+        if self._settings.stateless and len(view.members) == 1 and kernel.is_discovery_failing():
+            yield "discovery fails, and this stateless node has met no member"
 
     def on_view(self, view: View) -> None:
         """Wake the blocking queries: the registry may have changed."""

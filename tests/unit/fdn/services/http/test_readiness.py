@@ -1,0 +1,83 @@
+"""`/readyz` of a node that starts, in virtual time and without a listener."""
+
+import asyncio
+
+import pytest
+
+import fdn
+from fdn.services.http.service import HttpService
+from fdn.settings import DiscoverySettings
+from fdn.testing import Cluster, virtual
+
+HTTP = "127.0.0.1:0"
+
+
+@pytest.fixture(autouse=True)
+def without_listener(monkeypatch):
+    monkeypatch.setattr(HttpService, "open", lambda self, endpoint: asyncio.sleep(0))
+
+
+async def readiness(node):
+    return (await node._parts.get("http_dns").handle_http("/readyz", None)).status
+
+
+def app_of(name, set_up):
+    app = fdn.App(name)
+
+    @app.lifespan
+    async def lifespan(node):
+        await set_up.wait()
+        yield
+
+    return app
+
+
+@pytest.mark.parametrize(("running", "status"), [("shop", 503), ("mail", 200)])
+@virtual
+async def test_a_lifespan_fails_readiness_only_beside_a_member_that_has_started_the_app(running, status):
+    set_up = asyncio.Event()
+    async with Cluster(1, app=fdn.App(running), http=HTTP) as cluster:
+        node = cluster.make("new", app_of("shop", set_up))
+        starting = asyncio.create_task(node.start())
+        await cluster.advance(15)
+        assert await readiness(node) == status
+        set_up.set()
+        await starting
+        assert await readiness(node) == 200
+
+
+@virtual
+async def test_lifespans_that_wait_for_further_nodes_pass_readiness():
+    set_up = asyncio.Event()
+    async with Cluster(1, http=HTTP) as cluster:
+        nodes = [cluster.make(name, app_of("shop", set_up)) for name in "ab"]
+        starting = asyncio.gather(*(node.start() for node in nodes))
+        await cluster.advance(15)
+        assert [await readiness(node) for node in nodes] == [200, 200]
+        set_up.set()
+        await starting
+
+
+@virtual
+async def test_a_long_lifespan_passes_readiness_before_a_startup_probe_gives_up():
+    set_up = asyncio.Event()
+    async with Cluster(1, app=fdn.App("shop"), http=HTTP) as cluster:
+        node = cluster.make("new", app_of("shop", set_up))
+        starting = asyncio.create_task(node.start())
+        await cluster.advance(155)
+        assert await readiness(node) == 200
+        set_up.set()
+        await starting
+
+
+@pytest.mark.parametrize(("stateless", "status"), [(True, 503), (False, 200)])
+@virtual
+async def test_a_lone_worker_fails_readiness_while_its_discovery_fails(tmp_path, stateless, status):
+    file = tmp_path / "nodes"
+    async with Cluster(0, http=HTTP) as cluster:
+        discovery = DiscoverySettings(sources=(f"file://{file}",))
+        node = await cluster.start("worker", stateless=stateless, discovery=discovery)
+        assert await readiness(node) == status
+        file.write_text("")  # an empty result: the source may list only ready nodes
+        await cluster.advance(15)
+        assert await readiness(node) == 200
