@@ -187,9 +187,13 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
         logging.getLogger(name.partition(":")[0].partition(".")[0]).setLevel(loaded.settings.log.level.upper())
     for name in loaded.ignored:
         note(f"note: {name} is not a setting; ignored")
-    services = [load_app(name) for name in apps]
-    settle_process()
-    node = Node(*services, settings=loaded.settings)
+    try:
+        services = [load_app(name) for name in apps]
+        settle_process()
+        node = Node(*services, settings=loaded.settings)
+    except Exception as error:
+        restarter.on_failure(error)
+        raise
     node._loaded = loaded  # for `fdn config explain`
 
     def on_ready(node: Node) -> None:

@@ -75,7 +75,11 @@ def run_node(
     # `RESTARTERS` is the process-wide table in which `fdn restart` finds a node's restarter.
     restarter = RESTARTERS[node] = restarter or ProcessRestarter(may_exec=False)
     RELEASE.pin(_UNTIL_EXIT)  # the steps after the node's stop may import too
-    status = run_loop(_NodeMain(node, on_ready, on_hangup, notify).run())
+    restarter.is_loop_closed.clear()
+    try:
+        status = run_loop(_NodeMain(node, on_ready, on_hangup, notify).run())
+    finally:
+        restarter.is_loop_closed.set()
     _discard_output_to_closed_terminal()
     if not restarter.is_wanted:
         return status
@@ -182,6 +186,9 @@ class _NodeMain:
                 await self._node.wait_stopped()
             finally:
                 await self._node.stop()
+        except Exception as error:
+            RESTARTERS[self._node].on_failure(error)
+            raise
         finally:
             guard.on_fork = lambda: None
             for number, handler in previous:

@@ -10,6 +10,8 @@ A restart starts with `begin`, which sets `is_wanted`. The node then stops, and 
   directory, and the members to rejoin in `FDN_REJOIN`.
 - If the stop hangs, the timer of `begin` forces the exit or the `exec`.
 - A stop signal clears `is_wanted`, and the process exits without a restart.
+
+After a node's failure, `on_failure` limits the time for which a thread can keep a supervised process from exiting.
 """
 
 import atexit
@@ -22,6 +24,8 @@ import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Literal, TypeAlias
+
+from fdn.errors import Error
 
 __all__ = (
     "RESTARTERS",
@@ -38,6 +42,7 @@ RestartMethod: TypeAlias = Literal["", "exec", "supervisor"]
 
 RESTART_STATUS: Final = 75  # EX_TEMPFAIL: a failure, so that systemd's `Restart=on-failure` applies
 SUPERVISED: Final = "FDN_SUPERVISED"
+_EXIT_TIMEOUT_S: Final = 30.0  # the time that threads get to finish after the node has failed
 _REJOIN: Final = "FDN_REJOIN"
 WATCHDOG: Final = "FDN_WATCHDOG"  # the id of a parent `fdn run`, and the descriptor of its pipe for heartbeats
 
@@ -47,13 +52,13 @@ def is_supervised() -> bool:
     return os.environ.get(SUPERVISED, "").strip(" \"'").lower() not in ("", "0", "false", "no", "off")
 
 
-def start_systemd_keepalives() -> None:
-    """If the unit has `WatchdogSec=`, send keep-alives from a thread. They end when the process is frozen."""
+def start_systemd_keepalives() -> bool:
+    """If the unit has `WatchdogSec=`, send keep-alives from a thread, and return true. A frozen process sends none."""
     address, every_us = os.environ.get("NOTIFY_SOCKET", ""), os.environ.get("WATCHDOG_USEC", "")
     if not (address and every_us.isdecimal() and int(every_us)):
-        return
+        return False
     if os.environ.get("WATCHDOG_PID", str(os.getpid())) != str(os.getpid()):
-        return
+        return False
     import socket
 
     def feed() -> None:
@@ -66,6 +71,7 @@ def start_systemd_keepalives() -> None:
                 time.sleep(int(every_us) / 3e6)
 
     threading.Thread(target=feed, name="fdn-watchdog", daemon=True).start()
+    return True
 
 
 class ProcessRestarter:
@@ -79,6 +85,7 @@ class ProcessRestarter:
         is_wanted: Whether a restart has begun, and no stop signal has overruled it.
         arguments: Extra arguments for the command line of the next process.
         former_members: The addresses of the members that the previous process knew. A node without seeds joins them.
+        is_loop_closed: Clear while the node's event loop is open.
         after_stop: Runs when the node has stopped gracefully for a restart, and has closed its files.
     """
 
@@ -88,6 +95,8 @@ class ProcessRestarter:
         self.arguments: list[str] = []
         self.former_members = os.environ.pop(_REJOIN, "").split()
         self.after_stop: Callable[[], None] = lambda: None
+        self.is_loop_closed = threading.Event()
+        self.is_loop_closed.set()
         # Descendants inherit the variable, but not the pipe. So only a direct child of the named parent uses the
         # descriptor.
         parent, _, descriptor = os.environ.get(WATCHDOG, "").partition(":")
@@ -95,7 +104,8 @@ class ProcessRestarter:
         if self._pipe is not None:
             os.set_inheritable(self._pipe, False)
             os.set_blocking(self._pipe, False)
-        start_systemd_keepalives()
+        self._is_watched = start_systemd_keepalives() or is_supervised() or self.has_watchdog
+        self._has_failed = False
         self._environment, self._folder, self._pid = dict(os.environ), "", os.getpid()
         if self.method == "exec":
             with contextlib.suppress(OSError):
@@ -120,6 +130,31 @@ class ProcessRestarter:
         timer = threading.Timer(limit_s, self._end)
         timer.daemon = True
         timer.start()
+
+    def on_failure(self, error: Exception) -> None:
+        """Force the exit of a supervised process if a thread blocks the loop's close or the interpreter's shutdown.
+
+        A program that catches the error may run on between the two.
+        """
+        if self._has_failed or not self._is_watched:
+            return
+        self._has_failed = True
+        is_exiting = threading.Event()
+
+        def force_exit() -> None:
+            if self.is_loop_closed.wait(_EXIT_TIMEOUT_S):
+                is_exiting.wait()
+                time.sleep(_EXIT_TIMEOUT_S)
+            with contextlib.suppress(OSError):
+                os.write(
+                    2, f"error: the node has failed, and a thread blocks the exit: {error}\n".encode(errors="replace")
+                )
+            os._exit(error.code if isinstance(error, Error) else 1)
+
+        with contextlib.suppress(RuntimeError):  # no thread can start, and the node's error matters more
+            # The hooks of `atexit` run only after all threads have ended.
+            threading._register_atexit(is_exiting.set)  # type: ignore[attr-defined]
+            threading.Thread(target=force_exit, name="fdn-exit", daemon=True).start()
 
     def _at_exit(self) -> None:
         if self.is_wanted and os.getpid() == self._pid:

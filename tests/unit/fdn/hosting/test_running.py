@@ -220,3 +220,34 @@ def test_an_app_that_cannot_start_reports_why() -> None:
     assert done.returncode == 2
     assert "error: bind" in done.stderr
     assert "hint: " in done.stderr
+
+
+FAILING_APP = """
+import asyncio, threading, fdn, fdn.hosting.restarts
+fdn.hosting.restarts._EXIT_TIMEOUT_S = 0.1
+app = fdn.App()
+
+@app.lifespan
+async def lifespan(node):
+    {blocker}
+    raise ConnectionError
+    yield
+
+app.run(name="n1")
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "blocker",
+    [
+        "threading.Thread(target=threading.Event().wait).start()",
+        "asyncio.get_running_loop().run_in_executor(None, threading.Event().wait)",
+    ],
+)
+def test_no_thread_keeps_a_failed_node_from_its_supervisor(blocker: str) -> None:
+    command = [sys.executable, "-c", FAILING_APP.format(blocker=blocker)]
+    done = subprocess.run(
+        command, env=os.environ | {"FDN_SUPERVISED": "1"}, capture_output=True, timeout=40, check=False
+    )
+    assert done.returncode == Error.code
