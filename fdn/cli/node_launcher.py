@@ -2,6 +2,7 @@
 
 import dataclasses
 import gc
+import glob
 import json
 import logging
 import os
@@ -175,7 +176,7 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
         from fdn.hosting.init_process import leave_pid_1
         from fdn.hosting.node_main import run_node
         from fdn.hosting.process_tuning import settle_process
-        from fdn.hosting.restarts import ProcessRestarter
+        from fdn.hosting.restarts import ProcessRestarter, is_supervised
         from fdn.node import Node
 
         gc.freeze()  # so `settle_process` scans only the objects of the apps
@@ -187,6 +188,13 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
         logging.getLogger(name.partition(":")[0].partition(".")[0]).setLevel(loaded.settings.log.level.upper())
     for name in loaded.ignored:
         note(f"note: {name} is not a setting; ignored")
+    if loaded.overridden and is_supervised():
+        from fdn.cli.overridden_settings import override_warnings
+
+        # `glob` skips hidden files, and takes an unreadable folder for an empty one. `lost+found` marks a new volume.
+        names = set(glob.glob("*", root_dir=loaded.settings.data_dir)) - {"lost+found"}
+        for warning in override_warnings(loaded, is_first_start=not names):
+            note(warning)
     try:
         services = [load_app(name) for name in apps]
         settle_process()

@@ -87,12 +87,14 @@ class LoadedSettings:
             "default".
         ignored: The `FDN_` variables that name no setting, each with the closest valid name, if there is one.
         files: The files that were read, highest precedence first.
+        overridden: By key, the source and the value that the winning source has replaced with a different value.
     """
 
     settings: Settings
     origins: Mapping[str, str]
     ignored: Sequence[str] = ()
     files: Sequence[Path] = ()
+    overridden: Mapping[str, tuple[str, object]] = dataclasses.field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,18 +142,22 @@ def load(
     sources.append(_RawSetting(key, raw, "flag") for key, raw in (flags or {}).items() if raw is not None)
     values: dict[str, object] = {}
     origins = dict.fromkeys(_FIELDS, "default")
+    overridden: dict[str, tuple[str, object]] = {}
     environment = ""
     for source in sources:
         for found in source:
             if found.key == _ENVIRONMENT:
                 environment = _environment(found)
                 continue
-            values[found.key] = _read_value(found)
+            value = _read_value(found)
+            if values.get(found.key, value) != value:
+                overridden[found.key] = origins[found.key], values[found.key]
+            values[found.key] = value
             origins[found.key] = found.where
     for key, value in ENVIRONMENTS.get(environment, {}).items():
         if origins[key] == "default":
             values[key], origins[key] = value, f"environment {environment}"
-    return LoadedSettings(_assemble(values, origins), origins, tuple(ignored), tuple(paths))
+    return LoadedSettings(_assemble(values, origins), origins, tuple(ignored), tuple(paths), overridden)
 
 
 def checked_value(key: str, raw: object, where: str) -> object:
