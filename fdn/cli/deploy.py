@@ -122,7 +122,7 @@ def k8s(invocation: Invocation, /, app: str, name: str, **described: Any) -> Non
     """
     from fdn.deployment import kubernetes, name_of
 
-    _print(invocation, kubernetes(app, name or name_of(app), **described))
+    _print(invocation, kubernetes(app, name or name_of(app), clears_join=_joins_only_loopback(), **described))
 
 
 @examples("fdn deploy compose shop.app:app --image shop:1.0 --workers 2 > compose.yaml", "docker compose up")
@@ -187,6 +187,18 @@ def grafana(invocation: Invocation, /) -> None:
 def prometheus(invocation: Invocation, /) -> None:
     """Print alerting rules for Prometheus."""
     _print(invocation, _read_static("prometheus-rules.yml"))
+
+
+def _joins_only_loopback() -> bool:
+    """Return whether the project's `fdn.toml` has a `join` that works only on a developer's machine."""
+    from fdn.settings.config_file import load
+    from fdn.transports.endpoint import Endpoint
+
+    try:
+        seeds = load(files=[Path("fdn.toml")]).settings.join
+    except ConfigError:
+        return False
+    return bool(seeds) and all(Endpoint.parse(seed).is_loopback for seed in seeds)
 
 
 def _warn_of_overrides(directory: str, role: str) -> None:

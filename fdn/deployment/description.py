@@ -65,6 +65,7 @@ class Deployment:
         autoscale: The service whose needed instances set the number of workers.
         workers_max: The autoscaler's ceiling; 0 takes three times `workers`.
         backups: Whether the nodes that hold state write a daily backup to `/var/backups/fdn`.
+        clears_join: Whether pods ignore the `join` of an `fdn.toml` in their image.
 
     Raises:
         BadRequest: A value is invalid.
@@ -84,6 +85,7 @@ class Deployment:
     autoscale: str = ""
     workers_max: int = 0
     backups: bool = False
+    clears_join: bool = False
 
     def __post_init__(self) -> None:
         name_of(self.app)

@@ -110,6 +110,7 @@ $variables
             - {name: FDN_ADVERTISE, value: $$(POD_IP)}
             - {name: FDN_KEY_FILE, value: /etc/fdn/$$(POD).key}
             - {name: FDN_DISCOVERY__SOURCES, value: "dns://$cluster:7400"}
+?clears_join             - {name: FDN_JOIN, value: "[]"}  # overrides the loopback address in fdn.toml
             - {name: FDN_HTTP, value: "*:$http"}
             - {name: FDN_OPEN_CATALOG, value: "true"}
             - {name: XDG_CACHE_HOME, value: /var/cache/fdn}  # model weights
@@ -224,6 +225,7 @@ def _group(deployment: Deployment, group: NodeGroup) -> str:
         _GROUP,
         name=group.name,
         cluster=deployment.name,
+        clears_join=deployment.clears_join,
         count=group.count,
         image=group.image,
         command=flow_list(group.command),
