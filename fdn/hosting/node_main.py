@@ -21,7 +21,7 @@ import sys
 import threading
 import time
 import types
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import Error
@@ -113,13 +113,32 @@ def run(*apps: "App", **settings: Any) -> None:
     handler.setFormatter(_TextFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
     logging.basicConfig(level=logging.INFO, handlers=[handler])
     try:
-        status = run_node(Node(*apps, **settings))
+        node = Node(*apps, **settings)
+        if "settings" not in settings:
+            _warn_of_ignored_variables(settings)
+        status = run_node(node)
     except Error as error:
         lines = [f"error: {error.message}"] + ([f"hint: {error.hint}"] if error.hint else [])
         sys.stderr.write("\n".join(lines) + "\n")
         status = error.code
     if status:
         raise SystemExit(status)
+
+
+def _warn_of_ignored_variables(arguments: Collection[str]) -> None:
+    """Name the variables that `fdn run` would apply, unless the program passes their settings itself."""
+    if not any(name.startswith("FDN_") for name in os.environ):
+        return
+    from fdn.settings import setting_fields
+    from fdn.settings.config_file import variable_of
+
+    keys = ("environment", *(key for key, _ in setting_fields()))
+    variables = (variable_of(key) for key in keys if key.partition(".")[0] not in arguments)
+    if ignored := ", ".join(name for name in variables if os.environ.get(name)):
+        _log.warning(
+            "App.run() ignores %s; use `fdn run`, or pass settings=fdn.config_file.load(env=os.environ).settings",
+            ignored,
+        )
 
 
 class _TextFormatter(logging.Formatter):
