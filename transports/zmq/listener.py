@@ -112,7 +112,7 @@ class ZmqListener:
             require_curve(self._socket, keys)
         self._monitor = Monitor(reactor, self._socket, channel, self._on_monitor)
         try:
-            self._socket.bind(str(endpoint))
+            _bind(self._socket, endpoint)
             self._endpoint = self._socket.get_string(zmq.LAST_ENDPOINT).rstrip("\0")
             if endpoint.scheme == "ipc" and keys is None:  # only the file's mode keeps other users out
                 os.chmod(self._endpoint.removeprefix("ipc://"), 0o600)
@@ -348,6 +348,17 @@ class ZmqListener:
         monitor.poll(_UNBIND_MS_MAX)
         self._socket.disable_monitor()
         monitor.close(0)
+
+
+def _bind(socket: "zmq.Socket[bytes]", endpoint: Endpoint) -> None:
+    """Bind a socket. A host name stands for its IPv4 address, or else for its IPv6 address."""
+    try:
+        socket.bind(str(endpoint))
+    except zmq.ZMQError as error:
+        if error.errno != errno.ENODEV or not endpoint.is_name:
+            raise
+        socket.set(zmq.IPV6, 1)
+        socket.bind(str(endpoint))
 
 
 def _check_path(endpoint: Endpoint, with_keys: bool) -> None:
