@@ -9,7 +9,7 @@ import signal
 import sys
 from typing import Final, NoReturn
 
-__all__ = ("leave_pid_1",)
+__all__ = ("exit_on_sigterm", "leave_pid_1")
 
 _FORWARDED_SIGNALS: Final = {
     signal.SIGHUP,
@@ -20,6 +20,15 @@ _FORWARDED_SIGNALS: Final = {
     signal.SIGUSR2,
 }
 _SIGNALLED: Final = 128  # plus the signal's number: the shell's exit status for death by a signal
+
+
+def exit_on_sigterm() -> None:
+    """Let SIGTERM end the process until `leave_pid_1` forks. The kernel drops a signal that PID 1 does not handle."""
+    signal.signal(signal.SIGTERM, _exit_as_signalled)
+
+
+def _exit_as_signalled(number: int, frame: object) -> NoReturn:
+    os._exit(_SIGNALLED + number)
 
 
 def leave_pid_1() -> None:
@@ -36,6 +45,8 @@ def leave_pid_1() -> None:
     former = signal.pthread_sigmask(signal.SIG_BLOCK, {*_FORWARDED_SIGNALS, signal.SIGCHLD})
     if child := os.fork():
         _run_init(child)
+    if signal.getsignal(signal.SIGTERM) is _exit_as_signalled:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, former)
 
 

@@ -251,3 +251,14 @@ def test_no_thread_keeps_a_failed_node_from_its_supervisor(blocker: str) -> None
         command, env=os.environ | {"FDN_SUPERVISED": "1"}, capture_output=True, timeout=40, check=False
     )
     assert done.returncode == Error.code
+
+
+def test_pid_1_handles_sigterm_before_it_imports_the_commands() -> None:
+    script = """
+import os, signal, sys, fdn.cli
+os.getpid = lambda: 1
+sys.argv[1:] = ["node", "run"]
+fdn.cli.collector_paused = lambda: signal.raise_signal(signal.SIGTERM)
+fdn.cli.main()
+"""
+    assert subprocess.run([sys.executable, "-c", script], timeout=60, check=False).returncode == 128 + signal.SIGTERM
