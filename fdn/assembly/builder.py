@@ -85,7 +85,6 @@ from fdn.values.process_hooks import ProcessHooks
 from fdn.warnings.log import WarningLog
 
 if TYPE_CHECKING:
-    from fdn.discovery.discovery_loop import DiscoveryLoop
     from fdn.assembly.access_control import AccessControl
     from fdn.assembly.client_gateways import ClientGateways
     from fdn.assembly.client_list import ClientLists
@@ -93,6 +92,7 @@ if TYPE_CHECKING:
     from fdn.calls.client_services import ClientServices
     from fdn.calls.flow_queues import FlowQueues
     from fdn.calls.gateway import Gateway
+    from fdn.discovery.discovery_loop import DiscoveryLoop
     from fdn.events.delivery.acked_delivery import AckedDelivery
     from fdn.messages.offers import Interest
     from fdn.messages.record_acks import Receivers
