@@ -508,7 +508,6 @@ class Assembly:
             blobs=self._blobs,
             view=lambda: self._view,
             is_ready=self._is_ready,
-            is_discovery_failing=lambda: self._discovery is not None and self._discovery.is_failing,
             publish_fact=self._facts.publish,
             publish_offers=self._announcer.publish,
             offer_bytes_left=self._announcer.bytes_left,
@@ -542,6 +541,9 @@ class Assembly:
 
     def _is_ready(self) -> bool:
         return self._state == "running" and not self._draining
+
+    def _is_discovery_failing(self) -> bool:
+        return self._discovery is not None and self._discovery.is_failing
 
     async def _start_discovery(self) -> None:
         """Start discovery, and join the nodes that it finds first."""

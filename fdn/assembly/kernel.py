@@ -100,6 +100,9 @@ class KernelNode(Protocol):
     def _subscription_options(self, subscription: "DeclaredSubscription") -> dict[str, Any]:
         """Return the options of a declared subscription, with the handler that runs on the loop."""
 
+    def _is_discovery_failing(self) -> bool:
+        """Return whether the latest lookup of each discovery source has failed."""
+
     def _serve_map(self) -> None:
         """Let `node.map` of other nodes run this node's tasks."""
 
@@ -151,7 +154,6 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     blobs: NodeBlobStore
     view: Callable[[], View]
     is_ready: Callable[[], bool]  # whether the node takes new work
-    is_discovery_failing: Callable[[], bool]  # whether the latest lookup of each discovery source has failed
     publish_fact: Callable[[Fact], object]
     publish_offers: Callable[[], None]
     offer_bytes_left: Callable[[], int]
