@@ -237,7 +237,6 @@ app.run(name="n1")
 """
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "blocker",
     [
