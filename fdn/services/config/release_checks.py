@@ -7,10 +7,10 @@ from msgspec import UNSET
 
 from fdn.errors import Conflict
 from fdn.keys.sealed_secrets import unseal
-from fdn.services.config.model import HEALER, StoredRelease
+from fdn.services.config.model import HEALER, ROLLBACK_TO, StoredRelease
 from fdn.services.config.replica import masked_text
 
-__all__ = ("has_applied", "have_one_value", "refuse_overlap", "refuse_second_rollback")
+__all__ = ("has_applied", "have_one_value", "is_retried_rollback", "refuse_overlap", "refuse_second_rollback")
 
 _RECENT_S: Final = 3600.0
 
@@ -41,6 +41,13 @@ def refuse_second_rollback(stable: StoredRelease, author: str, wall: float) -> N
             f"release {stable.number} is a rollback that {by.author} has made within the last hour",
             hint=f"nothing has changed; to undo that rollback, run `fdn config rollback {stable.parent}`",
         )
+
+
+def is_retried_rollback(stable: StoredRelease, author: str, why: str, wall: float) -> bool:
+    """Return whether the stable release is a recent rollback with this author and this reason, which is not empty."""
+    by = stable.by
+    reason = by.why.removeprefix(ROLLBACK_TO).partition(": ")[2]
+    return stable.is_rollback and bool(why) and (by.author, reason) == (author, why) and wall - by.at < _RECENT_S
 
 
 def have_one_value(replies: Iterable[Mapping[str, Any]], path: str) -> bool:

@@ -17,6 +17,7 @@ A rollback undoes what the operator has seen, so it treats the head as follows:
 - Without a number, a release by another writer between two attempts is a `Conflict`. The exception is the healer's
   release directly on top of the one to undo.
 - Without a number, it is also a `Conflict` to undo another author's recent rollback.
+- Without a number, a rollback with the author and reason of the recent one is a retry, and returns that release.
 - The end of a drift repair does not count as the thing to undo. A repair returns only while the local values differ,
   and stays a repair.
 
@@ -67,7 +68,13 @@ from fdn.services.config.model import (
     value_at,
 )
 from fdn.services.config.own_settings import at_next_start
-from fdn.services.config.release_checks import has_applied, have_one_value, refuse_overlap, refuse_second_rollback
+from fdn.services.config.release_checks import (
+    has_applied,
+    have_one_value,
+    is_retried_rollback,
+    refuse_overlap,
+    refuse_second_rollback,
+)
 from fdn.services.config.replica import ConfigReplica, masked_text
 from fdn.services.config.requests import ConfigWrite
 from fdn.values.backoff import Backoff
@@ -174,8 +181,10 @@ class Releaser:
         # the stable and the newest release number at each attempt, to notice another writer between attempts
         first_seen: list[tuple[int, int]] = []
         evidence = f"{ROLLED_BACK_BY}{request.author}: {request.why}".removesuffix(": ")
+        notes: list[str] = []
 
         async def step(head: ConfigHead) -> HeadUpdate:
+            notes.clear()
             ended: list[StoredRelease] = []
             if head.trial is not None and head.trial.is_by_healer:
                 # in `end_trial`, False reverts the trial, and True promotes it
@@ -201,7 +210,14 @@ class Releaser:
                 undone = head.stable
                 while undone.by.is_drift_end:
                     undone = await self.read_release(undone.parent, request.timeout_s)
+                if is_retried_rollback(undone, request.author, request.why, self._port.wall()):
+                    return head, [*ended, undone]
                 refuse_second_rollback(undone, request.author, self._port.wall())
+                if undone.is_rollback:
+                    notes.append(
+                        f"release {undone.number} was a rollback too, and is undone; "
+                        f"to restore it, run `fdn config rollback {undone.number}`"
+                    )
                 number = undone.parent
             changes, repairs = await self._changes_back(head.stable, number, request.timeout_s)
             await self._validate(head, changes, validation, is_stored=True)
@@ -213,7 +229,8 @@ class Releaser:
             release = replace(release, values=release.values | restored)
             return replace(head, last=release.number, stable=release), [*ended, release]
 
-        return await self._await_sync((await self.update_head(step, request.timeout_s))[1][-1], validation)
+        row = await self._await_sync((await self.update_head(step, request.timeout_s))[1][-1], validation)
+        return row | {"notes": [*notes, *row["notes"]]}
 
     async def _changes_back(
         self, stable: StoredRelease, number: int, timeout_s: float

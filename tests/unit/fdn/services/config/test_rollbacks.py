@@ -1,0 +1,17 @@
+"""A rollback without a number undoes only what its author has meant."""
+
+import pytest
+
+import fdn
+from fdn.testing import until, virtual
+from tests.unit.fdn.services.config.shop import ask, started
+
+
+@virtual
+async def test_a_retried_rollback_acts_once():
+    async with started(1) as (_, (config,)):
+        await config.set(batch=5)
+        first, retry = [await config.rollback(why="build 17: failed") for _ in range(2)]
+        assert (retry.number, retry.nodes, config.now.batch) == (first.number, ("n1",), 1)
+        assert "`fdn config rollback 2`" in (await config.rollback(why="a mistake")).notes[0]
+        assert config.now.batch == 5
