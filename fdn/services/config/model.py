@@ -142,6 +142,11 @@ class StoredRelease(msgspec.Struct, frozen=True):
     evidence: str = ""
 
     @property
+    def changes_values(self) -> bool:
+        """Whether some value differs from its value in the parent."""
+        return any(it.before != it.after for it in self.changes)
+
+    @property
     def is_rollback(self) -> bool:
         """Whether a rollback has made this release."""
         return self.by.why.startswith(ROLLBACK_TO)

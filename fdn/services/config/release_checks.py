@@ -10,7 +10,14 @@ from fdn.keys.sealed_secrets import unseal
 from fdn.services.config.model import HEALER, ROLLBACK_TO, StoredRelease
 from fdn.services.config.replica import masked_text
 
-__all__ = ("has_applied", "have_one_value", "is_retried_rollback", "refuse_overlap", "refuse_second_rollback")
+__all__ = (
+    "has_applied",
+    "have_one_value",
+    "is_retried_rollback",
+    "refuse_overlap",
+    "refuse_repeat",
+    "refuse_second_rollback",
+)
 
 _RECENT_S: Final = 3600.0
 
@@ -40,6 +47,19 @@ def refuse_second_rollback(stable: StoredRelease, author: str, wall: float) -> N
         raise Conflict(
             f"release {stable.number} is a rollback that {by.author} has made within the last hour",
             hint=f"nothing has changed; to undo that rollback, run `fdn config rollback {stable.parent}`",
+        )
+
+
+def refuse_repeat(idle: StoredRelease, effective: StoredRelease) -> None:
+    """Raise `Conflict` if `idle`, which has changed no value, repeats the recent release `effective`.
+
+    The caller may mean to undo either of them.
+    """
+    repeats = [(it.path, it.after) for it in idle.changes] == [(it.path, it.after) for it in effective.changes]
+    if repeats and idle.by.at - effective.by.at < _RECENT_S:
+        raise Conflict(
+            f"release {idle.number} only repeats release {effective.number}",
+            hint=f"nothing has changed; to undo both, run `fdn config rollback {effective.parent}`",
         )
 
 

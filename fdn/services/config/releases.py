@@ -18,6 +18,7 @@ A rollback undoes what the operator has seen, so it treats the head as follows:
   release directly on top of the one to undo.
 - Without a number, it is also a `Conflict` to undo another author's recent rollback.
 - Without a number, a rollback with the author and reason of the recent one is a retry, and returns that release.
+- Without a number, it is a `Conflict` to undo the mere repeat of a recent release.
 - The end of a drift repair does not count as the thing to undo. A repair returns only while the local values differ,
   and stays a repair.
 
@@ -25,6 +26,7 @@ Overrides, and edits of `eventual` paths without a majority, bypass the store. T
 from which the members pull them.
 """
 
+import contextlib
 import dataclasses
 import math
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
@@ -73,6 +75,7 @@ from fdn.services.config.release_checks import (
     have_one_value,
     is_retried_rollback,
     refuse_overlap,
+    refuse_repeat,
     refuse_second_rollback,
 )
 from fdn.services.config.replica import ConfigReplica, masked_text
@@ -86,6 +89,7 @@ _BACKOFF: Final = Backoff(0.005, 0.25)
 DEFAULT_WATCH_S: Final = 600.0
 # limits a trial's control group, and the members that are asked for a hint about an unknown path
 _CONTROLS_MAX: Final = 32
+_IDLE_RELEASES_MAX: Final = 16  # read in the search for the last release that has changed a value
 _DISPLACED: Final = "displaced by an operator's change"
 HeadUpdate: TypeAlias = tuple[ConfigHead, Sequence[StoredRelease]]  # the next head, and the releases to store with it
 
@@ -213,11 +217,7 @@ class Releaser:
                 if is_retried_rollback(undone, request.author, request.why, self._port.wall()):
                     return head, [*ended, undone]
                 refuse_second_rollback(undone, request.author, self._port.wall())
-                if undone.is_rollback:
-                    notes.append(
-                        f"release {undone.number} was a rollback too, and is undone; "
-                        f"to restore it, run `fdn config rollback {undone.number}`"
-                    )
+                notes.extend(await self._check_undo(undone, request.timeout_s))
                 number = undone.parent
             changes, repairs = await self._changes_back(head.stable, number, request.timeout_s)
             await self._validate(head, changes, validation, is_stored=True)
@@ -231,6 +231,27 @@ class Releaser:
 
         row = await self._await_sync((await self.update_head(step, request.timeout_s))[1][-1], validation)
         return row | {"notes": [*notes, *row["notes"]]}
+
+    async def _check_undo(self, undone: StoredRelease, timeout_s: float) -> list[str]:
+        """Return the notes for a rollback without a number that may miss its author's intent.
+
+        Raises:
+            Conflict: `undone` only repeats a recent release.
+        """
+        effective = undone
+        with contextlib.suppress(NotFound):  # the history ends
+            for _ in range(_IDLE_RELEASES_MAX):
+                if effective.changes_values or not effective.parent:
+                    break
+                effective = await self.read_release(effective.parent, timeout_s)
+        if undone.changes_values:
+            hint = f"to restore it, run `fdn config rollback {undone.number}`"
+            return [f"release {undone.number} was a rollback too, and is undone; {hint}"] if undone.is_rollback else []
+        hint = "`fdn config history` shows the release to return to"
+        if effective.changes_values:
+            refuse_repeat(undone, effective)
+            hint = f"to undo release {effective.number}, run `fdn config rollback {effective.parent}`"
+        return [f"release {undone.number} has changed no value, so its rollback changes none; {hint}"]
 
     async def _changes_back(
         self, stable: StoredRelease, number: int, timeout_s: float

@@ -15,3 +15,17 @@ async def test_a_retried_rollback_acts_once():
         assert (retry.number, retry.nodes, config.now.batch) == (first.number, ("n1",), 1)
         assert "`fdn config rollback 2`" in (await config.rollback(why="a mistake")).notes[0]
         assert config.now.batch == 5
+
+
+@virtual
+async def test_a_rollback_of_a_release_without_effect_names_the_real_change():
+    async with started(1) as (cluster, (config,)):
+        for batch in (2, 5, 5, 5):
+            await config.set(batch=batch)
+        with pytest.raises(fdn.Conflict, match="fdn config rollback 1"):
+            await config.rollback()
+        await cluster.advance(3601)
+        await config.set(batch=5)
+        for _ in range(2):
+            assert "`fdn config rollback 1`" in (await config.rollback()).notes[0]
+        assert config.now.batch == 5
