@@ -148,7 +148,8 @@ class ClusterConfig(Handle, Generic[_C]):
         """Return all sections to a release. Without a number, revert the trial or undo the last release.
 
         Raises:
-            Conflict: There is no number, and the last release is another author's rollback of the last hour.
+            Conflict: There is no number, and the last hour's last change is another author's rollback, a reverted
+                trial, or the mere repeat of a release.
         """
         return await self._write(RollbackConfig(release=release, why=why))
 

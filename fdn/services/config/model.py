@@ -221,6 +221,7 @@ class ConfigHead(msgspec.Struct, frozen=True):
         merged: The sequence number of the last merged `EventualEdit` of each boot, so that no edit merges twice.
         learning: The path that is being tuned.
         experiments: The results of recent experiments, oldest first.
+        reverted: The numbers of an operator's last reverted trial, and of the release that was stable at its end.
     """
 
     version: int = 0
@@ -230,6 +231,7 @@ class ConfigHead(msgspec.Struct, frozen=True):
     merged: dict[str, int] = {}
     learning: LearningPlan | None = None
     experiments: tuple[Experiment, ...] = ()
+    reverted: tuple[int, int] | None = None
 
 
 class ConfigOverride(msgspec.Struct, frozen=True):
@@ -347,6 +349,8 @@ def end_trial(head: ConfigHead, keep: bool, evidence: str) -> tuple[ConfigHead, 
     """Promote or revert the trial. Returns the new head, and the releases to store."""
     assert head.trial is not None
     ended = replace(head.trial.release, state="stable" if keep else "reverted", evidence=evidence)
+    if not keep and head.trial.experiment is None:
+        head = replace(head, reverted=(ended.number, head.stable.number))
     head = replace(head, trial=None)
     if not keep:
         return head, [ended]

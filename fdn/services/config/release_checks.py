@@ -7,13 +7,14 @@ from msgspec import UNSET
 
 from fdn.errors import Conflict
 from fdn.keys.sealed_secrets import unseal
-from fdn.services.config.model import HEALER, ROLLBACK_TO, StoredRelease
+from fdn.services.config.model import HEALER, ROLLBACK_TO, ConfigHead, StoredRelease
 from fdn.services.config.replica import masked_text
 
 __all__ = (
     "has_applied",
     "have_one_value",
     "is_retried_rollback",
+    "just_reverted",
     "refuse_overlap",
     "refuse_repeat",
     "refuse_second_rollback",
@@ -68,6 +69,13 @@ def is_retried_rollback(stable: StoredRelease, author: str, why: str, wall: floa
     by = stable.by
     reason = by.why.removeprefix(ROLLBACK_TO).partition(": ")[2]
     return stable.is_rollback and bool(why) and (by.author, reason) == (author, why) and wall - by.at < _RECENT_S
+
+
+def just_reverted(head: ConfigHead, wall: float) -> int:
+    """Return the number of an operator's trial that was reverted recently, with no release since. Otherwise 0."""
+    trial, stable = head.reverted or (0, 0)
+    written_at = head.version / 1000  # the version is the wall time of the last write, in ms
+    return trial if stable == head.stable.number and wall - written_at < _RECENT_S else 0
 
 
 def have_one_value(replies: Iterable[Mapping[str, Any]], path: str) -> bool:

@@ -18,6 +18,7 @@ A rollback undoes what the operator has seen, so it treats the head as follows:
   release directly on top of the one to undo.
 - Without a number, it is also a `Conflict` to undo another author's recent rollback.
 - Without a number, a rollback with the author and reason of the recent one is a retry, and returns that release.
+- Without a number, it is a `Conflict` if an operator's trial has just been reverted.
 - Without a number, it is a `Conflict` to undo the mere repeat of a recent release.
 - The end of a drift repair does not count as the thing to undo. A repair returns only while the local values differ,
   and stays a repair.
@@ -74,6 +75,7 @@ from fdn.services.config.release_checks import (
     has_applied,
     have_one_value,
     is_retried_rollback,
+    just_reverted,
     refuse_overlap,
     refuse_repeat,
     refuse_second_rollback,
@@ -211,6 +213,15 @@ class Releaser:
                 if request.release in (None, head.stable.number):
                     return head, ended
             if (number := request.release) is None:
+                if reverted := just_reverted(head, self._port.wall()):
+                    trial = await self.read_release(reverted, request.timeout_s)
+                    if request.why and trial.evidence == evidence:  # a retry
+                        return head, [*ended, trial]
+                    hint = f"to undo release {head.stable.number} too, run `fdn config rollback {head.stable.parent}`"
+                    raise Conflict(
+                        f"the trial of release {reverted} is already reverted",
+                        hint=f"nothing has changed; {hint}" if head.stable.number else "nothing has changed",
+                    )
                 undone = head.stable
                 while undone.by.is_drift_end:
                     undone = await self.read_release(undone.parent, request.timeout_s)

@@ -29,3 +29,26 @@ async def test_a_rollback_of_a_release_without_effect_names_the_real_change():
         for _ in range(2):
             assert "`fdn config rollback 1`" in (await config.rollback()).notes[0]
         assert config.now.batch == 5
+
+
+@pytest.mark.parametrize("ending", ["failure", "rollback"])
+@pytest.mark.parametrize("is_release_later", [False, True])
+@virtual
+async def test_a_rollback_after_a_reverted_trial_spares_the_stable_release(ending, is_release_later):
+    async with started() as (cluster, configs):
+        await configs[0].set(timeout_s=3)
+        (canary,) = (await configs[0].set(batch=5, first=0.3, watch=60)).nodes
+        node, config = next(it for it in zip(cluster.nodes, configs, strict=True) if it[0].name != canary)
+        if is_release_later:
+            await config.set(timeout_s=4)
+        before = config.now
+        if ending == "failure":
+            await cluster[canary].stop()
+            await until(lambda: node._config_holder().tree.saved.state.head.trial is None, 90)
+        else:
+            assert [(await config.rollback(why="build 17")).state for _ in range(2)] == ["reverted"] * 2
+        with pytest.raises(fdn.Conflict, match="release 2 is already reverted"):
+            await ask(node, "rollback")
+        await config.set(open=False)
+        await config.rollback()
+        assert config.now == before
