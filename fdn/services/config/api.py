@@ -140,7 +140,7 @@ class ClusterConfig(Handle, Generic[_C]):
         node: str = "",
         **fields: Any,
     ) -> ConfigRelease:
-        """Set values above all layers for `ttl`, on the reachable nodes or on `node`. This needs no majority."""
+        """Set values above all layers for `ttl`, on all nodes or on `node`. Without a majority, on those that answer."""
         written = self._encode_values(values, fields, {"ttl": ttl, "why": why, "node": node})
         return await self._write(OverrideConfig(written, ttl_s=to_seconds("ttl", ttl), why=why, node=node))
 

@@ -15,7 +15,7 @@ import msgspec
 
 from fdn.errors import ConfigError
 from fdn.services.config.merge import merge_edits
-from fdn.services.config.model import ConfigState, path_of, with_trial
+from fdn.services.config.model import CLUSTER_WIDE, ConfigState, path_of, with_trial
 from fdn.services.config.schema import ConfigSchema
 from fdn.settings.config_file import live_values
 
@@ -109,8 +109,9 @@ def released_layers(state: ConfigState, node: str) -> Layers:
 def override_layers(state: ConfigState, node: str, wall: float) -> Layers:
     """Return the overrides in force on `node`."""
     layers: Layers = {}
-    for it in sorted(state.overrides.values(), key=lambda it: it.by.at):
-        if node in it.nodes and wall < it.ends_at and not it.dropped:
+    covering = (it for name, it in state.overrides.items() if node in it.nodes or name.endswith(CLUSTER_WIDE))
+    for it in sorted(covering, key=lambda it: it.by.at):
+        if wall < it.ends_at and not it.dropped:
             source = f"override for {max(0.0, it.ends_at - it.by.at):.0f} s"
             found = LayerValue("override", it.value, source, None, it.by.author, it.by.why, it.by.at)
             layers.setdefault(path_of(it.path), []).append(found)

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from fdn.keys.sealed_secrets import is_sealed, seal
 
 __all__ = (
+    "CLUSTER_WIDE",
     "DRIFT_ENDED",
     "DRIFT_REPAIR",
     "HEALER",
@@ -48,6 +49,7 @@ ROLLBACK_TO: Final = "rollback to release "  # prefix of a rollback's `why`
 ROLLED_BACK_BY: Final = "rolled back by "  # prefix of the `evidence` of a trial that a rollback has ended
 DRIFT_REPAIR: Final = "; until the local values agree"  # suffix of the `why` of a release against drift
 DRIFT_ENDED: Final = "the local values agree again"  # the `why` of the release that ends a drift repair
+CLUSTER_WIDE: Final = "/all"  # suffix of the id of an override that also covers the nodes that have not answered
 
 
 class Authorship(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -238,6 +240,7 @@ class ConfigOverride(msgspec.Struct, frozen=True):
     """A temporary value that `nodes` run until `ends_at`, outside any release.
 
     `path` is a key. `dropped` is a tombstone, so that a member with an older state does not bring the override back.
+    If the override's id ends with `CLUSTER_WIDE`, all other nodes run it too.
     """
 
     path: str

@@ -43,6 +43,7 @@ from fdn.errors import (
     BadRequest,
     ConfigError,
     Conflict,
+    Error,
     NoQuorum,
     NotFound,
     Overloaded,
@@ -52,6 +53,7 @@ from fdn.keys.sealed_secrets import CONFIG_PREFIX, is_sealed, unseal
 from fdn.services.config.layers import unknown_path_hint
 from fdn.services.config.merge import merge_edits
 from fdn.services.config.model import (
+    CLUSTER_WIDE,
     HEALER,
     ROLLBACK_TO,
     ROLLED_BACK_BY,
@@ -297,28 +299,41 @@ class Releaser:
         return await self._await_sync((await self.update_head(step, request.timeout_s))[1][-1], _ChangeValidation())
 
     async def override(self, request: ConfigWrite) -> dict[str, Any]:
-        """Set temporary values on the nodes that answer. This needs no majority."""
+        """Set temporary values on all nodes. Without a majority, set them on the nodes that answer."""
         changes, validation = _changes(request), _ChangeValidation()
         if request.unset or at_next_start(changes):
             raise BadRequest("an override needs values that take effect at once", hint="use `fdn config set`")
         await self._validate(self._local_head(), changes, validation)
+        is_majority = await self._is_majority(validation)
         by, changes, overrides = self._authorship(request, validation), validation.changes(changes), {}
         for key, value in changes.items():
             nodes = tuple(name for name in validation.replies if key.partition("@")[2] in ("", name))
             if not nodes:
                 raise Unreachable(f"the node of {key} does not answer", hint="connect to that node with --join")
+            scope = CLUSTER_WIDE if is_majority and "@" not in key else ""
             for name, it in self._replica.state.overrides.items():
                 # drop an earlier override that the new one covers completely
-                if it.path == key and {*it.nodes} <= {*nodes}:
+                if it.path == key and {*it.nodes} <= {*nodes} and (scope or not name.endswith(CLUSTER_WIDE)):
                     overrides[name] = replace(it, dropped=True, value=None)
             self._sequence += 1
             ends_at = self._port.wall() + request.ttl_s
-            overrides[f"{self._port.boot}/{self._sequence}"] = ConfigOverride(key, value, nodes, by, ends_at)
+            overrides[f"{self._port.boot}/{self._sequence}{scope}"] = ConfigOverride(key, value, nodes, by, ends_at)
         self._add_unreleased(ConfigState(overrides=overrides), changes, by, f"override for {request.ttl_s:g} s")
         # number 0 marks a release that is never stored, and only describes the change in the reply
         release = replace(next_release(self._local_head(), changes, by), number=0)
         row = await self._await_sync(release, validation, [request.node] if request.node else None, is_override=True)
         return row | {"state": "override"}
+
+    async def _is_majority(self, validation: _ChangeValidation) -> bool:
+        """Return whether the members that have replied speak for the cluster, and are not a cut-off side."""
+        if len(validation.replies) <= len(validation.silent):
+            return False
+        if self._port.has_store():  # a cut-off side may have forgotten the other members
+            try:
+                await self._replica.stored_head.read(self._replica.settings.check_timeout_s)
+            except Error:
+                return False
+        return True
 
     async def keep(self, request: ConfigWrite) -> dict[str, Any]:
         """Release the values of the overrides under a path, and end those overrides."""
@@ -546,9 +561,10 @@ class Releaser:
         notes += [f"{key} takes effect at the next start of each node with a data_dir" for key in at_next_start(keys)]
         # a `path@NODE` value takes precedence over the changed path
         notes += [f"{key} hides the new value" for key in release.values if key not in keys and path_of(key) in keys]
-        for it in self._replica.state.overrides.values():
+        for name, it in self._replica.state.overrides.items():
             if release.number and path_of(it.path) in keys and not it.dropped and it.ends_at > self._port.wall():
-                notes.append(f"an override hides {it.path} on {', '.join(it.nodes)}")
+                others = " and all other nodes" if name.endswith(CLUSTER_WIDE) else ""
+                notes.append(f"an override hides {it.path} on {', '.join(it.nodes)}{others}")
         silent = sorted(validation.silent | {name for name, reason in missing.items() if reason != "left"})
         applied = {*(nodes or replies)}
         for name, reply in validation.replies.items():

@@ -46,7 +46,7 @@ from fdn.errors import ConfigError
 from fdn.keys.sealed_secrets import CONFIG_PREFIX, masked
 from fdn.services.config.canary_analysis import Samples, samples_since
 from fdn.services.config.config_tree import ConfigTree
-from fdn.services.config.model import HEALER, ConfigHead, ConfigState, StoredRelease
+from fdn.services.config.model import CLUSTER_WIDE, HEALER, ConfigHead, ConfigState, StoredRelease
 from fdn.services.config.port import ConfigPort
 from fdn.services.config.requests import ConfigMemberRequest
 from fdn.services.config.settings import ConfigSettings
@@ -374,7 +374,8 @@ class ConfigReplica:
         before = self.state
         self.merge(state)
         for key, it in self.state.overrides.items():
-            if key not in before.overrides and self.name not in it.nodes and not it.dropped:
+            is_covered = self.name in it.nodes or key.endswith(CLUSTER_WIDE)
+            if key not in before.overrides and not is_covered and not it.dropped:
                 text = f"{', '.join(it.nodes)} got the override {it.path} = {masked_text(it.value)}"
                 hint = f"`fdn config keep {it.path}` releases it, `fdn config drop {it.path}` discards it"
                 self.port.journal(it.path, text, cause=hint, actor=it.by.author, key=f"offer {key}", level="warning")

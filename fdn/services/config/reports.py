@@ -16,7 +16,15 @@ from msgspec.structs import replace
 from fdn.errors import UNANSWERED, NotFound, Unreachable
 from fdn.keys.sealed_secrets import MASK, is_sealed, unseal
 from fdn.services.config.layers import unknown_path_hint
-from fdn.services.config.model import DRIFT_REPAIR, ConfigState, MergeConflict, ValueChange, changes_between, path_of
+from fdn.services.config.model import (
+    CLUSTER_WIDE,
+    DRIFT_REPAIR,
+    ConfigState,
+    MergeConflict,
+    ValueChange,
+    changes_between,
+    path_of,
+)
 from fdn.services.config.releases import Releaser, release_row
 from fdn.services.config.replica import RECORD, ConfigReplica
 from fdn.services.config.requests import ConfigQuery, ConfigWrite, GetConfig
@@ -92,7 +100,8 @@ class ConfigReports:
             "overrides": [
                 {"path": it.path, "value": it.value, "nodes": it.nodes, "author": it.by.author, "why": it.by.why}
                 | {"ends_at": it.ends_at, "active": it.ends_at > replica.port.wall()}
-                for it in state.overrides.values()
+                | {"is_cluster_wide": name.endswith(CLUSTER_WIDE)}
+                for name, it in state.overrides.items()
                 if not it.dropped
             ],
             "pending": [

@@ -181,7 +181,7 @@ def promote(invocation: Invocation, /, why: str) -> None:
 @node_option
 @click.pass_obj
 def override(invocation: Invocation, /, assignments: Sequence[str], **options: Any) -> None:
-    """Set temporary values on the reachable nodes, above all layers. This needs no majority."""
+    """Set temporary values above all layers, on all nodes. Without a majority, on the reachable nodes."""
     _send_write(invocation, OverrideConfig(values=_parse_assignments(assignments), **options))
 
 

@@ -55,3 +55,18 @@ async def test_ended_overrides_free_capacity_and_running_ones_do_not():
         for node in cluster.nodes:
             assert [it["path"] for it in (await ask(node, "status"))["overrides"]] == ["shop.banner@n2"]
         assert "is forgotten" in await journal(cluster[0])
+
+
+@virtual
+async def test_an_override_of_the_majority_covers_a_node_that_joins_later():
+    async with started() as (cluster, (one, _, cut)):
+        cluster.partition([2])
+        await one.override(open=False, ttl="5m")
+        await one.override(batch=3, node="n1")
+        await cut.override(mode="fast")
+        cluster.heal()
+        await until(lambda: not cut.now.open)
+        late = (await cluster.start()).config(Shop)
+        assert (late.now.open, late.now.batch, late.now.mode) == (False, 1, "safe")
+        await ask(cluster[0], "drop", path="shop.open")
+        assert late.now.open
