@@ -337,12 +337,25 @@ class Releaser:
 
     async def keep(self, request: ConfigWrite) -> dict[str, Any]:
         """Release the values of the overrides under a path, and end those overrides."""
-        chosen = self._overrides(request.path)
+        offered = self._overrides(request.path)
+        chosen = {name: it for name, it in offered.items() if it.path == request.path or not self._is_superseded(it)}
+        skipped = sorted({it.path for it in offered.values()} - {it.path for it in chosen.values()})
+        notes = [
+            f"the ended override of {key} is older than its release; `fdn config keep {key}` releases it anyway"
+            for key in skipped
+        ]
+        if not chosen:
+            raise Conflict(f"newer releases have replaced the overrides of {request.path}", hint=notes[0])
         ordered = sorted(chosen.values(), key=lambda it: it.by.at)
         why = request.why or f"keep the override by {ordered[-1].by.author}: {ordered[-1].by.why}"
         row = await self.set(replace(request, values={it.path: it.value for it in ordered}, why=why))
         await self._drop(chosen, request)
-        return row | {"notes": [note for note in row["notes"] if not note.startswith("an override")]}
+        return row | {"notes": notes + [note for note in row["notes"] if not note.startswith("an override")]}
+
+    def _is_superseded(self, override: ConfigOverride) -> bool:
+        """Return whether an override has ended, and a later release has set its key."""
+        released = self._replica.state.head.stable.values.get(override.path)
+        return override.ends_at <= self._port.wall() and released is not None and released.by.at > override.by.at
 
     async def drop(self, request: ConfigWrite) -> dict[str, Any]:
         """End the overrides under a path."""

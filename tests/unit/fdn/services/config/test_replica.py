@@ -70,3 +70,16 @@ async def test_an_override_of_the_majority_covers_a_node_that_joins_later():
         assert (late.now.open, late.now.batch, late.now.mode) == (False, 1, "safe")
         await ask(cluster[0], "drop", path="shop.open")
         assert late.now.open
+
+
+@virtual
+async def test_keeping_a_section_spares_a_release_that_is_newer_than_an_ended_override():
+    async with started(1) as (cluster, (config,)):
+        await config.override(batch=5, ttl=1)
+        await cluster.advance(2)
+        await config.set(batch=2)
+        await config.override(open=False)
+        assert "keep shop.batch" in (await ask(cluster[0], "keep", path="shop"))["notes"][0]
+        assert (config.now.batch, config.now.open) == (2, False)
+        await ask(cluster[0], "keep", path="shop.batch")
+        assert config.now.batch == 5
