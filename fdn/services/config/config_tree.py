@@ -122,6 +122,7 @@ class ConfigTree:
     Attributes:
         abandoned_trial: The number of a trial that this node has left, by a restart or for lack of a verdict.
         undeclared: Returns the sections that files or variables set and no class declares, each with its source.
+        unread_local: Returns the paths in declared sections that files or variables set in vain, each with the reason.
         secret_paths: The declared paths whose fields are secrets.
     """
 
@@ -141,6 +142,7 @@ class ConfigTree:
         self._wall = wall
         self._read_local = read_local
         self.undeclared: Callable[[], dict[str, str]] = dict
+        self.unread_local: Callable[[], dict[str, str]] = dict
         self.secret_paths: set[str] = set()
         self._unread: set[str] = set()  # the released paths that were logged as ignored
 

@@ -7,7 +7,7 @@ node. Releases set the cluster and node layers. An override is temporary, and be
 import contextlib
 import difflib
 import logging
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -23,6 +23,7 @@ __all__ = (
     "LayerValue",
     "Layers",
     "effective_values",
+    "field_path",
     "local_layers",
     "override_layers",
     "released_layers",
@@ -55,12 +56,10 @@ def local_layers(schema: ConfigSchema, files: Sequence[Path], env: Mapping[str, 
         ConfigError: A file is unreadable, or a value does not fit.
     """
     layers = {path: [LayerValue("default", it, schema.kind.__name__)] for path, it in schema.defaults.items()}
-    by_lower = {path.lower(): path for path in layers}
     # Values of dataclass or Struct type. Each is validated once, after all variables have set their fields in it.
     records: dict[str, LayerValue] = {}
     for layer, name, written, source in live_values(schema.groups, files, env):
-        parents = (path for lower, path in by_lower.items() if f"{name}.".startswith(f"{lower}."))
-        path = name if name in layers else next(parents, "")
+        path = field_path(name, layers)
         try:
             field = schema.fields[path]
             with _error_source(source, path):
@@ -75,6 +74,11 @@ def local_layers(schema: ConfigSchema, files: Sequence[Path], env: Mapping[str, 
         with _error_source(record.source, path):
             layers[path].append(msgspec.structs.replace(record, value=schema.fields[path].to_stored(record.value)))
     return layers
+
+
+def field_path(name: str, paths: Collection[str]) -> str:
+    """Return the path of the field that a file's key or a variable sets, wholly or in part. Empty if there is none."""
+    return name if name in paths else next((it for it in paths if f"{name}.".startswith(f"{it.lower()}.")), "")
 
 
 @contextlib.contextmanager

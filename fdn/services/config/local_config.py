@@ -4,6 +4,7 @@ It needs no event loop, and exists before the part starts. A service's `__init__
 see the last release that the node has saved.
 """
 
+import contextlib
 import difflib
 import logging
 import os
@@ -22,11 +23,11 @@ from fdn.services.config.api import LiveConfig
 from fdn.services.config.config_tree import ConfigTree, SavedTree
 from fdn.services.config.declaration import Config
 from fdn.services.config.encryption import SecretCipher
-from fdn.services.config.layers import Layers, local_layers
+from fdn.services.config.layers import Layers, field_path, local_layers, unknown_path_hint
 from fdn.services.config.schema import ConfigSchema, imported_sections
 from fdn.services.config.worker_mirror import WorkerMirror
 from fdn.settings import Settings
-from fdn.settings.config_file import DEFAULT_FILES, LoadedSettings, live_sections
+from fdn.settings.config_file import DEFAULT_FILES, LoadedSettings, field_of, live_sections, live_values, read_toml
 
 __all__ = ("LocalConfig",)
 
@@ -50,7 +51,8 @@ class LocalConfig:
             _load(file, self.cipher) or SavedTree(node=settings.name), settings, wall, self._read_local
         )
         self.tree.undeclared = self._undeclared
-        # the undeclared sections that have been warned of
+        self.tree.unread_local = self._unread_local
+        # the undeclared or misplaced sections that have been warned of
         self._warned: set[str] = set()
         self._handles: dict[str, LiveConfig[Any]] = {}
         self._writing = threading.Lock()
@@ -149,12 +151,41 @@ class LocalConfig:
             return {}
         return {name: source for name, source in written.items() if name not in self.tree.sections}
 
+    def _misplaced(self) -> dict[str, str]:
+        """Return a sentence for each declared section that the values file has outside its table `config`."""
+        if not self._values_file:
+            return {}
+        try:
+            tables, _ = read_toml(Path(self._values_file))
+        except ConfigError:  # `drift` reports an unreadable file
+            return {}
+        return {
+            name.lower(): f"[{name}] in {self._values_file} is ignored; write [config.{name}]"
+            for name, table in tables.items()
+            if name.lower() in self.tree.sections and isinstance(table, dict)
+            if not any(field_of(f"{name}.{key}") for key in table)  # the file may hold the node's settings too
+        }
+
+    def _unread_local(self) -> dict[str, str]:
+        """Return the reason for each path of a declared section that a file or variable sets without effect."""
+        found = self._misplaced()
+        with contextlib.suppress(ConfigError):  # `drift` reports an unreadable file
+            for schema in (it.schema for it in self.tree.sections.values()):
+                for _, name, _, source in live_values(schema.groups, self._files(), os.environ):
+                    if not field_path(name, schema.fields):
+                        found[name] = f"{source} sets it, but it is no field; {unknown_path_hint(name, schema.fields)}"
+        return found
+
     def _warn_of_undeclared(self) -> None:
-        """Warn once of each undeclared section.
+        """Warn once of each undeclared or misplaced section.
 
         A program that the command line did not start may declare its class later, so it is warned only of a likely
         typo.
         """
+        for name, sentence in self._misplaced().items():
+            if name not in self._warned:
+                self._warned.add(name)
+                _log.warning("%s", sentence)
         for name, source in self._undeclared().items():
             known = {*self.tree.sections, *imported_sections()}
             near = difflib.get_close_matches(name, known, 1, 0.75)

@@ -231,7 +231,7 @@ class ConfigReplica:
         unread = {path: self.port.wall() - at for path, at in tree.saved.read_at.items()}
         rows = [row | {"below": (), "unread_s": unread.get(row["path"], 0.0)} for row in tree.describe("")]
         drift = tree.drift(self.state.merged_with(request.state or self.state, 0.0))
-        return {"drift": drift, "values": rows, "undeclared": tree.undeclared()}
+        return {"drift": drift, "values": rows, "undeclared": tree.undeclared(), "unread_local": tree.unread_local()}
 
     async def _catch_up_with(self, member: str, record: bytes) -> None:
         """Get what a requester's record shows: from the store if that is quick, and otherwise from the requester."""

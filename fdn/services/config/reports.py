@@ -176,6 +176,12 @@ class ConfigReports:
             for name, source in reply.get("undeclared", {}).items()
             if name not in declared
         }
+        undeclared |= {
+            path: f"on {node}, {reason}"
+            for node, reply in replies.items()
+            for path, reason in reply.get("unread_local", {}).items()
+            if path not in by_path  # old and new code share one file during a deployment
+        }
         unread += [{"path": name, "unread_s": None, "reason": why} for name, why in sorted(undeclared.items())]
         unread = [it for it in unread if _is_under(it["path"], request.path)]
         return {"drift": [drift[key] for key in sorted(drift)], "unread": unread, "silent": _silent(missing)}

@@ -63,3 +63,19 @@ async def test_old_values_of_a_field_that_became_a_secret_are_masked():
         removal, history = await config.set(unset="banner"), await config.history()
         assert (removal.changes[0].before, history[1].conflicts[0].ours) == ("***", "***")
         assert "hush" not in str(history)
+
+
+@pytest.mark.parametrize(
+    ("text", "path", "advice"),
+    [
+        ("[shop]\nopen = false", "shop", "write [config.shop]"),
+        ("shop.open = false", "shop", "write [config.shop]"),
+        ("[config.shop]\nopenn = false", "shop.openn", "did you mean shop.open?"),
+    ],
+)
+@virtual
+async def test_a_value_of_the_file_that_has_no_effect_is_named(tmp_path, caplog, text, path, advice):
+    (file := tmp_path / "a.toml").write_text(text)
+    async with started(1, parts={"config": {"values_file": file}}) as (cluster, _):
+        (row,) = (await ask(cluster[0], "drift"))["unread"]
+    assert (row["path"], advice in row["reason"], advice in caplog.text) == (path, True, True)
