@@ -229,7 +229,11 @@ def _send_write(invocation: Invocation, change: ConfigWrite) -> None:
     if invocation.is_json:
         invocation.emit(row)
     else:
-        emit_rows(invocation, row["changes"], "path", "before", "after")
+        changes = row["changes"]
+        if row["state"] == "reverted":  # the reply describes the trial, whose values have gone back
+            sides = {"before": "after", "after": "before"}
+            changes = [{sides.get(key, key): value for key, value in it.items()} for it in changes]
+        emit_rows(invocation, changes, "path", "before", "after")
         nodes = ", ".join(row["nodes"]) if 0 < len(row["nodes"]) <= 8 else f"{len(row['nodes'])} nodes"
         click.echo(printable(_outcome(row).format(number=row["number"], nodes=nodes)))
     note_incomplete(row, "" if isinstance(change, OverrideConfig) else "; each checks the change before it applies it")

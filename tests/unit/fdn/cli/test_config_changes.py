@@ -73,3 +73,11 @@ def test_a_refused_edit_is_printed_or_reopened(node, capsys, monkeypatch):
     assert opened[2:] == saved[1:3]
     now = node.config(Shop).now
     assert (now.key.reveal(), now.banner, now.timeout_s, now.ports) == ("1234#5", "1.10", 5, [1, 2])
+
+
+def test_the_rollback_of_a_trial_shows_its_values_going_back(capsys, monkeypatch):
+    changes = [{"path": "shop.batch", "before": 1, "after": 5}, {"path": "shop.open", "after": False}]
+    row = {"number": 2, "state": "reverted", "changes": changes, "nodes": ["a"], "silent": [], "notes": []}
+    monkeypatch.setattr("fdn.services.config.commands.write_commands.request", lambda *_: row)
+    assert run(["config", "rollback"]) == 0
+    assert "shop.batch 5 1 shop.open false -" in " ".join(capsys.readouterr().out.split())
