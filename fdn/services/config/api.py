@@ -27,6 +27,7 @@ from fdn.services.config.requests import (
     RevealConfig,
     RollbackConfig,
     SetConfig,
+    shortened_reason,
 )
 from fdn.services.config.schema import ConfigSchema, plain
 from fdn.services.config.worker_mirror import WorkerMirror
@@ -197,6 +198,8 @@ class ClusterConfig(Handle, Generic[_C]):
         return dict(schema.flatten(written))
 
     async def _write(self, request: ConfigWrite[ConfigRelease]) -> ConfigRelease:
+        if isinstance(request.why, str):  # the node refuses any other type
+            request.why = shortened_reason(request.why)
         return await self._send_request(request)
 
     async def _send_request(self, request: ConfigQuery[A] | ConfigWrite[A], port: Port | None = None) -> A:

@@ -30,15 +30,22 @@ __all__ = (
     "RollbackConfig",
     "SetConfig",
     "SuggestConfig",
+    "shortened_reason",
 )
 
 _Name: TypeAlias = Annotated[str, msgspec.Meta(max_length=256)]
 _Number: TypeAlias = Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
 _Seconds: TypeAlias = Annotated[float, msgspec.Meta(gt=0, le=NO_LIMIT_S)]
 _Report: TypeAlias = dict[str, Any]
+_WHY_CHARS_MAX: Final = 500
 _READ: Final = Permission("admin", "config.read")
 _SET: Final = Permission("admin", "config.set")
 _OVERRIDE: Final = Permission("admin", "config.override")
+
+
+def shortened_reason(why: str) -> str:
+    """Cut a reason, such as a commit message, to the length that a write request takes."""
+    return why if len(why) <= _WHY_CHARS_MAX else f"{why[: _WHY_CHARS_MAX - 3]}..."
 
 
 class ConfigRelease(msgspec.Struct, frozen=True):
@@ -120,7 +127,7 @@ class ConfigWrite(Request[A], forbid_unknown_fields=True):
     unset: tuple[_Name, ...] = ()
     path: _Name = ""
     node: _Name = ""
-    why: Annotated[str, msgspec.Meta(max_length=500)] = ""
+    why: Annotated[str, msgspec.Meta(max_length=_WHY_CHARS_MAX)] = ""
     author: _Name = ""
     base: _Number | None = None
     release: _Number | None = None

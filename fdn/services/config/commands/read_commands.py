@@ -29,6 +29,7 @@ from fdn.services.config.requests import (
     GetConfig,
     RevealConfig,
     SuggestConfig,
+    shortened_reason,
 )
 from fdn.settings.config_file import field_of
 from fdn.system_requests.reason_codes import reason_of
@@ -179,13 +180,14 @@ def history(invocation: Invocation, /, path: str, limit: int) -> None:
     if not rows:
         note("there is no release; `fdn config set` makes one")
     for row in rows:
-        title = f"release {row['number']}  {row['state']}  {_time(row['at'])}  {row['author']}  {row['why']}"
+        title = f"release {row['number']}  {row['state']}  {_time(row['at'])}  {row['author']}  "
+        title += _one_line(row["why"])
         title += "  (never taken back)" if row.get("never_take_back") else ""
         lines = [f"{it['path']}: {_format_side(it, 'before')} -> {_format_side(it, 'after')}" for it in row["changes"]]
         for it in row["conflicts"]:
             sides = f"cluster {_format_side(it, 'ours')}, cut-off side {_format_side(it, 'theirs')}"
             lines.append(f"conflict at {it['path']}: {sides}; {it['policy']} kept {_format_side(it, 'kept')}")
-        click.echo("\n  ".join(map(printable, filter(None, (title.rstrip(), *lines, row["evidence"])))))
+        click.echo("\n  ".join(map(printable, filter(None, (title.rstrip(), *lines, _one_line(row["evidence"]))))))
 
 
 @examples("fdn config diff", "fdn config diff 17 18")
@@ -224,7 +226,7 @@ def watch(invocation: Invocation, /, path: str, node: str, count: int | None) ->
                     if invocation.is_json:
                         Printer(Output.NDJSON).emit([row])
                     else:
-                        why = ", ".join(filter(None, (row[key] for key in _ORIGIN[1:])))
+                        why = _one_line(", ".join(filter(None, (row[key] for key in _ORIGIN[1:]))))
                         click.echo(printable(f"{row['path']} = {format_json(row['value'])}  ({why})"))
                     if (lines := lines + 1) == count:
                         return
@@ -283,6 +285,8 @@ def _send_request(client: Any, message: ConfigQuery | ConfigWrite) -> Any:
     """Send a request, and explain the error of a node that is too old for the live configuration."""
     # below the client's own timeout, so that the node's reply or error arrives first
     message.timeout_s = 0.8 * client.timeout
+    if isinstance(message, ConfigWrite):
+        message.why = shortened_reason(message.why)
     try:
         return send_request(client, message.NAME, message.to_payload())  # the commands print plain values
     except NotFound as error:
@@ -304,7 +308,13 @@ def _override_lines(reply: Mapping[str, Any]) -> list[str]:
 def _cell(key: str, row: Mapping[str, Any]) -> Any:
     if key in _VALUES and key in row:
         return format_json(row[key])
+    if key == "why" and row.get(key):
+        return _one_line(row[key])
     return _time(row[key]) if key == "at" and row[key] else None if row.get(key) == "" else row.get(key)
+
+
+def _one_line(text: str) -> str:
+    return " ".join(filter(None, text.replace("\t", " ").splitlines()))
 
 
 def _format_side(row: Mapping[str, Any], key: str) -> str:

@@ -81,3 +81,12 @@ def test_the_rollback_of_a_trial_shows_its_values_going_back(capsys, monkeypatch
     monkeypatch.setattr("fdn.services.config.commands.write_commands.request", lambda *_: row)
     assert run(["config", "rollback"]) == 0
     assert "shop.batch 5 1 shop.open false -" in " ".join(capsys.readouterr().out.split())
+
+
+def test_a_commit_message_serves_as_a_reason(node, capsys):
+    why = "Subject\n\n" + "Body. " * 100
+    assert run(["config", "set", "shop.batch=4", "--why", why, "-j", node.endpoint, "--timeout", "60s"]) == 0
+    for words in ("history", "explain shop.batch"):
+        assert typed(node, words) == 0
+        assert "Subject Body." in capsys.readouterr().out
+    assert len(node.config(Shop).set(batch=3, why=why).why) == 500
