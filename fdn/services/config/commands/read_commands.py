@@ -1,5 +1,6 @@
 """The subcommands of `fdn config` that read the live configuration of a running cluster."""
 
+import contextlib
 import functools
 import json
 import sys
@@ -16,7 +17,7 @@ from fdn.cli.member_versions import warned_members
 from fdn.cli.options import Invocation, cluster_options, long_duration
 from fdn.cli.output import Column, Output, Printer, note, printable
 from fdn.cli.watch_loop import retry_read
-from fdn.errors import NotFound, Unreachable
+from fdn.errors import Error, NotFound, Unreachable
 from fdn.services.config.requests import (
     ConfigDrift,
     ConfigHistory,
@@ -172,13 +173,15 @@ def status(invocation: Invocation, /) -> None:
 def history(invocation: Invocation, /, path: str, limit: int) -> None:
     """List the releases that changed PATH, newest first, with the evidence of trials and both values of merges."""
     rows = request(invocation, ConfigHistory(path=path, limit=limit))
+    if not rows:
+        _note_unknown_path(invocation, path)
     if len(rows) == limit:
         note(f"note: the last {limit} releases are shown; --limit shows more")
     if invocation.is_json:
         invocation.emit(rows)
         return
     if not rows:
-        note("there is no release; `fdn config set` makes one")
+        note(printable(f"no release has changed {path}") if path else "there is no release; `fdn config set` makes one")
     for row in rows:
         title = f"release {row['number']}  {row['state']}  {_time(row['at'])}  {row['author']}  "
         title += _one_line(row["why"])
@@ -256,6 +259,8 @@ def drift(invocation: Invocation, /, path: str, fix: bool, unread: float | None)
             lines.append(f"unread: {it['path']}: {it['reason']}{since}")
         for line in (*lines, *_override_lines(reply)):
             click.echo(printable(line))
+    if not reply["drift"]:
+        _note_unknown_path(invocation, path)
     note_incomplete(reply)
     return ExitCode.DEGRADED if reply["drift"] or reply["silent"] else ExitCode.OK
 
@@ -293,6 +298,17 @@ def _send_request(client: Any, message: ConfigQuery | ConfigWrite) -> Any:
         if reason_of(error) != "unknown_request":
             raise
         raise NotFound("this node's version has no live configuration", hint="name a newer node with --join") from None
+
+
+def _note_unknown_path(invocation: Invocation, path: str) -> None:
+    """Print a note if no node declares the path that a report is limited to."""
+    if not path:
+        return
+    with contextlib.suppress(Error):  # the report stands without the note
+        try:
+            request(invocation, GetConfig(path=path))
+        except NotFound as error:
+            note(printable(f"note: {error.message}; {error.hint}"))
 
 
 def _override_lines(reply: Mapping[str, Any]) -> list[str]:

@@ -26,6 +26,8 @@ def node():
         ("explain shop.batch", 0, "sale default 1 Shop"),
         ("explain name --node a", 0, 'node "a" argument'),
         ("history", 0, "shop.batch: (unset) -> 2"),
+        ("history shop.bach", 0, "did you mean shop.batch"),
+        ("drift shp", 0, "no node that answered declares shp"),
         ("diff 1 0", 0, "shop.batch 2 -"),
         ("diff 7", 4, "no release 7"),
         ("status", 0, "fdn config keep shop.key"),
