@@ -90,3 +90,9 @@ def test_a_commit_message_serves_as_a_reason(node, capsys):
         assert typed(node, words) == 0
         assert "Subject Body." in capsys.readouterr().out
     assert len(node.config(Shop).set(batch=3, why=why).why) == 500
+
+
+def test_an_empty_node_option_gets_a_warning(node, capsys):
+    for option, is_warned in (("--node=", True), ("", False)):
+        assert typed(node, f"set shop.mode=fast {option}") == 0
+        assert ("--node is empty" in capsys.readouterr().err) == is_warned
