@@ -126,7 +126,7 @@ def edit(invocation: Invocation, /, path: str, base: int | None, **options: Any)
     local = {row["path"]: next(it for it in (row, *row["below"]) if not it["at"])["value"] for row in reply["values"]}
     before = local | released
     lines = [f"# Release {base}. Values are JSON or plain text. Deleting a line unsets its path."]
-    text = click.edit("\n".join((*lines, *(f"{key} = {format_json(before[key])}" for key in sorted(before)), "")))
+    text = _run_editor("\n".join((*lines, *(f"{key} = {format_json(before[key])}" for key in sorted(before)), "")))
     while text and trim(text):
         after, problems = _parse_edited(text, before)
         values = {key: value for key, value in after.items() if key not in before or value != before[key]}
@@ -145,7 +145,7 @@ def edit(invocation: Invocation, /, path: str, base: int | None, **options: Any)
                 if edits := edits + [f"unset {key}" for key in removed]:
                     note(printable(f"note: your edit was: {', '.join(edits)}"))
                 raise
-            text = click.edit(text, require_save=False)
+            text = _run_editor(text, require_save=False)
         else:
             return
     note("nothing has changed")
@@ -289,6 +289,13 @@ def _from_stdin(position: int) -> str:
     if not text:
         raise click.UsageError(f"standard input has no value for argument {position}; PATH= sets empty text")
     return text
+
+
+def _run_editor(text: str, *, require_save: bool = True) -> str | None:
+    try:
+        return click.edit(text, require_save=require_save)
+    except UnicodeDecodeError:
+        raise BadRequest("the edited file is not UTF-8", hint="nothing has changed; save it as UTF-8") from None
 
 
 def _confirm_reedit(error: Error) -> bool:

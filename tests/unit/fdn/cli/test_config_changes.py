@@ -96,3 +96,9 @@ def test_an_empty_node_option_gets_a_warning(node, capsys):
     for option, is_warned in (("--node=", True), ("", False)):
         assert typed(node, f"set shop.mode=fast {option}") == 0
         assert ("--node is empty" in capsys.readouterr().err) == is_warned
+
+
+def test_an_edit_in_another_encoding_is_refused(node, capsys, monkeypatch):
+    monkeypatch.setattr("click.edit", lambda *_, **__: b"caf\xe9".decode())
+    assert typed(node, "edit") == 2
+    assert "save it as UTF-8" in capsys.readouterr().err
