@@ -4,6 +4,7 @@ The subcommands for a cluster's live configuration are in `fdn.services.config.c
 `fdn.services.config.commands.write_commands`.
 """
 
+import contextlib
 import difflib
 from pathlib import Path
 from typing import Any, Final
@@ -13,12 +14,12 @@ import click
 from fdn.cli.completers import complete_settings
 from fdn.cli.examples import examples
 from fdn.cli.options import Invocation, output_options, target_options
-from fdn.cli.output import Column, note
-from fdn.errors import DeadlineExceeded, NotFound, Unreachable
+from fdn.cli.output import Column, note, printable
+from fdn.errors import ConfigError, DeadlineExceeded, NotFound, Unreachable
 from fdn.parts import PARTS, resolve
 from fdn.services.config.commands import read_commands, write_commands
 from fdn.settings import Settings, setting_fields, value_of
-from fdn.settings.config_file import LoadedSettings, field_of, variable_of
+from fdn.settings.config_file import LoadedSettings, field_of, live_sections, variable_of
 
 __all__ = ("command",)
 
@@ -136,6 +137,11 @@ def validate(invocation: Invocation, /, file: Path | None) -> None:
         if part.validate and part.name in loaded.settings.parts:
             # `part.validate` names a function, which `resolve` imports
             resolve(part.validate)(loaded.settings)
+    values_file = loaded.settings.section("config").values_file
+    files = [*loaded.files, *([Path(values_file)] if values_file else [])]
+    with contextlib.suppress(ConfigError):  # the values file may exist only where the node runs
+        for source in live_sections(files, invocation.env).values():
+            note(printable(f"note: {source} is not checked; `fdn config drift` checks it against the nodes' classes"))
     changed = [key for key, origin in loaded.origins.items() if origin != "default"]
     row = {"valid": True, "files": [str(path) for path in loaded.files], "set": changed}
     invocation.emit(row, *(Column(key, key) for key in row))

@@ -71,3 +71,9 @@ def test_validate(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["config", "validate", "shop.toml"]) == 2
     assert "shop.toml:2: calls.timeout_s = -1" in capsys.readouterr().err
     assert run(["config", "validate", "missing.toml"]) == 2
+
+
+def test_validate_names_the_live_sections_that_it_cannot_check(capsys: pytest.CaptureFixture[str]) -> None:
+    Path("shop.toml").write_text('[config.shop]\nbatch = "many"\n')
+    assert run(["config", "validate", "shop.toml"]) == 0
+    assert "[config.shop] in shop.toml:1 is not checked" in capsys.readouterr().err
