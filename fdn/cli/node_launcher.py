@@ -214,7 +214,7 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
         node,
         on_ready=on_ready,
         restarter=restarter,
-        on_hangup=lambda: note(_check_config_on_sighup(lambda: options.load(invocation), loaded.settings)),
+        on_hangup=lambda: note(_check_config_on_sighup(lambda: options.load(invocation), loaded.settings, node)),
         notify=note,
     )
 
@@ -240,7 +240,7 @@ def _print_ready(invocation: Invocation, node: "Node") -> None:
     sys.stdout.flush()
 
 
-def _check_config_on_sighup(load: Callable[[], LoadedSettings], running: "Settings") -> str:
+def _check_config_on_sighup(load: Callable[[], LoadedSettings], running: "Settings", node: "Node") -> str:
     """Reload the configuration after SIGHUP, and return a message that lists the changed settings.
 
     A running node applies none of them, so the message says that they need a restart.
@@ -249,10 +249,13 @@ def _check_config_on_sighup(load: Callable[[], LoadedSettings], running: "Settin
 
     try:
         settings = load().settings
+        edited = [path for holder in node._holders for path in holder.tree.edited_paths()]
     except Error as error:
         return f"SIGHUP: the configuration is invalid, and the node keeps its settings: {error}"
     changed = [key for key, _ in setting_fields() if value_of(settings, key) != value_of(running, key)]
     changed += ["services"] * (settings.services != running.services)
-    if not changed:
+    if not changed and not edited:
         return "SIGHUP: the configuration is valid and unchanged"
-    return f"SIGHUP: the configuration is valid; these changes need a restart: {', '.join(changed)}"
+    needs = {"a restart": changed, "`fdn config drift --fix` or a restart": edited}
+    clauses = (f"these changes need {what}: {', '.join(keys)}" for what, keys in needs.items() if keys)
+    return f"SIGHUP: the configuration is valid; {'; '.join(clauses)}"

@@ -190,6 +190,19 @@ class ConfigTree:
                 section.schema.build(effective_values(stacked(local, *self._desired(self.saved.state))))
                 section.local = local
 
+    def edited_paths(self) -> list[str]:
+        """Return the paths whose files or variables have changed since this node has read them.
+
+        Raises:
+            ConfigError: A file is unreadable, or a value does not fit.
+        """
+        return [
+            path
+            for section in self.sections.values()
+            for path, value in effective_values(self._read_local(section.schema)).items()
+            if value != section.local[path][-1].value
+        ]
+
     def ignored(self, keys: Iterable[str]) -> list[str]:
         """Return the paths of the keys for this node whose section it declares without the field."""
         paths = (path_of(key) for key in keys if key.partition("@")[2] in ("", self.saved.node))

@@ -1,6 +1,9 @@
+import types
+
 import pytest
 
 import fdn
+from fdn.cli.node_launcher import _check_config_on_sighup
 from fdn.services.config.schema import ConfigSchema
 from fdn.testing import virtual
 from tests.unit.fdn.services.config.shop import Shop, ask, started
@@ -79,3 +82,13 @@ async def test_a_value_of_the_file_that_has_no_effect_is_named(tmp_path, caplog,
     async with started(1, parts={"config": {"values_file": file}}) as (cluster, _):
         (row,) = (await ask(cluster[0], "drift"))["unread"]
     assert (row["path"], advice in row["reason"], advice in caplog.text) == (path, True, True)
+
+
+@virtual
+async def test_sighup_names_the_edited_values(tmp_path):
+    (file := tmp_path / "a.toml").write_text("")
+    async with started(1, parts={"config": {"values_file": file}}) as (cluster, _):
+        loaded = types.SimpleNamespace(settings=cluster[0].settings)
+        for value, said in (("1", "valid and unchanged"), ("2", "a restart: shop.batch"), ('"many"', "is invalid")):
+            file.write_text(f"[config.shop]\nbatch = {value}")
+            assert said in _check_config_on_sighup(lambda: loaded, loaded.settings, cluster[0])
