@@ -241,7 +241,7 @@ def define_task(
     limits = msgspec.structs.replace(
         read_timing(cron, timezone, every, f"task {name}"),
         concurrency=1 if ordered else concurrency or 0,
-        per=per,
+        per=per or "",
         rate=rate_text,
         rate_starts=starts,
         rate_period_s=period_s,
@@ -251,7 +251,7 @@ def define_task(
         key_gap_s=key_starts and key_period_s / key_starts,
         is_ordered=bool(ordered),
         is_fair=bool(fair),
-        shared=shared and valid_task_name(shared, ConfigError),
+        shared=valid_task_name(shared, ConfigError) if shared else "",
         unique=tuple(it for it in keys if not _is_header(it)) if unique or debounce is not None else None,
         unique_headers=tuple(sorted(it.removeprefix(HEADER) for it in keys if _is_header(it))),
         debounce_s=None if debounce is None else _seconds("debounce", debounce, 0.0),
@@ -293,7 +293,7 @@ def read_timing(cron: str, timezone: str, every: Duration | None, owner: str = "
     if timezone != "UTC" and not cron:
         raise ConfigError(f"{owner}: timezone= needs cron=", hint="a period has no zone")
     timing = QueuePolicy(
-        cron=cron and _plain_cron(cron),
+        cron=_plain_cron(cron) if cron else "",
         timezone=timezone,
         every_s=0.0 if every is None else _seconds("every", every, 0.01),
     )

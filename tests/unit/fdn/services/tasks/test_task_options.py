@@ -534,3 +534,16 @@ async def test_a_failed_check_of_the_name_fails_no_finished_request(monkeypatch,
         assert await asyncio.to_thread(run_command, words) == 0
         assert capsys.readouterr().out == '"order-17 shipped"\n'
         assert await cluster[0].tasks.list("ship", state="failed") == []
+
+
+@pytest.mark.parametrize("option", ["cron", "per", "shared"])
+@virtual
+async def test_none_switches_a_text_option_off(option):
+    app = fdn.App("optional")
+
+    @app.task(**{option: None})
+    async def job() -> int:
+        return 1
+
+    async with Cluster(1, app=app) as cluster, asyncio.timeout(30):
+        assert await (await cluster[0].tasks.submit(job)).result() == 1
