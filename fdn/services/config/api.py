@@ -141,7 +141,7 @@ class ClusterConfig(Handle, Generic[_C]):
         node: str = "",
         **fields: Any,
     ) -> ConfigRelease:
-        """Set values above all layers for `ttl`, on all nodes or on `node`. Without a majority, on those that answer."""
+        """Set values above all layers for `ttl`, on `node` or on all nodes; without a majority, on reachable ones."""
         written = self._encode_values(values, fields, {"ttl": ttl, "why": why, "node": node})
         return await self._write(OverrideConfig(written, ttl_s=to_seconds("ttl", ttl), why=why, node=node))
 
