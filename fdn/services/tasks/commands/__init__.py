@@ -48,6 +48,7 @@ _ERROR_WIDTH: Final = 80
 _SAMPLE_MAX: Final = 500
 _BAR_WIDTH: Final = 24
 _SYNONYMS: Final = {"canceled": "cancelled", "success": "succeeded", "failure": "failed", "pending": "waiting"}
+_JSON_SPELLINGS: Final = {"True": "true", "False": "false", "None": "null"}
 _CHANGEABLE: Final = {"retry": ("failed", "cancelled", "scheduled"), "cancel": ("scheduled", "waiting", "running")}
 
 
@@ -420,10 +421,14 @@ def parse_arguments(
     `first` holds the positional arguments that precede the words.
     """
     # A word that looks like a number or a boolean stays text for a `str` parameter. Only then is the lookup needed.
-    texts = text_parameters(client, name) if any(_is_scalar(it.rpartition("=")[2]) for it in words) else {}
+    values = [it.rpartition("=")[2] for it in words]
+    texts = text_parameters(client, name) if any(_is_scalar(it) or it in _JSON_SPELLINGS for it in values) else {}
     args, fields = list(first), []
     for word in words:
         key, _, text = word.partition("=")
+        value, is_text = (text, key in texts) if is_field(word) else (word, len(args) in texts.values())
+        if value in _JSON_SPELLINGS and not is_text:
+            note(f"note: {value} is sent as text; write {_JSON_SPELLINGS[value]} to send Python's {value}")
         if not is_field(word):
             args.append(word if len(args) in texts.values() and _is_scalar(word) else parse_argument(word))
         else:

@@ -14,6 +14,7 @@ import fdn
 from fdn.cli.root import run as run_command
 from fdn.runtime.membership.identity import NodeIdentity
 from fdn.services.partitions.tenant import partition_of
+from fdn.services.tasks.commands import parse_arguments
 from fdn.services.tasks.face.parameter_outline import fits_parameters, outline_parameters
 from fdn.services.tasks.face.task_sender import TaskSender
 from fdn.services.tasks.requests import CountTasks, ListGroup
@@ -547,3 +548,9 @@ async def test_none_switches_a_text_option_off(option):
 
     async with Cluster(1, app=app) as cluster, asyncio.timeout(30):
         assert await (await cluster[0].tasks.submit(job)).result() == 1
+
+
+def test_a_python_literal_on_the_command_line_gets_a_note(capsys, monkeypatch):
+    monkeypatch.setattr("fdn.services.tasks.commands.text_parameters", lambda *_: {"who": 0})
+    assert parse_arguments(None, "job", ["None", "dry=False"]) == (["None"], {"dry": "False"})
+    assert capsys.readouterr().err == "note: False is sent as text; write false to send Python's False\n"
