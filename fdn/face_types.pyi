@@ -2065,7 +2065,7 @@ class BlockingClusterConfig(Generic[_C_]):
         node: str = ...,
         **fields: Any,
     ) -> ConfigRelease:
-        """Set values above all layers for `ttl`, on the reachable nodes or on `node`. This needs no majority."""
+        """Set values above all layers for `ttl`, on `node` or on all nodes; without a majority, on reachable ones."""
     def rollback(self, release: int | None = ..., *, why: str = ...) -> ConfigRelease:
         """Return all sections to a release. Without a number, revert the trial or undo the last release."""
     def promote(self, *, why: str = ...) -> ConfigRelease:
@@ -2233,7 +2233,7 @@ class BlockingLiveConfig(Generic[_C_]):
         node: str = ...,
         **fields: Any,
     ) -> ConfigRelease:
-        """Set values above all layers for `ttl`, on the reachable nodes or on `node`. This needs no majority."""
+        """Set values above all layers for `ttl`, on `node` or on all nodes; without a majority, on reachable ones."""
     def rollback(self, release: int | None = ..., *, why: str = ...) -> ConfigRelease:
         """Return all sections to a release. Without a number, revert the trial or undo the last release."""
     def promote(self, *, why: str = ...) -> ConfigRelease:
