@@ -233,7 +233,7 @@ class ConfigHead(msgspec.Struct, frozen=True):
     merged: dict[str, int] = {}
     learning: LearningPlan | None = None
     experiments: tuple[Experiment, ...] = ()
-    reverted: tuple[int, int] | None = None
+    reverted: tuple[int, int] | UnsetType = UNSET
 
 
 class ConfigOverride(msgspec.Struct, frozen=True):

@@ -73,7 +73,7 @@ def is_retried_rollback(stable: StoredRelease, author: str, why: str, wall: floa
 
 def just_reverted(head: ConfigHead, wall: float) -> int:
     """Return the number of an operator's trial that was reverted recently, with no release since. Otherwise 0."""
-    trial, stable = head.reverted or (0, 0)
+    trial, stable = (0, 0) if head.reverted is UNSET else head.reverted
     written_at = head.version / 1000  # the version is the wall time of the last write, in ms
     return trial if stable == head.stable.number and wall - written_at < _RECENT_S else 0
 
