@@ -149,8 +149,8 @@ class ClusterConfig(Handle, Generic[_C]):
         """Return all sections to a release. Without a number, revert the trial or undo the last release.
 
         Raises:
-            Conflict: There is no number, and the last hour's last change is another author's rollback, a reverted
-                trial, or the mere repeat of a release.
+            Conflict: There is no number, and the last hour's last change is another author's rollback, or a
+                reverted trial.
         """
         return await self._write(RollbackConfig(release=release, why=why))
 

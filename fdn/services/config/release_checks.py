@@ -13,10 +13,10 @@ from fdn.services.config.replica import masked_text
 __all__ = (
     "has_applied",
     "have_one_value",
+    "is_retried_release",
     "is_retried_rollback",
     "just_reverted",
     "refuse_overlap",
-    "refuse_repeat",
     "refuse_second_rollback",
 )
 
@@ -51,17 +51,10 @@ def refuse_second_rollback(stable: StoredRelease, author: str, wall: float) -> N
         )
 
 
-def refuse_repeat(idle: StoredRelease, effective: StoredRelease) -> None:
-    """Raise `Conflict` if `idle`, which has changed no value, repeats the recent release `effective`.
-
-    The caller may mean to undo either of them.
-    """
-    repeats = [(it.path, it.after) for it in idle.changes] == [(it.path, it.after) for it in effective.changes]
-    if repeats and idle.by.at - effective.by.at < _RECENT_S:
-        raise Conflict(
-            f"release {idle.number} only repeats release {effective.number}",
-            hint=f"nothing has changed; to undo both, run `fdn config rollback {effective.parent}`",
-        )
+def is_retried_release(release: StoredRelease, parent: StoredRelease) -> bool:
+    """Return whether a release repeats its recent parent, with equal values, author and reason."""
+    mine, theirs = ((it.by.author, it.by.why, [(c.path, c.after) for c in it.changes]) for it in (release, parent))
+    return mine == theirs and release.by.at - parent.by.at < _RECENT_S
 
 
 def is_retried_rollback(stable: StoredRelease, author: str, why: str, wall: float) -> bool:

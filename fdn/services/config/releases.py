@@ -19,7 +19,7 @@ A rollback undoes what the operator has seen, so it treats the head as follows:
 - Without a number, it is also a `Conflict` to undo another author's recent rollback.
 - Without a number, a rollback with the author and reason of the recent one is a retry, and returns that release.
 - Without a number, it is a `Conflict` if an operator's trial has just been reverted.
-- Without a number, it is a `Conflict` to undo the mere repeat of a recent release.
+- Without a number, a release and its retries are undone together.
 - The end of a drift repair does not count as the thing to undo. A repair returns only while the local values differ,
   and stays a repair.
 
@@ -76,10 +76,10 @@ from fdn.services.config.own_settings import at_next_start
 from fdn.services.config.release_checks import (
     has_applied,
     have_one_value,
+    is_retried_release,
     is_retried_rollback,
     just_reverted,
     refuse_overlap,
-    refuse_repeat,
     refuse_second_rollback,
 )
 from fdn.services.config.replica import ConfigReplica, masked_text
@@ -230,7 +230,8 @@ class Releaser:
                 if is_retried_rollback(undone, request.author, request.why, self._port.wall()):
                     return head, [*ended, undone]
                 refuse_second_rollback(undone, request.author, self._port.wall())
-                notes.extend(await self._check_undo(undone, request.timeout_s))
+                undone = await self._first_attempt(undone, request.timeout_s)
+                notes.extend(await self._undo_notes(undone, request.timeout_s))
                 number = undone.parent
             changes, repairs = await self._changes_back(head.stable, number, request.timeout_s)
             await self._validate(head, changes, validation, is_stored=True)
@@ -245,24 +246,29 @@ class Releaser:
         row = await self._await_sync((await self.update_head(step, request.timeout_s))[1][-1], validation)
         return row | {"notes": [*notes, *row["notes"]]}
 
-    async def _check_undo(self, undone: StoredRelease, timeout_s: float) -> list[str]:
-        """Return the notes for a rollback without a number that may miss its author's intent.
+    async def _first_attempt(self, release: StoredRelease, timeout_s: float) -> StoredRelease:
+        """Return the release that `release` retries, or else `release` itself."""
+        with contextlib.suppress(NotFound):  # the history ends
+            while release.parent and not release.changes_values:
+                parent = await self.read_release(release.parent, timeout_s)
+                if not is_retried_release(release, parent):
+                    break
+                release = parent
+        return release
 
-        Raises:
-            Conflict: `undone` only repeats a recent release.
-        """
+    async def _undo_notes(self, undone: StoredRelease, timeout_s: float) -> list[str]:
+        """Return the notes for a rollback without a number that may miss its author's intent."""
+        if undone.changes_values:
+            hint = f"to restore it, run `fdn config rollback {undone.number}`"
+            return [f"release {undone.number} was a rollback too, and is undone; {hint}"] if undone.is_rollback else []
         effective = undone
         with contextlib.suppress(NotFound):  # the history ends
             for _ in range(_IDLE_RELEASES_MAX):
                 if effective.changes_values or not effective.parent:
                     break
                 effective = await self.read_release(effective.parent, timeout_s)
-        if undone.changes_values:
-            hint = f"to restore it, run `fdn config rollback {undone.number}`"
-            return [f"release {undone.number} was a rollback too, and is undone; {hint}"] if undone.is_rollback else []
         hint = "`fdn config history` shows the release to return to"
         if effective.changes_values:
-            refuse_repeat(undone, effective)
             hint = f"to undo release {effective.number}, run `fdn config rollback {effective.parent}`"
         return [f"release {undone.number} has changed no value, so its rollback changes none; {hint}"]
 

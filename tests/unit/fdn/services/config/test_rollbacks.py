@@ -18,16 +18,23 @@ async def test_a_retried_rollback_acts_once():
 
 
 @virtual
-async def test_a_rollback_of_a_release_without_effect_names_the_real_change():
-    async with started(1) as (cluster, (config,)):
+async def test_a_rollback_undoes_a_release_with_its_retries():
+    async with started(1) as (_, (config,)):
         for batch in (2, 5, 5, 5):
             await config.set(batch=batch)
-        with pytest.raises(fdn.Conflict, match="fdn config rollback 1"):
-            await config.rollback()
-        await cluster.advance(3601)
+        await config.rollback()
+        assert config.now.batch == 2
+
+
+@pytest.mark.parametrize(("wait_s", "why"), [(3601, ""), (0, "another push")])
+@virtual
+async def test_a_rollback_of_a_release_without_effect_names_the_real_change(wait_s, why):
+    async with started(1) as (cluster, (config,)):
         await config.set(batch=5)
+        await cluster.advance(wait_s)
+        await config.set(batch=5, why=why)
         for _ in range(2):
-            assert "`fdn config rollback 1`" in (await config.rollback()).notes[0]
+            assert "`fdn config rollback 0`" in (await config.rollback()).notes[0]
         assert config.now.batch == 5
 
 
