@@ -345,6 +345,8 @@ class Activation:
         if self._host.declared.is_saved:
             if self._deletes:
                 self._next_commit.state, self._next_commit.notes, self._next_commit.alarms = b"", b"", {}
+            else:
+                self._save_late_change()
             if self._request_id:
                 now = self._host.peers.wall()
                 self._replies.keep_for_duplicates(
@@ -355,6 +357,17 @@ class Activation:
             while self._committing is not None:
                 await asyncio.wait([self._committing])
         self.is_released = True
+
+    def _save_late_change(self) -> None:
+        """Add to the release what the tasks of successful calls have changed since the last call."""
+        try:
+            if isinstance(self._instance, ActorInstance) and (
+                effects := self._instance.late_change((self.state, self._notes))
+            ):
+                self._apply(effects, "")
+        except BadRequest as error:
+            detail = f"a task or a thread has changed the state after the last call, and {error.message}"
+            self._host.peers.warnings.warn(LATE_CHANGE_DROPPED, f"actor {self._host.declared.name}", detail)
 
     def _on_ended(self, task: "asyncio.Task[None]") -> None:
         if self._idle_timer is not None:

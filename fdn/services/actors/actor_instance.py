@@ -38,6 +38,14 @@ from fdn.services.actors.declaration import ActorClass
 from fdn.services.actors.messages import pack
 from fdn.services.actors.state_codec import LoadedState
 from fdn.services.actors.state_fence import StateFence, fences_var
+from fdn.services.actors.state_references import (
+    StateLinks,
+    has_computed_value,
+    has_new_date,
+    mutable_parts,
+    own_copy,
+    shared_part,
+)
 from fdn.services.actors.type_notes import describe
 from fdn.warnings.kinds import Warn
 
@@ -91,6 +99,9 @@ class ActorInstance:
         self._initial = b"", b""  # the encoded state of a fresh actor, and its notes
         self._loaded: tuple[bytes, bytes] | None = None  # the stored form that the object's `state` equals, if any
         self._state = LoadedState(None)
+        self._unrepeatable: tuple[bytes, bytes] | None = None  # a stored form whose next load would give another state
+        self._links: StateLinks | None = None
+        self._original: LoadedState | None = None  # the constructor's own state, if an attribute still leads into it
         # Whether any call of this instance has produced a new state.
         self._is_written = False
         self._fence: StateFence | None = None  # created after the object's first failed call
@@ -117,6 +128,10 @@ class ActorInstance:
                     former.append(self._fence)
                 self._state = load()
                 self._object.state = self._state.value
+                if self._links is not None:
+                    self._links.follow(self._state.value)
+                if stored == self._unrepeatable or self._differs_at_each_load(turn, load):
+                    self._state.encoded = b""  # so that even a read saves the state
             if self._fence is not None:
                 self._fence.is_in_call = True
                 self._fence.is_in_doubt = False
@@ -174,11 +189,36 @@ class ActorInstance:
 
         This final check is needed because saves compare only a sample of the states in depth.
         """
+        if self._original is not None and self._is_changed(self._original):
+            return "an attribute refers to the state that __init__ has assigned, and changes through it are not saved"
         losses: list[str] = []
         if self._is_written and self._loaded is not None and not self._is_changed(self._state):
             # `describe` compares the live state with its reloaded form, and appends the differences to `losses`.
             describe(self._state.value, self._loader(*self._loaded, self._declared.version)().value, "state", losses)
+            losses.append(shared_part(self._state.value))
         return losses[0][:300] if losses else ""
+
+    def late_change(self, stored: tuple[bytes, bytes]) -> TurnEffects | None:
+        """Return the change that tasks have made to the state `stored` since the last call, if that call has succeeded.
+
+        Raises:
+            BadRequest: The changed state could not be loaded again.
+        """
+        if self._loaded != stored:
+            return None
+        self._state.value = getattr(self._object, "state", self._state.value)
+        if (saved := self._declared.codec.save(self._actor, self._state)) is None:
+            return None
+        self._loaded = saved
+        self._is_written = True
+        return TurnEffects(0.0, state=saved[0], notes=saved[1])
+
+    def _differs_at_each_load(self, turn: TurnInput, load: Callable[[], LoadedState]) -> bool:
+        """Return whether a migration or the default of an added field has made a value, such as an id."""
+        if not turn.state or self._state.encoded == turn.state:
+            return False
+        again = load()
+        return again.encoded != self._state.encoded or has_new_date(self._state.value, again.value, turn.state)
 
     def _is_changed(self, state: LoadedState) -> bool:
         try:
@@ -208,24 +248,40 @@ class ActorInstance:
         """Create the user's object.
 
         Its constructor sees a throwaway copy of the saved state, so the constructor's writes cannot overwrite that
-        state.
+        state. `StateLinks` then points the references that the constructor has kept at the real state.
         """
         declared, kind = self._declared, self._declared.target
         # `__init__` is called separately below, so that it already sees the injected attributes and `state`.
         made: Any = object.__new__(kind)
         for name, wanted in declared.injected.items():
             setattr(made, name, self._injected.get(wanted))
-        if declared.is_saved and turn.state and inspect.getattr_static(kind, "__init__") is not object.__init__:
+        has_constructor = declared.is_saved and inspect.getattr_static(kind, "__init__") is not object.__init__
+        if has_constructor and turn.state:
             made.state = self._loader(turn.state, turn.notes, turn.version)().value
         elif declared.is_saved and not hasattr(kind, "state"):
             with contextlib.suppress(TypeError, ValueError):  # the constructor may assign it
                 made.state = (typing.get_origin(declared.state_type) or declared.state_type)()  # type: ignore[misc]
+        given = {}
+        if has_constructor:
+            with contextlib.suppress(AttributeError, TypeError):  # the constructor may assign the state
+                if not turn.state:
+                    made.state = own_copy(made.state)  # all actors share a default
+                given = mutable_parts(made.state)
         made.__init__(**{name: self._injected[wanted] for name, wanted in declared.constructor.items()})
         if hasattr(made, "state") != declared.is_saved and not callable(getattr(made, "state", None)):
             hint = f"write `state: TYPE` in {kind.__name__}, with a default or a type that needs no arguments"
             what = "no first value" if declared.is_saved else "no annotation, so it would not be saved"
             raise ConfigError(f"the state of actor {declared.name} has {what}", hint=hint)
+        self._links = self._original = self._unrepeatable = None
+        if has_constructor:
+            self._links = StateLinks(made, given, self._injected.values())
+            if self._links.has_unlinked:
+                with contextlib.suppress(BadRequest):
+                    declared.codec.save(self._actor, original := LoadedState(made.state))
+                    self._original = original
         if declared.is_saved and not turn.state:
+            if has_computed_value(made):
+                self._unrepeatable = turn.state, turn.notes
             self._initial = declared.codec.save(self._actor, LoadedState(made.state)) or self._initial
         return made
 

@@ -35,6 +35,7 @@ from fdn.messages.post_decode import completing
 from fdn.messages.pydantic_models import adapter_of, decodable, is_model, load_stored, schemas_in
 from fdn.messages.renamed_fields import defaulted_fields
 from fdn.services.actors.messages import pack
+from fdn.services.actors.state_references import shared_part
 from fdn.services.actors.type_notes import SCALARS, TypeNote, decode_writable, describe, drop_outdated, restore
 from fdn.values.annotations import hints_of
 from fdn.values.unset_marks import with_unset_keys
@@ -168,6 +169,8 @@ class StateCodec:
             types = describe(value, copy, "state", state.losses)
             if state.losses and (erased := _dropped_fields(encoded, copy, actor)[1]):
                 raise _unloadable(actor, f"the type lacks the field {min(erased)}")
+            if self._is_sampled and (shared := shared_part(value)):
+                state.losses.append(shared)
             self._needs_notes |= types is not None
             # With None as the value after a migration, `drop_outdated` drops all held values, and returns whether there
             # were any.
@@ -182,11 +185,15 @@ class StateCodec:
         # Level 1 is zlib's fastest compression.
         return encoded, zlib.compress(pack(notes), 1)
 
+    @property
+    def _is_sampled(self) -> bool:
+        return self._saves < _DEEP_CHECK_EVERY or not self._saves % _DEEP_CHECK_EVERY
+
     def _may_differ(self, value: Any, copy: Any, encoded: bytes) -> bool:
         """Return whether to compare a state with its decoded copy in depth, which takes far longer than `==`."""
         # counted here, because only a sample of the saves is compared in depth
         self._saves += 1
-        if self._needs_notes or self._saves < _DEEP_CHECK_EVERY or not self._saves % _DEEP_CHECK_EVERY:
+        if self._needs_notes or self._is_sampled:
             return True
         try:
             if value != copy:

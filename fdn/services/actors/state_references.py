@@ -1,0 +1,197 @@
+"""References among the parts of an actor's state, and from the actor's other attributes into it.
+
+Each load builds new objects. A reference to a former part would then lead to a copy that is never saved.
+"""
+
+import collections
+import contextlib
+import copy
+import dataclasses
+import datetime
+import enum
+import itertools
+import sys
+import types
+import uuid
+from collections.abc import Collection, Iterable, Iterator
+from typing import Any, Final
+
+import msgspec
+
+from fdn.messages.unset_fields import is_model_instance
+from fdn.values.unset_marks import SCALARS
+
+__all__ = ("StateLinks", "has_computed_value", "has_new_date", "mutable_parts", "own_copy", "shared_part")
+
+_SEQUENCES: Final = (list, tuple, collections.deque)
+_CONTAINERS: Final = (dict, list, set, bytearray, collections.deque)
+_OPAQUE: Final = (type, enum.Enum, types.ModuleType, types.FunctionType, uuid.UUID)
+# The types that clocks and generators of ids return.
+_GENERATED: Final = frozenset((str, bytes, int, float, uuid.UUID, datetime.date, datetime.datetime, datetime.time))
+_HOLDERS_MAX: Final = 2000  # the objects behind an actor's attributes that are searched, the nearest first
+_Path = tuple[Any, ...]
+
+
+@dataclasses.dataclass(slots=True)
+class _Link:
+    """A reference to the state's `part` at `path`, in the attribute or item `key` of `holder`."""
+
+    holder: Any
+    key: Any
+    path: _Path
+    part: Any
+
+
+class StateLinks:
+    """The references into the state that an actor's constructor has kept, such as `self.items = self.state.items`.
+
+    Args:
+        actor: The constructed object.
+        given: The `mutable_parts` of the state that the constructor has received.
+        injected: The objects that fdn has supplied. They are not searched.
+
+    Attributes:
+        has_unlinked: Whether a reference leads to a part that the constructor has assigned. Other actors may share
+            such a part, so the reference stays as it is.
+    """
+
+    def __init__(self, actor: Any, given: dict[int, tuple[_Path, Any]], injected: Iterable[object]) -> None:
+        self._links: list[_Link] = []
+        self.has_unlinked = False
+        parts = mutable_parts(actor.state)
+        seen = {id(actor), *map(id, injected)}
+        holders = [actor]
+        for holder in holders:
+            for key, child in itertools.islice(_children(holder), _HOLDERS_MAX):
+                if type(child) in SCALARS or (holder is actor and key == "state"):
+                    continue
+                if (found := parts.get(id(child))) is not None:
+                    if id(child) in given and given[id(child)][0] == found[0]:
+                        self._links.append(_Link(holder=holder, key=key, path=found[0], part=child))
+                    else:
+                        self.has_unlinked = True
+                elif id(child) not in seen and len(holders) < _HOLDERS_MAX:
+                    seen.add(id(child))
+                    holders.append(child)
+
+    def follow(self, state: Any) -> None:
+        """Point each reference at its part of a newly loaded state, unless the program has reassigned it."""
+        for link in self._links:
+            with contextlib.suppress(AttributeError, LookupError, TypeError):  # the part or the reference is gone
+                part = state
+                for key in link.path:
+                    part = _child(part, key)
+                if _child(link.holder, link.key) is link.part:
+                    _assign(link.holder, link.key, part)
+                    link.part = part
+
+
+def mutable_parts(state: Any) -> dict[int, tuple[_Path, Any]]:
+    """Return the path and the value of each record and mutable container in a state, by its `id`."""
+    return {id(it): (path, it) for path, it in _walk(state) if isinstance(it, _CONTAINERS) or _is_record(it)}
+
+
+def own_copy(state: Any) -> Any:
+    """Return a copy of a state that shares only its immutable values."""
+    return copy.deepcopy(state, {id(it): it for it in _generated_values(state)})
+
+
+def shared_part(state: Any) -> str:
+    """Describe a mutable object that a state holds in two places, or return an empty string."""
+    paths: dict[int, _Path] = {}
+    for path, part in _walk(state):
+        if (first := paths.setdefault(id(part), path)) is not path and _is_mutable(part):
+            one, other = (".".join(f"{key!s:.40}" for key in ("state", *it)) for it in (first, path))
+            return f"{one} and {other} are one object, and come back as two"
+    return ""
+
+
+def has_computed_value(actor: Any) -> bool:
+    """Return whether a fresh actor's state holds a value that was computed for it, such as an id or a time.
+
+    A literal, a default, a constant and the actor's key all have a reference from outside the actor. A computed value
+    has none. A second construction would show more, but would repeat the constructor's side effects.
+    """
+    if not (values := _generated_values(actor.state)):
+        return False
+    attributes = [id(it) for name, it in _children(actor) if name != "state"]
+    own = collections.Counter([*map(id, values), *attributes])
+    values = [object(), *{id(it): it for it in values if it}.values()]
+    # The first count is that of an object without any reference.
+    unreferenced, *counts = [sys.getrefcount(it) - own[id(it)] for it in values]
+    return any(count <= unreferenced for count in counts)
+
+
+def has_new_date(first: Any, second: Any, stored: bytes) -> bool:
+    """Return whether two loads of a state have each made a date that is not stored, as `date.today` does."""
+    pairs = zip(_generated_values(first), _generated_values(second), strict=False)
+    return any(type(a) is datetime.date and a is not b and a.isoformat().encode() not in stored for a, b in pairs)
+
+
+def _generated_values(state: Any) -> list[Any]:
+    children = (child for _, part in _walk(state) for _, child in _children(part))
+    return [it for it in (state, *children) if type(it) in _GENERATED]
+
+
+def _walk(state: Any) -> Iterator[tuple[_Path, Any]]:
+    """Yield each part that is no scalar, with its path. A part in two places comes twice, and its own parts once."""
+    found: list[tuple[_Path, Any]] = [((), state)]
+    seen: set[int] = set()
+    for path, part in found:
+        yield path, part
+        if id(part) not in seen and not _holds_only_scalars(part):
+            seen.add(id(part))
+            found += [((*path, key), it) for key, it in _children(part) if type(it) not in SCALARS]
+
+
+def _holds_only_scalars(part: Any) -> bool:
+    items: Collection[Any] = part.values() if isinstance(part, dict) else part
+    return isinstance(part, (dict, *_SEQUENCES)) and SCALARS.issuperset(map(type, items))
+
+
+def _children(value: Any) -> Iterable[tuple[Any, Any]]:
+    """Return a container's items or an object's attributes, with their keys. This evaluates no property."""
+    kind = type(value)
+    if issubclass(kind, dict):
+        return [*dict.items(value)]
+    if issubclass(kind, _SEQUENCES):
+        return enumerate([*value])
+    if kind in SCALARS or issubclass(kind, _OPAQUE):
+        return ()
+    found: dict[str, Any] = {}
+    with contextlib.suppress(AttributeError):
+        found |= object.__getattribute__(value, "__dict__")
+    for base in kind.__mro__:
+        slots = vars(base).get("__slots__", ())
+        for name in [slots] if isinstance(slots, str) else slots:
+            if not name.startswith("__"):
+                with contextlib.suppress(AttributeError):
+                    found[name] = object.__getattribute__(value, name)
+    return found.items()
+
+
+def _child(value: Any, key: Any) -> Any:
+    if isinstance(value, dict) and key not in value:  # a `defaultdict` would add the key
+        raise KeyError(key)
+    return value[key] if isinstance(value, (dict, *_SEQUENCES)) else object.__getattribute__(value, key)
+
+
+def _assign(holder: Any, key: Any, part: Any) -> None:
+    if isinstance(holder, dict | list | collections.deque):
+        holder[key] = part
+    elif isinstance(holder, msgspec.Struct) and key in holder.__struct_fields__:
+        msgspec.structs.force_setattr(holder, key, part)
+    else:
+        object.__setattr__(holder, key, part)
+
+
+def _is_record(value: Any) -> bool:
+    return isinstance(value, msgspec.Struct) or hasattr(type(value), "__dataclass_params__") or is_model_instance(value)
+
+
+def _is_mutable(value: Any) -> bool:
+    if isinstance(value, msgspec.Struct):
+        return not value.__struct_config__.frozen
+    if is_model_instance(value):
+        return not value.model_config.get("frozen")
+    return isinstance(value, _CONTAINERS) or (_is_record(value) and not value.__dataclass_params__.frozen)

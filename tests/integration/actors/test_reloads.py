@@ -1,0 +1,192 @@
+"""The state that a caller has seen is the state that the actor has after a reload."""
+
+import asyncio
+import dataclasses
+import datetime
+import uuid
+from typing import Any
+
+import msgspec
+import pytest
+
+import fdn
+from fdn.testing import Cluster, virtual
+from tests.integration.actors.test_actors import kinds_of_problems
+
+
+class Books(msgspec.Struct):
+    entries: list[int] = []
+
+
+@dataclasses.dataclass
+class Ledger:
+    books: Books
+
+
+@pytest.mark.parametrize("has_default", [False, True])
+@virtual
+async def test_a_reference_that_the_constructor_keeps_leads_to_the_saved_state(has_default):
+    app = fdn.App()
+
+    @app.actor("account")
+    class Account:
+        state: Books
+        if has_default:
+            state = Books()
+
+        def __init__(self) -> None:
+            self.ledger = Ledger(self.state)
+            self.entries = self.state.entries
+
+        def book(self, cents: int) -> Any:
+            self.ledger.books.entries.append(cents)
+            if cents < 0:
+                raise fdn.Conflict("no funds")
+            return self.entries
+
+    async with Cluster(1, app=app) as cluster:
+        account = cluster[0].actor("account", "a")
+        await account.book(1)
+        with pytest.raises(fdn.Conflict):
+            await account.book(-1)
+        await account.book(2)
+        await cluster[0].actors.stop("account", "a")
+        assert await account.book(3) == [1, 2, 3]
+        assert await cluster[0].actor("account", "b").book(4) == [4]
+
+
+@pytest.mark.parametrize("through_reference", [False, True])
+@virtual
+async def test_a_state_that_the_constructor_assigns_is_copied_and_a_change_of_the_original_is_named(through_reference):
+    app, template = fdn.App(), Ledger(Books())
+
+    @app.actor("account")
+    class Account:
+        state: Books
+
+        def __init__(self) -> None:
+            self.template = template
+            self.state = template.books
+
+        def book(self) -> None:
+            (self.template.books if through_reference else self.state).entries.append(1)
+
+    async with Cluster(1, app=app) as cluster:
+        await cluster[0].actor("account", "a").book()
+        await cluster[0].actors.stop("account", "a")
+        assert bool(template.books.entries) == through_reference
+        assert await kinds_of_problems(cluster) == ({"actor_state_inexact"} if through_reference else set())
+
+
+def app_with(fields: list[Any], construct: Any = None, **options: Any) -> fdn.App:
+    app, kind = fdn.App(), msgspec.defstruct("Fields", [("count", int, 0), *fields])
+
+    @app.actor("box", **options)
+    class Box:
+        state: kind
+        me: fdn.ActorContext
+        if construct:
+
+            def __init__(self) -> None:
+                self.state.value = construct(self.me.key)
+
+        def add(self) -> None:
+            self.state.count += 1
+
+        def read(self) -> Any:
+            return self.state
+
+    return app
+
+
+def made_by(factory: Any, kind: Any = Any) -> list[Any]:
+    return [("value", kind, msgspec.field(default_factory=factory))]
+
+
+def new_id(*_: object) -> str:
+    return uuid.uuid4().hex
+
+
+@pytest.mark.parametrize(
+    ("fields", "construct", "is_stored"),
+    [
+        (made_by(new_id), None, True),
+        (made_by(uuid.uuid4, uuid.UUID), None, True),
+        (made_by(datetime.date.today, datetime.date), None, True),
+        (made_by(str), new_id, True),
+        (made_by(lambda: ["free plan", 1000, 2.5]), None, False),
+        (made_by(str), lambda key: key, False),
+        (made_by(str), lambda key: {"credit": 1000}, False),
+        ([("value", datetime.date, datetime.date(2020, 1, 1))], None, False),
+    ],
+)
+@virtual
+async def test_a_read_stores_a_fresh_state_only_if_it_has_a_computed_value(fields, construct, is_stored):
+    async with Cluster(1, app=app_with(fields, construct)) as cluster:
+        box = cluster[0].actor("box", "the key")
+        first = await box.read()
+        await cluster[0].actors.stop("box", "the key")
+        assert bool(await cluster[0].actors.ls("box")) == is_stored
+        assert await box.read() == first
+
+
+@pytest.mark.parametrize(
+    ("fields", "migration", "version"),
+    [
+        (made_by(new_id), dict, 2),
+        (made_by(datetime.date.today, datetime.date), dict, 2),
+        (made_by(str), lambda old: {**old, "value": new_id()}, 2),
+        (made_by(str), lambda old: {**old, "value": "constant"}, 1),
+    ],
+)
+@virtual
+async def test_a_read_stores_a_migrated_state_only_if_another_load_would_differ(fields, migration, version):
+    async with Cluster(1, app=app_with([])) as cluster:
+        await cluster[0].actor("box", "a").add()
+        await cluster.stop("n1")
+        node = await cluster.start("n1", app_with(fields, version=2, migrations={1: migration}))
+        first = await node.actor("box", "a").read()
+        await node.actors.stop("box", "a")
+        assert await node.actor("box", "a").read() == first
+        assert (await node.actors.show("box", "a")).version == version
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+@virtual
+async def test_one_object_in_two_places_of_the_state_is_named(is_shared):
+    app = fdn.App()
+
+    @app.actor("shelf")
+    class Shelf:
+        state: list[Books]
+
+        def fill(self) -> None:
+            self.state = [books := Books(), books if is_shared else Books()]
+
+    async with Cluster(1, app=app) as cluster:
+        await cluster[0].actor("shelf", "a").fill()
+        assert await kinds_of_problems(cluster) == ({"actor_state_inexact"} if is_shared else set())
+
+
+@pytest.mark.parametrize(("fails", "expected"), [(False, ["begun", "done"]), (True, [])])
+@virtual
+async def test_a_change_by_the_task_of_a_successful_call_is_saved_when_the_actor_leaves(fails, expected):
+    app = fdn.App()
+
+    @app.actor("job", idle=3)
+    class Job:
+        state: list[str]
+
+        async def start(self) -> None:
+            self.state.append("begun")
+            asyncio.get_running_loop().call_later(1, self.state.append, "done")
+            if fails:
+                raise fdn.Conflict("refused")
+
+        def read(self) -> Any:
+            return self.state
+
+    async with Cluster(1, app=app) as cluster:
+        await asyncio.gather(cluster[0].actor("job", "a").start(), return_exceptions=True)
+        await cluster.advance(10)
+        assert await cluster[0].actor("job", "a").read() == expected
