@@ -268,7 +268,9 @@ class ActorProxy(Handle):
         try:
             return decoder_for(self._declared.methods[method].returns if self._declared else Any).decode(result)
         except DECODE_ERRORS as error:
-            raise validation_error(error) from error
+            message = f"{self._name}/{self._key}.{method} has run, but its result's {validation_error(error).message}"
+            hint = "the call's changes are saved; correct the method's result or its return annotation"
+            raise BadRequest(message, hint=hint) from error
 
 
 class _MethodProxy(ActorProxy):
