@@ -201,6 +201,7 @@ class ActorHost:
         """Run `run_on` on the actor's presumed holder, and follow redirects with backoff until the deadline."""
         holder, version, reason = self._holders.get(key, ""), 0, ""
         for attempt in itertools.count():
+            is_placed = not holder
             node = self.peers.node if key in self.active else holder or self.place(key, version)
             known = self.peers.nodes(self.declared).get(node)
             reply: _Reply = ActorRedirect()
@@ -216,6 +217,9 @@ class ActorHost:
                 if call is not None:
                     # After `NotFound`, this attempt has not run. After any other loss, it may have.
                     call.is_repeated |= not isinstance(error, NotFound)
+                    # In a rollout, the chosen node may lack the method. This node has it, so it claims the actor.
+                    if is_placed and "unserved" in error.facts and self._may_start_here(version):
+                        reply = ActorRedirect(self.peers.node)
             self._cache_holder(key, holder := reply.holder)
             if isinstance(reply, CallOutcome):
                 return reply
@@ -229,6 +233,10 @@ class ActorHost:
             await asyncio.sleep(backoff_s)
         message = f"actor {self.declared.name}/{key} was not reached in time: {reason or 'it keeps moving'}"
         raise DeadlineExceeded(message, hint="see `fdn members`")
+
+    def _may_start_here(self, version: int) -> bool:
+        """Return whether an actor may start on this node instead of the node that `place` has chosen."""
+        return self.declared.together is None and any(it.node == self.peers.node for it in self.eligible(version))
 
     def _cache_holder(self, key: str, holder: str) -> None:
         self._holders.pop(key, None)
