@@ -8,6 +8,7 @@ __all__ = (
     "ALARM_REPLACED",
     "AWAIT_DROPPED",
     "CANCELLED_STEP_RUNS",
+    "CHANGE_AFTER_DELETE",
     "CHILD_SPAWNED_AGAIN",
     "DELAY_UNCONFIRMED",
     "DJANGO_IMPORT_FAILED",
@@ -51,6 +52,11 @@ CANCELLED_STEP_RUNS: Final = WarningKind(
     id="cancelled_step_runs",
     harm="A replay can run a cancelled step: the code has lost its time limit, or the history has 200 cancellations.",
     remedy="limit the step with its timeout=, and keep a former limit under flow.patched",
+)
+CHANGE_AFTER_DELETE: Final = WarningKind(
+    id="change_after_delete",
+    harm="An actor's method assigns a new state or sets an alarm after `me.delete()`. The deletion drops both.",
+    remedy="to start afresh, assign the new state and cancel the alarms without me.delete()",
 )
 CHILD_SPAWNED_AGAIN: Final = WarningKind(
     id="child_spawned_again",

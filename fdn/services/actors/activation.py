@@ -51,7 +51,7 @@ from fdn.services.actors.messages import (
     pack,
 )
 from fdn.values.backoff import Backoff
-from fdn.warnings.work import ALARM_REPLACED, LATE_CHANGE_DROPPED, LATE_CHANGE_IN_DOUBT
+from fdn.warnings.work import ALARM_REPLACED, CHANGE_AFTER_DELETE, LATE_CHANGE_DROPPED, LATE_CHANGE_IN_DOUBT
 
 if TYPE_CHECKING:
     from fdn.services.actors.actor_host import ActorHost
@@ -532,6 +532,11 @@ class Activation:
         if effects.has_late_change:
             detail = "a task or a thread has changed the state after a failed call, and that change is not saved"
             self._host.peers.warnings.warn(LATE_CHANGE_DROPPED, f"actor {self._host.declared.name}", detail)
+        if effects.has_change_after_delete:
+            detail = "the method sets a state or an alarm after me.delete(), and the deletion drops it"
+            self._host.peers.warnings.warn(
+                CHANGE_AFTER_DELETE, f"actor {self._host.declared.name}.{turn.method}", detail
+            )
         if effects.has_doubtful_change:
             detail = "a thread that may belong to a failed call has used the state, and its changes are saved"
             self._host.peers.warnings.warn(LATE_CHANGE_IN_DOUBT, f"actor {self._host.declared.name}", detail)

@@ -140,6 +140,7 @@ class ActorInstance:
         chain_var.set(turn.chain)
         # `_loaded` stays None if the method raises, so that the next call reloads the state.
         self._loaded, self._context._effects, self._context._chain = None, effects, turn.chain
+        self._context._object = self._object
         try:
             function = getattr(self._object, turn.method)
             if self._needs_wrapper:
@@ -152,7 +153,7 @@ class ActorInstance:
             if method.waits and inspect.isawaitable(result):
                 result = await result
         finally:
-            self._context._effects = None
+            self._context._effects = self._context._object = None
         try:
             effects.result = pack(result, f"the result of {method.target}")
         except BadRequest as error:
@@ -160,6 +161,8 @@ class ActorInstance:
             raise
         # The state is set this early only by `ActorContext.delete`, so the next call gets a new object.
         if effects.state is not None:
+            effects.has_change_after_delete |= self._is_new_state(getattr(self._object, "state", None))
+            self._context._deleted = None
             self._object = self._fence = self._fences = None
         elif declared.is_saved:
             state = self._state
@@ -219,6 +222,13 @@ class ActorInstance:
             return False
         again = load()
         return again.encoded != self._state.encoded or has_new_date(self._state.value, again.value, turn.state)
+
+    def _is_new_state(self, value: Any) -> bool:
+        """Return whether a method has assigned a state after its `delete`, other than an empty or a default one."""
+        try:
+            return value is not self._context._deleted and bool(value) and bool(value != type(value)())
+        except Exception:  # the type needs arguments, or has no truth value
+            return True
 
     def _is_changed(self, state: LoadedState) -> bool:
         try:

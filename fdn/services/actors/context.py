@@ -38,6 +38,7 @@ class TurnEffects(msgspec.Struct):
         replaced: The method of an alarm without `name=` that has replaced another alarm of this call, or empty.
         has_late_change: Whether a task or thread left over from a failed call has changed its copy of the state.
         has_doubtful_change: Whether a thread of a failed call may have made this call's change of the state.
+        has_change_after_delete: Whether the call has assigned a new state or set an alarm after `delete`.
         outbox: Requests to other tenants of the partitions, such as tasks, each as partition, tenant and request.
         warnings: Problems of the state, each as its kind and detail.
         began_at: The start of the call, in monotonic time.
@@ -58,6 +59,7 @@ class TurnEffects(msgspec.Struct):
     replaced: str = ""
     has_late_change: bool = False
     has_doubtful_change: bool = False
+    has_change_after_delete: bool = False
 
     def time(self) -> float:
         """Return the current seconds since 1970, so that a delay counts from its request, not the call's start."""
@@ -83,6 +85,8 @@ class ActorContext:
         # The running call's effects; None between calls. `ActorInstance` sets this and `_chain`.
         self._effects: TurnEffects | None = None
         self._chain: object = None  # the running call's value of `chain_var`
+        self._object: Any = None  # the actor's object, during a call
+        self._deleted: object = None  # the value of `state` at the running call's `delete`
 
     def __repr__(self) -> str:
         return f"<ActorContext {self.name}/{self.key} on {self.node}>"
@@ -136,6 +140,7 @@ class ActorContext:
         elif not name and alarm.displaces(effects.alarms[called]):
             effects.replaced = called
         effects.alarms[name or called] = alarm
+        effects.has_change_after_delete = effects.state is not None
 
     def cancel_alarm(self, name: Callable[..., Any] | str) -> None:
         """Cancel the alarm with this name, or the alarm that is named after this method. An unknown name is ignored."""
@@ -188,7 +193,10 @@ class ActorContext:
 
     def delete(self) -> None:
         """Delete the actor's state and alarms when the call ends. The next call finds a fresh actor."""
-        self._current_effects("delete").state = b""
+        effects = self._current_effects("delete")
+        effects.state = b""
+        effects.has_change_after_delete = False
+        self._deleted = getattr(self._object, "state", None)
 
     def _current_effects(self, method: str) -> TurnEffects:
         """Return the running call's effects, or raise if the method `method` cannot be used here."""
