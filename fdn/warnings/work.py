@@ -14,6 +14,7 @@ __all__ = (
     "DJANGO_IMPORT_FAILED",
     "DUE_RUN_DROPPED",
     "EXPIRED_TASK_RETRIED",
+    "INNER_CALL_REPEATED",
     "KEYWORD_WITHHELD",
     "LATE_CHANGE_DROPPED",
     "LATE_CHANGE_IN_DOUBT",
@@ -78,6 +79,12 @@ EXPIRED_TASK_RETRIED: Final = WarningKind(
     id="expired_task_retried",
     harm="A retry makes a failed or cancelled task ready after its `expires=` has passed. The task runs.",
     remedy="submit a new task to run stale work, and keep such work out of retry_all with since=",
+)
+INNER_CALL_REPEATED: Final = WarningKind(
+    id="inner_call_repeated",
+    harm="An actor's method may be running again after a lost call, and calls another actor without `id=`. "
+    "That actor may change twice.",
+    remedy="pass an id= that the method's arguments determine, or make the call in a task of me.submit",
 )
 LATE_CHANGE_DROPPED: Final = WarningKind(
     id="late_change_dropped",

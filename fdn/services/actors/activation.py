@@ -37,7 +37,7 @@ from fdn.scopes.context import Context, Scope, get_scope, new_span, new_trace, s
 from fdn.scopes.process_exits import contain_exits
 from fdn.services.actors.actor_instance import ActorInstance, IsolatedInstance, TurnInput
 from fdn.services.actors.call_deduplication import KeptReplies
-from fdn.services.actors.context import TurnEffects
+from fdn.services.actors.context import TurnEffects, repeated_var
 from fdn.services.actors.eager_tasks import start_eagerly
 from fdn.services.actors.messages import (
     ActorAlarm,
@@ -487,6 +487,7 @@ class Activation:
         digest = replies.digest_of(call, turn.method, turn.arguments)
         left_s = turn.context.deadline_at - turn.began_at
         if call.is_repeated:
+            repeated_var.set(turn.number)
             replies.prolong(call, wall(), self._next_commit.replies)
         if (result := replies.find(call, digest, wall())) is not None:
             if call.is_repeated and call.handle is not None:

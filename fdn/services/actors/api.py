@@ -16,7 +16,7 @@ from fdn.errors import BadRequest, Denied, Error, NotFound, Overloaded, Unreacha
 from fdn.messages.payload_samples import PayloadSamples
 from fdn.messages.payloads import DECODE_ERRORS, decoder_for, validation_error
 from fdn.runner.call_admission import admission_refusal
-from fdn.services.actors.context import chain_var
+from fdn.services.actors.context import chain_var, repeated_var
 from fdn.services.actors.messages import ActorCall, CallOutcome, is_lost, pack, valid_key
 from fdn.services.actors.requests import ActorInfo, FindActorClass, ListActors, MoveActor, ShowActor, StopActor
 from fdn.services.tasks.worker.context_registry import task_of
@@ -264,6 +264,12 @@ class ActorProxy(Handle):
                 self._declared.methods[method].report_changes(caller.warn, args, kwargs)
         if self._id:
             call.task = task_of(self._id)
+        elif call.chain and call.chain[-1][2] == repeated_var.get():
+            from fdn.warnings.work import INNER_CALL_REPEATED  # imported late: a client never needs it
+
+            outer, outer_method, _ = call.chain[-1]
+            detail = f"a retry of the method calls {self._name}.{method} without id=, so that call may act twice"
+            caller.warn(INNER_CALL_REPEATED, f"actor {outer.partition('/')[0]}.{outer_method}", detail)
         result = await caller.send(self._name, method, call, self._timeout_s)
         try:
             return decoder_for(self._declared.methods[method].returns if self._declared else Any).decode(result)

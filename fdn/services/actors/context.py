@@ -18,11 +18,13 @@ from fdn.values.entropy import random_bytes
 if TYPE_CHECKING:
     from fdn.services.actors.declaration import ActorClass
 
-__all__ = ("ActorContext", "TurnEffects", "chain_var")
+__all__ = ("ActorContext", "TurnEffects", "chain_var", "repeated_var")
 
 _log = logging.getLogger(__name__)
 # The actor calls that wait for the running code, each as (actor, method, turn number); see `ActorCall.chain`.
 chain_var: Final = contextvars.ContextVar[tuple[tuple[str, str, int], ...]]("fdn_actor_chain", default=())
+# The number of the turn that runs a retried call, whose method may have run before.
+repeated_var: Final = contextvars.ContextVar[int | None]("fdn_actor_repeated", default=None)
 
 
 class TurnEffects(msgspec.Struct):
