@@ -29,7 +29,7 @@ from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import random_bytes
 
 if TYPE_CHECKING:
-    from fdn.services.actors.call_window import CallWindow
+    from fdn.services.actors.call_window import CallWindow, FirstCall
     from fdn.services.actors.declaration import ActorClass
 
 __all__ = ("ActorProxy", "Actors", "CallIds", "actor")
@@ -108,6 +108,8 @@ class _ActorCaller:
         self._holders: dict[tuple[str, object], str] = {}
         self._classes: set[str] = set()  # the classes that are known to exist
         self._windows: dict[str, CallWindow] = {}  # by class
+        self._first_calls: dict[tuple[str, object], FirstCall] = {}  # by (class, key)
+        self.mailbox_limits: dict[str, int] = {}  # the `mailbox_max` of the imported classes that declare one
         self._omits_names_until = -math.inf
 
     async def send(self, name: str, method: str, call: ActorCall, timeout_s: float | None) -> bytes:
@@ -127,14 +129,36 @@ class _ActorCaller:
             if not number or (now := port.steady()) >= deadline_at:
                 raise admission_refusal(f"{name}.{method}")
             timeout_s = deadline_at - now
+        actor = name, call.key
+        send = self._send if actor in self._holders and actor not in self._first_calls else self._send_in_order
         try:
-            outcome = await self._send(name, method, call, timeout_s, has_waited=has_waited)
+            outcome = await send(name, method, call, timeout_s, has_waited=has_waited)
         except Error as error:
             if not isinstance(error, TimeoutError):
                 window.on_reply(number, now, is_brief=False)
             raise
         window.on_reply(number, now, outcome.is_brief)
         return outcome.result
+
+    async def _send_in_order(
+        self, name: str, method: str, call: ActorCall, timeout_s: float | None, *, has_waited: bool = False
+    ) -> CallOutcome:
+        """Send a call to an actor whose holder is unknown, or first wait for the open call that finds the holder."""
+        from fdn.services.actors.call_window import FirstCall  # imported late: a blocking script needs no asyncio
+
+        port, actor = self._port, (name, call.key)
+        if (first := self._first_calls.get(actor)) is None:
+            first = self._first_calls[actor] = FirstCall(functools.partial(self._first_calls.pop, actor))
+            try:
+                return await self._send(name, method, call, timeout_s, has_waited=has_waited)
+            finally:
+                first.end()
+        if not any(it[0] == f"{name}/{call.key}" for it in call.chain):  # a call cycle must fail at once
+            budget_s = port.timeout_s if timeout_s is None else timeout_s
+            deadline_at = port.steady() + budget_s
+            await first.wait(budget_s, self.mailbox_limits.get(name))
+            timeout_s = max(_BACKOFF.first_s, deadline_at - port.steady())
+        return await self._send(name, method, call, timeout_s, has_waited=has_waited)
 
     def _new_window(self, name: str) -> "CallWindow":
         from fdn.services.actors.call_window import CallWindow  # imported late: a blocking script needs no asyncio
@@ -232,6 +256,8 @@ class ActorProxy(Handle):
         self._caller = port.cached_handle(_ActorCaller, _ActorCaller)
         self._name, self._key, self._timeout_s, self._id = _name_of(kind), key, timeout_s, call_id
         self._declared: ActorClass | None = getattr(kind, "_fdn_actor", None)
+        if self._declared and self._declared.mailbox_max:
+            self._caller.mailbox_limits[self._name] = self._declared.mailbox_max
 
     def __repr__(self) -> str:
         return f"<actor {self._name}/{self._key}>"

@@ -22,15 +22,71 @@ from typing import Final
 
 from fdn.messages.timing_wheel import TimingWheel
 
-__all__ = ("CallWindow",)
+__all__ = ("CallWindow", "FirstCall")
 
 _SIZE: Final = 512
 _SILENCE_SHARE: Final = 0.02  # the length of a silence, as a fraction of the first waiting call's timeout
 _SILENCE_S_MAX: Final = 0.1
 _ROUND_TRIPS: Final = 3  # the round trips for which a call must have time left under overload
 _REFUSALS_MAX: Final = 256  # in one loop iteration, so that the replies of other calls are read in time
+_FIRST_CALL_S_MAX: Final = 1.0  # the longest wait for a `FirstCall`
+_FIRST_CALL_SHARE: Final = 0.1  # the longest wait for a `FirstCall`, as a fraction of the waiting call's timeout
 # A waiting call: its ordinal in the queue, the future of its number, its deadline, and its timeout.
 _Waiting = tuple[int, "asyncio.Future[int]", float, float]
+
+
+class FirstCall:
+    """An open call to an actor whose holder is unknown. Its reply names the holder, so later calls wait for it.
+
+    They would otherwise go through different nodes, and overtake each other. The wait is short, because only the holder
+    can refuse a call for a full mailbox, or name the running call.
+
+    Args:
+        forget: Called once the call has ended and no later call waits.
+    """
+
+    __slots__ = ("_forget", "_holds_back", "_is_open", "_waiters")
+
+    def __init__(self, forget: Callable[[], object]) -> None:
+        self._forget = forget
+        self._is_open = self._holds_back = True
+        self._waiters: dict[asyncio.Future[None], None] = {}  # includes waiters that are woken, but have not run yet
+
+    async def wait(self, budget_s: float, mailbox_max: int | None) -> None:
+        """Wait until the first call has ended, and the earlier waiters have gone on.
+
+        A burst beyond the class's `mailbox_max` waits no longer, so that the holder refuses its surplus at once.
+        """
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[None] = loop.create_future()
+        self._waiters[future] = None
+        timer = loop.call_later(min(_FIRST_CALL_S_MAX, _FIRST_CALL_SHARE * budget_s), _wake, future)
+        if len(self._waiters) == mailbox_max:
+            self._wake_all()
+        try:
+            await (future if self._holds_back else asyncio.sleep(0))
+        finally:
+            timer.cancel()
+            del self._waiters[future]
+            if not self._is_open and not self._waiters:
+                self._forget()
+
+    def end(self) -> None:
+        """Wake the waiters in their order."""
+        self._is_open = False
+        self._wake_all()
+        if not self._waiters:
+            self._forget()
+
+    def _wake_all(self) -> None:
+        self._holds_back = False
+        for future in self._waiters:
+            _wake(future)
+
+
+def _wake(future: "asyncio.Future[None]") -> None:
+    if not future.done():
+        future.set_result(None)
 
 
 class CallWindow:
