@@ -135,12 +135,12 @@ class ActorInstance:
             if self._fence is not None:
                 self._fence.is_in_call = True
                 self._fence.is_in_doubt = False
+        self._context._object = self._object
         for name, kind in method.injected.items():
             arguments[name] = turn.context if kind is Context else self._injected[kind]
         chain_var.set(turn.chain)
         # `_loaded` stays None if the method raises, so that the next call reloads the state.
         self._loaded, self._context._effects, self._context._chain = None, effects, turn.chain
-        self._context._object = self._object
         try:
             function = getattr(self._object, turn.method)
             if self._needs_wrapper:

@@ -28,7 +28,9 @@ _CONTAINERS: Final = (dict, list, set, bytearray, collections.deque)
 _OPAQUE: Final = (type, enum.Enum, types.ModuleType, types.FunctionType, uuid.UUID)
 # The types that clocks and generators of ids return.
 _GENERATED: Final = frozenset((str, bytes, int, float, uuid.UUID, datetime.date, datetime.datetime, datetime.time))
-_HOLDERS_MAX: Final = 2000  # the objects behind an actor's attributes that are searched, the nearest first
+# These limits bound the cost of an actor's start. The nearest objects come first.
+_HOLDERS_MAX: Final = 200  # the searched objects behind an actor's attributes, and the searched items of each
+_PARTS_MAX: Final = 500  # the parts of a state to which a reference is recognised
 _Path = tuple[Any, ...]
 
 
@@ -51,28 +53,22 @@ class StateLinks:
         injected: The objects that fdn has supplied. They are not searched.
 
     Attributes:
-        has_unlinked: Whether a reference leads to a part that the constructor has assigned. Other actors may share
-            such a part, so the reference stays as it is.
+        has_unlinked: Whether a reference stays as it is, because the constructor has moved its part, or has
+            assigned a part that other actors may share.
     """
 
     def __init__(self, actor: Any, given: dict[int, tuple[_Path, Any]], injected: Iterable[object]) -> None:
         self._links: list[_Link] = []
         self.has_unlinked = False
-        parts = mutable_parts(actor.state)
-        seen = {id(actor), *map(id, injected)}
-        holders = [actor]
-        for holder in holders:
-            for key, child in itertools.islice(_children(holder), _HOLDERS_MAX):
-                if type(child) in SCALARS or (holder is actor and key == "state"):
-                    continue
-                if (found := parts.get(id(child))) is not None:
-                    if id(child) in given and given[id(child)][0] == found[0]:
-                        self._links.append(_Link(holder=holder, key=key, path=found[0], part=child))
-                    else:
-                        self.has_unlinked = True
-                elif id(child) not in seen and len(holders) < _HOLDERS_MAX:
-                    seen.add(id(child))
-                    holders.append(child)
+        paths = {key: path for key, (path, _) in mutable_parts(actor.state).items()}
+        objects, references = _search(actor, paths, injected)
+        shared = _shared(actor, objects, given) if any(it not in given for *_, it in references) else set()
+        for holder, key, part in references:
+            # A part that the constructor has moved has another place in a stored state.
+            if given[part][0] == paths[part] if part in given else shared.isdisjoint((holder, part)):
+                self._links.append(_Link(holder=objects[holder], key=key, path=paths[part], part=objects[part]))
+            else:
+                self.has_unlinked = True
 
     def follow(self, state: Any) -> None:
         """Point each reference at its part of a newly loaded state, unless the program has reassigned it."""
@@ -86,9 +82,59 @@ class StateLinks:
                     link.part = part
 
 
+def _search(
+    actor: Any, parts: Collection[int], injected: Iterable[object]
+) -> tuple[dict[int, Any], list[tuple[int, Any, int]]]:
+    """Search an actor's attributes for the state's `parts`.
+
+    Returns:
+        The state's parts and the searched objects, by `id`. Each reference, as the ids of its holder and of its part
+        with the key between them.
+    """
+    references = []
+    seen = {id(actor), *map(id, injected)}
+    holders = [actor]
+    for holder in holders:
+        for key, child in _children(holder, _HOLDERS_MAX):
+            if type(child) in SCALARS or (holder is actor and key == "state"):
+                continue
+            if id(child) in parts:
+                references.append((id(holder), key, id(child)))
+            elif id(child) not in seen and len(holders) < _HOLDERS_MAX:
+                seen.add(id(child))
+                holders.append(child)
+    reached = [*holders, *(it for _, it in _walk(actor.state, _PARTS_MAX))] if references else []
+    return {id(it): it for it in reached}, references
+
+
+def _shared(actor: Any, objects: dict[int, Any], given: Collection[int]) -> set[int]:
+    """Return the ids of the `objects` that code outside the actor can reach, such as a module's constant.
+
+    As in CPython's cycle collector, such an object has more references than the other `objects` account for.
+    """
+    children = {key: [id(child) for _, child in _children(it, _PARTS_MAX)] for key, it in objects.items()}
+    own = collections.Counter(itertools.chain.from_iterable(children.values()))
+    found = [key for key in _referenced_outside(objects, own) if key != id(actor) and key not in given]
+    shared = set(found)
+    for key in found:
+        further = {it for it in children[key] if it in objects and it != id(actor)} - shared
+        shared |= further
+        found += further
+    return shared
+
+
+def _referenced_outside(objects: dict[int, Any], own: collections.Counter[int]) -> list[int]:
+    """Return the ids of the objects that have a reference besides that of `objects` and those counted in `own`."""
+    probe = {0: object()}
+    unreferenced = sys.getrefcount(probe[0])
+    return [key for key in objects if sys.getrefcount(objects[key]) - own[key] > unreferenced]
+
+
 def mutable_parts(state: Any) -> dict[int, tuple[_Path, Any]]:
     """Return the path and the value of each record and mutable container in a state, by its `id`."""
-    return {id(it): (path, it) for path, it in _walk(state) if isinstance(it, _CONTAINERS) or _is_record(it)}
+    return {
+        id(it): (path, it) for path, it in _walk(state, _PARTS_MAX) if isinstance(it, _CONTAINERS) or _is_record(it)
+    }
 
 
 def own_copy(state: Any) -> Any:
@@ -112,14 +158,10 @@ def has_computed_value(actor: Any) -> bool:
     A literal, a default, a constant and the actor's key all have a reference from outside the actor. A computed value
     has none. A second construction would show more, but would repeat the constructor's side effects.
     """
-    if not (values := _generated_values(actor.state)):
-        return False
-    attributes = [id(it) for name, it in _children(actor) if name != "state"]
-    own = collections.Counter([*map(id, values), *attributes])
-    values = [object(), *{id(it): it for it in values if it}.values()]
-    # The first count is that of an object without any reference.
-    unreferenced, *counts = [sys.getrefcount(it) - own[id(it)] for it in values]
-    return any(count <= unreferenced for count in counts)
+    own = collections.Counter(map(id, _generated_values(actor.state)))
+    own.update(id(it) for name, it in _children(actor) if name != "state")
+    values = {id(it): it for it in _generated_values(actor.state) if it}
+    return len(_referenced_outside(values, own)) < len(values)
 
 
 def has_new_date(first: Any, second: Any, stored: bytes) -> bool:
@@ -133,15 +175,18 @@ def _generated_values(state: Any) -> list[Any]:
     return [it for it in (state, *children) if type(it) in _GENERATED]
 
 
-def _walk(state: Any) -> Iterator[tuple[_Path, Any]]:
-    """Yield each part that is no scalar, with its path. A part in two places comes twice, and its own parts once."""
+def _walk(state: Any, limit: int = sys.maxsize) -> Iterator[tuple[_Path, Any]]:
+    """Yield each part that is no scalar, with its path. A part in two places comes twice, and its own parts once.
+
+    The walk ends after about `limit` parts. One container may take a tenth of them.
+    """
     found: list[tuple[_Path, Any]] = [((), state)]
     seen: set[int] = set()
     for path, part in found:
         yield path, part
-        if id(part) not in seen and not _holds_only_scalars(part):
+        if len(found) < limit and id(part) not in seen and not _holds_only_scalars(part):
             seen.add(id(part))
-            found += [((*path, key), it) for key, it in _children(part) if type(it) not in SCALARS]
+            found += [((*path, key), it) for key, it in _children(part, limit // 10) if type(it) not in SCALARS]
 
 
 def _holds_only_scalars(part: Any) -> bool:
@@ -149,13 +194,13 @@ def _holds_only_scalars(part: Any) -> bool:
     return isinstance(part, (dict, *_SEQUENCES)) and SCALARS.issuperset(map(type, items))
 
 
-def _children(value: Any) -> Iterable[tuple[Any, Any]]:
+def _children(value: Any, limit: int | None = None) -> Iterable[tuple[Any, Any]]:
     """Return a container's items or an object's attributes, with their keys. This evaluates no property."""
     kind = type(value)
     if issubclass(kind, dict):
-        return [*dict.items(value)]
+        return [*itertools.islice(dict.items(value), limit)]
     if issubclass(kind, _SEQUENCES):
-        return enumerate([*value])
+        return enumerate([*itertools.islice(value, limit)])
     if kind in SCALARS or issubclass(kind, _OPAQUE):
         return ()
     found: dict[str, Any] = {}

@@ -23,18 +23,20 @@ class Ledger:
     books: Books
 
 
-@pytest.mark.parametrize("has_default", [False, True])
+@pytest.mark.parametrize("origin", ["type", "default", "constructor"])
 @virtual
-async def test_a_reference_that_the_constructor_keeps_leads_to_the_saved_state(has_default):
+async def test_a_reference_that_the_constructor_keeps_leads_to_the_saved_state(origin):
     app = fdn.App()
 
     @app.actor("account")
     class Account:
         state: Books
-        if has_default:
+        if origin == "default":
             state = Books()
 
         def __init__(self) -> None:
+            if origin == "constructor":
+                self.state = Books()
             self.ledger = Ledger(self.state)
             self.entries = self.state.entries
 
