@@ -68,6 +68,7 @@ _log = logging.getLogger("fdn.services.actors.host")
 _HOLDERS_MAX: Final = 100_000  # cached holders of actors on other nodes
 _BACKOFF: Final = Backoff(0.008, 0.1)
 _MOVING_MAX: Final = 256  # actors that a draining node moves at once
+_RESTART_S: Final = 30.0  # how long calls wait for the return of the last node with their actor's version
 _STUCK_S: Final = 3.0  # a drain stops waiting after this time without a finished move
 _decode_claim = msgspec.msgpack.Decoder(ActorGrant | ActorRedirect).decode
 _Reply = CallOutcome | ActorRedirect
@@ -140,6 +141,8 @@ class ActorHost:
         self._is_closed = False
         # By key: the id of the other node that was last known to hold the actor.
         self._holders: dict[str, str] = {}
+        self._versions: set[int] = set()  # the versions of the class on the living nodes
+        self._version_left_at: dict[int, float] = {}  # the loop time at which a version's last node has left
         self._ids = CallIds()
         self.duplicates = DuplicateRepair(self)
         self.commits = CommitBatcher(peers.request_leader, self._request_with_retry, peers.is_upgraded)
@@ -201,6 +204,8 @@ class ActorHost:
         """Run `run_on` on the actor's presumed holder, and follow redirects with backoff until the deadline."""
         holder, version, reason = self._holders.get(key, ""), 0, ""
         for attempt in itertools.count():
+            if version > self.declared.version and not holder:
+                await self._await_version(version, deadline_at)
             is_placed = not holder
             node = self.peers.node if key in self.active else holder or self.place(key, version)
             known = self.peers.nodes(self.declared).get(node)
@@ -233,6 +238,25 @@ class ActorHost:
             await asyncio.sleep(backoff_s)
         message = f"actor {self.declared.name}/{key} was not reached in time: {reason or 'it keeps moving'}"
         raise DeadlineExceeded(message, hint="see `fdn members`")
+
+    def note_versions(self) -> None:
+        """Note which versions of the class the living nodes have, and when a version has left."""
+        versions = {it.version for it in self.peers.nodes(self.declared).values()}
+        self._version_left_at |= dict.fromkeys(self._versions - versions, self.loop.time())
+        self._versions = versions
+
+    async def _await_version(self, version: int, deadline_at: float) -> None:
+        """Wait while the only nodes with a version may be restarting. Leave time to raise `VersionMismatch`."""
+        ends_at = deadline_at - (deadline_at - self.loop.time()) / 10
+        while not (self.eligible(version) or self._is_closed or self.is_draining):
+            self.note_versions()
+            now = self.loop.time()
+            is_restarting = any(it >= version for it in self._versions) or any(
+                it >= version and now < at + _RESTART_S for it, at in self._version_left_at.items()
+            )
+            if not is_restarting or now >= ends_at:
+                return
+            await asyncio.sleep(min(_BACKOFF.max_s, ends_at - now + 0.001))
 
     def _may_start_here(self, version: int) -> bool:
         """Return whether an actor may start on this node instead of the node that `place` has chosen."""

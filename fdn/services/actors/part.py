@@ -186,6 +186,7 @@ class ActorsPart(Part):
                 wait.reschedule(0)
         for name, host in self.hosts.items():
             host.duplicates.on_view()
+            host.note_versions()
             if name in self.kernel.dispatcher.suspended:  # each actor starts on another node at its next call
                 for each in host.active.values():
                     each.leave()

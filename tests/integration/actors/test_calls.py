@@ -9,10 +9,10 @@ import fdn
 from fdn.testing import Cluster, virtual
 
 
-def log_app(has_new_method: bool = False) -> fdn.App:
+def log_app(has_new_method: bool = False, version: int = 1) -> fdn.App:
     app = fdn.App()
 
-    @app.actor("log")
+    @app.actor("log", version=version)
     class Log:
         state: list[int]
         me: fdn.ActorContext
@@ -57,6 +57,27 @@ async def test_a_call_of_a_new_method_starts_its_actor_on_a_node_that_has_the_me
         await client.actor("log", "first").add(0)
         await cluster.advance(10)
         await asyncio.gather(*(client.actor("log", key, timeout=5).new() for key in range(12)))
+
+
+@pytest.mark.parametrize("returns", [True, False])
+@virtual
+async def test_a_call_waits_for_the_restart_of_the_only_node_with_its_version(returns):
+    async with Cluster(2, app=log_app()) as cluster, cluster.client() as client:
+        await cluster.start("n3", log_app(version=2))
+        log = client.actor("log", "a", timeout=20)
+        await log.add(0)
+        await cluster.advance(10)
+        await client.actors.move("log", "a", to="n3")
+        await log.add(1)
+        await cluster.stop("n3")
+        call = asyncio.create_task(log.add(2))
+        await cluster.advance(3)
+        if returns:
+            await cluster.start("n3")
+            assert await call == [0, 1, 2]
+        else:
+            with pytest.raises(fdn.VersionMismatch):
+                await call
 
 
 @pytest.mark.parametrize(("call_id", "kills"), [("", True), ("", False), ("order-1", True)])
