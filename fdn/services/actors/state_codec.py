@@ -46,6 +46,7 @@ _CONTAINERS: Final = (collections.deque, collections.Counter, collections.defaul
 _LOOSE: Final = (msgspec.inspect.AnyType, msgspec.inspect.CustomType, msgspec.inspect.DateTimeType)
 _TIMESTAMPS: Final = (b"\xd6\xff", b"\xd7\xff", b"\xc7\x0c\xff")  # the prefixes of MessagePack's three timestamp forms
 _DEEP_CHECK_EVERY: Final = 64  # a class compares its first 64 saves in depth, and then every 64th
+_SHARED_PARTS_MAX: Final = 500  # a save searches this many parts for a shared one; the release searches all
 _HELD_BYTES_MAX: Final = 4 * 1024 * 1024  # so that the notes fit into a commit
 # the keys of a pydantic core schema that exclude or mask a field
 _HIDING: Final = frozenset(("serialization", "serialization_exclude", "serialization_exclude_if"))
@@ -169,7 +170,7 @@ class StateCodec:
             types = describe(value, copy, "state", state.losses)
             if state.losses and (erased := _dropped_fields(encoded, copy, actor)[1]):
                 raise _unloadable(actor, f"the type lacks the field {min(erased)}")
-            if self._is_sampled and (shared := shared_part(value)):
+            if self._is_sampled and (shared := shared_part(value, _SHARED_PARTS_MAX)):
                 state.losses.append(shared)
             self._needs_notes |= types is not None
             # With None as the value after a migration, `drop_outdated` drops all held values, and returns whether there

@@ -142,10 +142,10 @@ def own_copy(state: Any) -> Any:
     return copy.deepcopy(state, {id(it): it for it in _generated_values(state)})
 
 
-def shared_part(state: Any) -> str:
-    """Describe a mutable object that a state holds in two places, or return an empty string."""
+def shared_part(state: Any, limit: int = sys.maxsize) -> str:
+    """Describe a mutable object that a state holds in two places among `limit` parts, or return an empty string."""
     paths: dict[int, _Path] = {}
-    for path, part in _walk(state):
+    for path, part in _walk(state, limit):
         if (first := paths.setdefault(id(part), path)) is not path and _is_mutable(part):
             one, other = (".".join(f"{key!s:.40}" for key in ("state", *it)) for it in (first, path))
             return f"{one} and {other} are one object, and come back as two"
