@@ -558,11 +558,12 @@ class TaskRunner:
         # This is no `contextmanager`, because that would assign to the `__traceback__` of a frozen exception.
         otel = self._host.otel
         assert otel is not None
-        token, failure = observers.begin(otel, cast(observers.Activity, "task.in"), self._name), None
+        name = f"{self._kind} {self._name}"  # the bare name belongs to the span of a program's own hook
+        token, failure = observers.begin(otel, cast(observers.Activity, "task.in"), name), None
         try:
             return await self._invoke(run, scope, values, packed)
         except Exception as error:
-            failure = None if isinstance(error, RunInterrupted) else error
+            failure = None if isinstance(error, RunInterrupted | RetryAfter) else error
             raise
         finally:
             observers.end(otel, token, "", failure)

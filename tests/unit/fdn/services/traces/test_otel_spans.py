@@ -134,10 +134,19 @@ TASKS = """
 import fdn, fdn.sync
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-trace.set_tracer_provider(TracerProvider())
+exporter, provider = InMemorySpanExporter(), TracerProvider()
+provider.add_span_processor(SimpleSpanProcessor(exporter))
+trace.set_tracer_provider(provider)
 span = trace.get_tracer("t").start_as_current_span
 app = fdn.App()
+
+@app.task(retries=1)
+async def wait(task: fdn.TaskContext) -> None:
+    if task.attempt == 1:
+        raise fdn.RetryAfter(0)
 
 def trace_id() -> str:
     with span("db") as own:
@@ -154,6 +163,8 @@ def main():
     with fdn.sync.Node(app, bind="tcp://127.0.0.1:0") as node, span("web"):
         found = [node.submit(name).result(timeout=60) for name in ("task", "flow")]
         assert [*found, node.call("process", timeout=60)] == [trace_id()] * 3, found
+        node.submit(wait).result(timeout=60)
+    assert [it.status.is_ok for it in exporter.get_finished_spans() if it.name == "task wait"] == [True, True]
 """
 
 
