@@ -290,6 +290,8 @@ def refuse(link: ClientLink, number: int, error: Error) -> None:
 
 def _is_failed_cleanup(job: ClientJob, error: BaseException) -> bool:
     """Return whether a cancelled handler has raised something other than its cancellation."""
+    if not job.over or job.service.replies_if_cancelled:
+        return False
     handler = job.service.handler
-    is_cancelled = job.over and not job.service.replies_if_cancelled and (handler.is_async or handler.is_generator)
-    return is_cancelled and isinstance(error, Exception) and not isinstance(error, Cancelled)
+    is_cancellable = handler.may_suspend or handler.wraps_generator or handler.is_generator
+    return is_cancellable and isinstance(error, Exception) and not isinstance(error, Cancelled)
