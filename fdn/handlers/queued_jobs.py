@@ -134,14 +134,23 @@ class QueuedJobs:
             await drained
 
     def cancel_streams(self) -> bool:
-        """Cancel the application's running generators, and refuse its queued ones. Return whether any still runs."""
+        """Cancel the application's running generators, and refuse its queued ones. Return whether any still runs.
+
+        This node's own calls and those of its clients get no reply. They fail with `Unreachable` when the node closes.
+        """
         is_any_running = False
         for job in list(self._calls.values()):
             method = job.method
             if not method.is_stream or method.relay is not None or method.service.system or method.workers is None:
                 continue
-            if method.workers.is_cancelled(job) or method.workers.cancel(job):
+            if method.workers.is_running(job):
                 is_any_running = True
+                if method.workers.is_cancelled(job):
+                    continue
+                if job.origin.is_client or job.origin.peer == self._node:
+                    self._cancel(job)
+                else:
+                    method.workers.cancel(job)
             elif not job.cancelled:
                 job.cancelled = True
                 self._reply_not_begun(job, "is stopping")

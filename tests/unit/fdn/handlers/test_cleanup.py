@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import math
 
 import pytest
@@ -40,6 +41,14 @@ def waiting(clean_up):
             await clean_up()
 
     return wait
+
+
+def decorated(make):
+    def make_decorated(clean_up):
+        function = make(clean_up)
+        return functools.wraps(function)(lambda: function())
+
+    return make_decorated
 
 
 @pytest.mark.parametrize("handler", [ticking, waiting])
@@ -131,12 +140,62 @@ async def test_generators_clean_up_before_the_lifespan_ends():
         await asyncio.sleep(1)
         await node.stop()
         assert order == ["saved", "closed"]
-        assert isinstance((await running)[-1], fdn.Cancelled)
+        assert isinstance((await running)[-1], fdn.Unreachable)
         assert [type(it) for it in await queued] == [fdn.Unreachable]
 
 
+@pytest.mark.parametrize(
+    ("reader", "expected"),
+    [
+        ("n1", fdn.Cancelled),
+        ("n2", fdn.Unreachable),
+        ("client of n1", fdn.Cancelled),
+        ("client of n2", fdn.Unreachable),
+    ],
+)
+@virtual
+async def test_a_stopping_node_is_unreachable_for_its_own_readers(reader, expected):
+    saved = []
+
+    async def save():
+        await asyncio.sleep(1)
+        saved.append(1)
+
+    async with Cluster(2, drain_timeout_s=1) as cluster:
+        cluster[1].serve("work", ticking(save))
+        await asyncio.sleep(1)
+        caller = cluster.client(reader[-2:]) if reader.startswith("client") else cluster[reader]
+        reading = asyncio.create_task(read(caller.stream("work", timeout=60)))
+        await asyncio.sleep(1)
+        await cluster[1].stop()
+        assert type((await reading)[-1]) is expected
+        assert saved == [1]
+
+
+@virtual
+async def test_a_lifespan_may_read_a_stream_of_its_own_node_until_it_ends():
+    app, got = fdn.App(), []
+
+    @app.lifespan
+    async def follow(node: fdn.Node):
+        async def run():
+            await asyncio.sleep(1)
+            got.extend(await read(node.stream("work")))
+
+        reading = asyncio.create_task(run())
+        yield
+        await asyncio.sleep(1)
+        reading.cancel()
+
+    app.service("work")(ticking(lambda: asyncio.sleep(1)))
+    async with Cluster(1, app=app, drain_timeout_s=1) as cluster:
+        await asyncio.sleep(2)
+        await cluster[0].stop()
+        assert got == []
+
+
 @pytest.mark.parametrize("server", ["node", "client"])
-@pytest.mark.parametrize("handler", [ticking, waiting])
+@pytest.mark.parametrize("handler", [ticking, waiting, decorated(ticking), decorated(waiting)])
 @pytest.mark.parametrize("error", [None, RuntimeError("not saved"), fdn.Unreachable("not saved")])
 @virtual
 async def test_a_cleanup_that_fails_after_its_caller_has_left_is_logged(server, handler, error, caplog):
