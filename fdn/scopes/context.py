@@ -311,12 +311,13 @@ def headers(added: Mapping[str, str]) -> Iterator[None]:
 def joined(earlier: Scope) -> Iterator[None]:
     """Apply the scope in which a message was made, beside the scope of the code that sends it.
 
-    The earlier of each two time limits applies. The headers of blocks override inherited headers, and among each kind
-    those of `earlier` win. The sending code's trace continues, if it has one.
+    The earliest `deadline` block applies. A deadline that `earlier` has only inherited does not, because a handler may
+    hand the message to a task that outlives its call. The headers of blocks override inherited headers, and among each
+    kind those of `earlier` win. The sending code's trace continues, if it has one.
     """
     outer, made = nested(scope_var.get()), nested(earlier)
     inner = nested(
-        outer, until=_earliest(outer.until, made.deadline_at), expires_at=_earliest(outer.expires_at, expiry_of(made))
+        outer, until=_earliest(outer.until, made.until), expires_at=_earliest(outer.expires_at, made.expires_at)
     )
     if not outer.trace_id:
         inner = nested(

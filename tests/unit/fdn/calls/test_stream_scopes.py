@@ -59,3 +59,22 @@ async def test_a_limit_that_skips_streams_warns(policy, caplog):
         async with cluster[0].stream("seen") as stream:
             await anext(stream)
         assert ("limit_skips_streams" in caplog.text) == (not policy.retries)
+
+
+@virtual
+async def test_a_stream_that_a_handler_hands_over_outlives_the_handlers_deadline():
+    handed = asyncio.Queue()
+
+    async def follow():
+        return len([it async for it in await handed.get()])
+
+    async with Cluster(1, app=app) as cluster:
+
+        async def begin():
+            handed.put_nowait(cluster[0].stream("seen"))
+            await asyncio.sleep(0.1)
+
+        cluster[0].serve("begin", begin)
+        following = asyncio.create_task(follow())
+        await cluster[0].call("begin", timeout=2)
+        assert await following == 5
