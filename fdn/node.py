@@ -518,9 +518,6 @@ class Node(
             peers = self._data.links.connected_peers()
             await self.drain()
             await done_within(max(drain_ends_at - self._loop.time(), least_s), self._remaining.take_last_messages())
-            began = self._loop.time()
-            await done_within(close_s / 2, self._remaining.end_streams())
-            close_s -= self._loop.time() - began
             if not await done_within(self.settings.stop_timeout_s, self._lifespans.leave()):
                 _log.error("a lifespan did not exit within stop_timeout_s=%g", self.settings.stop_timeout_s)
             if self._runner.submissions:

@@ -85,11 +85,6 @@ class RemainingWork:
             await self._drain_handlers()
             await self._drain_deliveries()
 
-    async def end_streams(self) -> None:
-        """Cancel the generators that have outlasted the drain, and wait for their clean-up."""
-        while self._dispatcher.cancel_streams():
-            await self._kernel.caller.sleep(_FLUSH_POLL_S)
-
     async def finish_early_work(self) -> None:
         """After a failed start, make the clients stop sending, and finish the handlers of the accepted messages."""
         if (clients := self._clients.built) is not None and clients.fence.sessions:

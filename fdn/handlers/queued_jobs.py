@@ -133,29 +133,6 @@ class QueuedJobs:
             self._drain_waiters.append(drained)
             await drained
 
-    def cancel_streams(self) -> bool:
-        """Cancel the application's running generators, and refuse its queued ones. Return whether any still runs.
-
-        This node's own calls and those of its clients get no reply. They fail with `Unreachable` when the node closes.
-        """
-        is_any_running = False
-        for job in list(self._calls.values()):
-            method = job.method
-            if not method.is_stream or method.relay is not None or method.service.system or method.workers is None:
-                continue
-            if method.workers.is_running(job):
-                is_any_running = True
-                if method.workers.is_cancelled(job):
-                    continue
-                if job.origin.is_client or job.origin.peer == self._node:
-                    self._cancel(job)
-                else:
-                    method.workers.cancel(job)
-            elif not job.cancelled:
-                job.cancelled = True
-                self._reply_not_begun(job, "is stopping")
-        return is_any_running
-
     @property
     def unfinished(self) -> int:
         """The number of queued or running calls and casts. A queued run of casts counts as one."""
@@ -187,12 +164,9 @@ class QueuedJobs:
             job.ticket.release()
             self._finish(job)
             if job.is_call and not job.cancelled:
-                self._reply_not_begun(job, why)
+                not_started = Unreachable(f"node {self._node_name!r} {why}", hint="call another node", not_begun=True)
+                self._reply_error(job.origin, job.envelope.id, not_started)
         await workers.close()
-
-    def _reply_not_begun(self, job: Job, why: str) -> None:
-        not_begun = Unreachable(f"node {self._node_name!r} {why}", hint="call another node", not_begun=True)
-        self._reply_error(job.origin, job.envelope.id, not_begun)
 
     def _enqueue(
         self, method: Method, origin: Origin, envelope: Envelope, ticket: Ticket, receipt: Receipt | None = None

@@ -282,10 +282,6 @@ class WorkerTasks:
         waiting = self._running.get(job)
         return waiting is not None and waiting.cancel()
 
-    def is_running(self, job: WorkItem) -> bool:
-        """Return whether a job's handler is suspended."""
-        return job in self._running
-
     def is_cancelled(self, job: WorkItem) -> bool:
         """Return whether `cancel`, `close` or the deadline has cancelled a running job's handler."""
         waiting = self._running.get(job)

@@ -121,55 +121,38 @@ async def test_a_generator_that_swallows_its_cancellation_does_not_look_complete
 
 
 @virtual
-async def test_generators_clean_up_before_the_lifespan_ends():
-    app, order = fdn.App(), []
-
-    async def save():
-        await asyncio.sleep(1)
-        order.append("saved")
+async def test_a_lifespan_may_end_a_generator_that_outlasts_the_drain():
+    app, closing = fdn.App(), asyncio.Event()
 
     @app.lifespan
-    async def database(node: fdn.Node):
+    async def signal_end(node: fdn.Node):
         yield
-        order.append("closed")
+        closing.set()
+        await asyncio.sleep(1)
 
-    app.service("work", concurrency=1)(ticking(save))
+    @app.service("feed")
+    async def feed():
+        await closing.wait()
+        yield "bye"
+
     async with Cluster(1, app=app, drain_timeout_s=1) as cluster:
-        node = cluster[0]
-        running, queued = (asyncio.create_task(read(node.stream("work", timeout=60))) for _ in range(2))
+        reading = asyncio.create_task(read(cluster[0].stream("feed", timeout=60)))
         await asyncio.sleep(1)
-        await node.stop()
-        assert order == ["saved", "closed"]
-        assert isinstance((await running)[-1], fdn.Unreachable)
-        assert [type(it) for it in await queued] == [fdn.Unreachable]
+        await cluster[0].stop()
+        assert await reading == ["bye"]
 
 
-@pytest.mark.parametrize(
-    ("reader", "expected"),
-    [
-        ("n1", fdn.Cancelled),
-        ("n2", fdn.Unreachable),
-        ("client of n1", fdn.Cancelled),
-        ("client of n2", fdn.Unreachable),
-    ],
-)
+@pytest.mark.parametrize("reader", ["n1", "n2", "client of n1", "client of n2"])
 @virtual
-async def test_a_stopping_node_is_unreachable_for_its_own_readers(reader, expected):
-    saved = []
-
-    async def save():
-        await asyncio.sleep(1)
-        saved.append(1)
-
+async def test_a_stopping_node_is_unreachable_for_its_readers(reader):
     async with Cluster(2, drain_timeout_s=1) as cluster:
-        cluster[1].serve("work", ticking(save))
+        cluster[1].serve("work", ticking(lambda: asyncio.sleep(1)))
         await asyncio.sleep(1)
         caller = cluster.client(reader[-2:]) if reader.startswith("client") else cluster[reader]
         reading = asyncio.create_task(read(caller.stream("work", timeout=60)))
         await asyncio.sleep(1)
         await cluster[1].stop()
-        assert type((await reading)[-1]) is expected
-        assert saved == [1]
+        assert type((await reading)[-1]) is fdn.Unreachable
 
 
 @virtual
