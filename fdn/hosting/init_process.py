@@ -23,7 +23,7 @@ _SIGNALLED: Final = 128  # plus the signal's number: the shell's exit status for
 
 
 def exit_on_sigterm() -> None:
-    """Let SIGTERM end the process until `leave_pid_1` forks. The kernel drops a signal that PID 1 does not handle."""
+    """Let SIGTERM end the process until `leave_pid_1`. The kernel drops a signal that PID 1 does not handle."""
     signal.signal(signal.SIGTERM, _exit_as_signalled)
 
 
@@ -38,16 +38,16 @@ def leave_pid_1() -> None:
     because it would consume the exit statuses of the application's own children. A process that already has threads or
     children does not fork, because the child would lack them.
     """
-    if sys.platform != "linux" or os.getpid() != 1 or not _can_fork():
-        return
-    sys.stdout.flush()
-    sys.stderr.flush()
-    former = signal.pthread_sigmask(signal.SIG_BLOCK, {*_FORWARDED_SIGNALS, signal.SIGCHLD})
-    if child := os.fork():
-        _run_init(child)
+    if sys.platform == "linux" and os.getpid() == 1 and _can_fork():
+        sys.stdout.flush()
+        sys.stderr.flush()
+        former = signal.pthread_sigmask(signal.SIG_BLOCK, {*_FORWARDED_SIGNALS, signal.SIGCHLD})
+        if child := os.fork():
+            _run_init(child)
+        signal.pthread_sigmask(signal.SIG_SETMASK, former)
+    # The app's forked children would inherit the handler, which cannot interrupt native code.
     if signal.getsignal(signal.SIGTERM) is _exit_as_signalled:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_SETMASK, former)
 
 
 def _can_fork() -> bool:
