@@ -11,7 +11,7 @@ A restart starts with `begin`, which sets `is_wanted`. The node then stops, and 
 - If the stop hangs, the timer of `begin` forces the exit or the `exec`.
 - A stop signal clears `is_wanted`, and the process exits without a restart.
 
-After a node's failure, `on_failure` limits the time for which a thread can keep a supervised process from exiting.
+After a node's failure, `on_failure` reports a thread that keeps a supervised process from exiting.
 """
 
 import atexit
@@ -24,8 +24,6 @@ import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Literal, TypeAlias
-
-from fdn.errors import Error
 
 __all__ = (
     "RESTARTERS",
@@ -42,7 +40,7 @@ RestartMethod: TypeAlias = Literal["", "exec", "supervisor"]
 
 RESTART_STATUS: Final = 75  # EX_TEMPFAIL: a failure, so that systemd's `Restart=on-failure` applies
 SUPERVISED: Final = "FDN_SUPERVISED"
-_EXIT_TIMEOUT_S: Final = 30.0  # the time that threads get to finish after the node has failed
+_EXIT_TIMEOUT_S: Final = 30.0  # after the node's failure, a slower exit counts as blocked
 _REJOIN: Final = "FDN_REJOIN"
 WATCHDOG: Final = "FDN_WATCHDOG"  # the id of a parent `fdn run`, and the descriptor of its pipe for heartbeats
 
@@ -52,7 +50,7 @@ def is_supervised() -> bool:
     return os.environ.get(SUPERVISED, "").strip(" \"'").lower() not in ("", "0", "false", "no", "off")
 
 
-def start_systemd_keepalives() -> bool:
+def start_systemd_keepalives(is_paused: Callable[[], bool] = lambda: False) -> bool:
     """If the unit has `WatchdogSec=`, send keep-alives from a thread, and return true. A frozen process sends none."""
     address, every_us = os.environ.get("NOTIFY_SOCKET", ""), os.environ.get("WATCHDOG_USEC", "")
     if not (address and every_us.isdecimal() and int(every_us)):
@@ -65,8 +63,9 @@ def start_systemd_keepalives() -> bool:
         target = "\0" + address[1:] if address.startswith("@") else address
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
             while True:
-                with contextlib.suppress(OSError):
-                    sender.sendto(b"WATCHDOG=1", target)
+                if not is_paused():
+                    with contextlib.suppress(OSError):
+                        sender.sendto(b"WATCHDOG=1", target)
                 # three keep-alives in each watchdog period
                 time.sleep(int(every_us) / 3e6)
 
@@ -86,6 +85,7 @@ class ProcessRestarter:
         arguments: Extra arguments for the command line of the next process.
         former_members: The addresses of the members that the previous process knew. A node without seeds joins them.
         is_loop_closed: Clear while the node's event loop is open.
+        is_exit_blocked: Set while a thread blocks the exit after the node's failure. systemd then gets no keep-alives.
         after_stop: Runs when the node has stopped gracefully for a restart, and has closed its files.
     """
 
@@ -97,6 +97,7 @@ class ProcessRestarter:
         self.after_stop: Callable[[], None] = lambda: None
         self.is_loop_closed = threading.Event()
         self.is_loop_closed.set()
+        self.is_exit_blocked = threading.Event()
         # Descendants inherit the variable, but not the pipe. So only a direct child of the named parent uses the
         # descriptor.
         parent, _, descriptor = os.environ.get(WATCHDOG, "").partition(":")
@@ -104,7 +105,7 @@ class ProcessRestarter:
         if self._pipe is not None:
             os.set_inheritable(self._pipe, False)
             os.set_blocking(self._pipe, False)
-        self._is_watched = start_systemd_keepalives() or is_supervised() or self.has_watchdog
+        self._is_watched = start_systemd_keepalives(self.is_exit_blocked.is_set) or is_supervised() or self.has_watchdog
         self._has_failed = False
         self._environment, self._folder, self._pid = dict(os.environ), "", os.getpid()
         if self.method == "exec":
@@ -132,29 +133,34 @@ class ProcessRestarter:
         timer.start()
 
     def on_failure(self, error: Exception) -> None:
-        """Force the exit of a supervised process if a thread blocks the loop's close or the interpreter's shutdown.
+        """Report a thread that blocks the loop's close or the interpreter's shutdown of a supervised process.
 
-        A program that catches the error may run on between the two.
+        A program that catches the error may run on between the two. Only the supervisor ends the process, because a
+        forced exit would cut off the program's threads and skip its clean-up.
         """
         if self._has_failed or not self._is_watched:
             return
         self._has_failed = True
         is_exiting = threading.Event()
 
-        def force_exit() -> None:
-            if self.is_loop_closed.wait(_EXIT_TIMEOUT_S):
-                is_exiting.wait()
-                time.sleep(_EXIT_TIMEOUT_S)
+        def report() -> None:
             with contextlib.suppress(OSError):
-                os.write(
-                    2, f"error: the node has failed, and a thread blocks the exit: {error}\n".encode(errors="replace")
-                )
-            os._exit(error.code if isinstance(error, Error) else 1)
+                os.write(2, f"error: a thread blocks the exit of the failed node: {error}\n".encode(errors="replace"))
+            self.is_exit_blocked.set()
+
+        def watch_exit() -> None:
+            if not self.is_loop_closed.wait(_EXIT_TIMEOUT_S):
+                report()
+                self.is_loop_closed.wait()
+                self.is_exit_blocked.clear()
+            is_exiting.wait()
+            time.sleep(_EXIT_TIMEOUT_S)
+            report()
 
         with contextlib.suppress(RuntimeError):  # no thread can start, and the node's error matters more
             # The hooks of `atexit` run only after all threads have ended.
             threading._register_atexit(is_exiting.set)  # type: ignore[attr-defined]
-            threading.Thread(target=force_exit, name="fdn-exit", daemon=True).start()
+            threading.Thread(target=watch_exit, name="fdn-exit", daemon=True).start()
 
     def _at_exit(self) -> None:
         if self.is_wanted and os.getpid() == self._pid:

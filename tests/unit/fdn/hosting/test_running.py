@@ -8,11 +8,13 @@ import sys
 import termios
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from fdn.app import App
 from fdn.errors import Conflict, Error, Unreachable
+from fdn.hosting import restarts
 from fdn.hosting.node_main import INTERRUPTED, run_node
 
 
@@ -223,33 +225,60 @@ def test_an_app_that_cannot_start_reports_why() -> None:
 
 
 FAILING_APP = """
-import asyncio, threading, fdn, fdn.hosting.restarts
-fdn.hosting.restarts._EXIT_TIMEOUT_S = 0.1
+import asyncio, threading, fdn
+from fdn.hosting import restarts
+restarts._EXIT_TIMEOUT_S = 0.1
 app = fdn.App()
+
+def work(restarter):
+    restarter.is_exit_blocked.wait()
+    print("finished", flush=True)
 
 @app.lifespan
 async def lifespan(node):
+    restarter = restarts.RESTARTERS[node]
     {blocker}
     raise ConnectionError
     yield
 
-app.run(name="n1")
+try:
+    app.run(name="n1")
+finally:
+    print("cleaned", flush=True)
 """
 
 
 @pytest.mark.parametrize(
     "blocker",
     [
-        "threading.Thread(target=threading.Event().wait).start()",
-        "asyncio.get_running_loop().run_in_executor(None, threading.Event().wait)",
+        "threading.Thread(target=work, args=[restarter]).start()",
+        "asyncio.get_running_loop().run_in_executor(None, work, restarter)",
     ],
 )
-def test_no_thread_keeps_a_failed_node_from_its_supervisor(blocker: str) -> None:
+def test_a_thread_that_blocks_a_failed_nodes_exit_is_reported_and_finishes(blocker: str) -> None:
     command = [sys.executable, "-c", FAILING_APP.format(blocker=blocker)]
     done = subprocess.run(
-        command, env=os.environ | {"FDN_SUPERVISED": "1"}, capture_output=True, timeout=40, check=False
+        command, env=os.environ | {"FDN_SUPERVISED": "1"}, capture_output=True, text=True, timeout=50, check=False
     )
     assert done.returncode == Error.code
+    assert sorted(done.stdout.split()) == ["cleaned", "finished"]
+    assert "a thread blocks the exit" in done.stderr
+
+
+def test_a_blocked_exit_sends_systemd_no_keepalives(monkeypatch) -> None:
+    monkeypatch.setenv("NOTIFY_SOCKET", "@unused")
+    monkeypatch.setenv("WATCHDOG_USEC", "3000000")
+    monkeypatch.delenv("WATCHDOG_PID", raising=False)
+    with patch("threading.Thread") as thread:
+        restarter = restarts.ProcessRestarter(may_exec=False)
+    steps = iter([restarter.is_exit_blocked.set, restarter.is_exit_blocked.clear, sys.exit])
+    sent = []
+    with patch("socket.socket") as socket, patch.object(restarts, "time") as time:
+        sendto = socket.return_value.__enter__.return_value.sendto
+        time.sleep.side_effect = lambda delay_s: (sent.append(sendto.call_count), next(steps)())
+        with pytest.raises(SystemExit):
+            thread.call_args.kwargs["target"]()
+    assert sent == [1, 1, 2]
 
 
 def test_pid_1_handles_sigterm_before_it_imports_the_commands() -> None:
@@ -261,3 +290,16 @@ fdn.cli.collector_paused = lambda: signal.raise_signal(signal.SIGTERM)
 fdn.cli.main()
 """
     assert subprocess.run([sys.executable, "-c", script], timeout=60, check=False).returncode == 128 + signal.SIGTERM
+
+
+def test_pid_1_that_cannot_fork_leaves_its_children_the_default_sigterm() -> None:
+    script = """
+import os, signal
+from fdn.hosting import init_process
+os.getpid = lambda: 1
+init_process._can_fork = lambda: False
+init_process.exit_on_sigterm()
+init_process.leave_pid_1()
+assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+"""
+    subprocess.run([sys.executable, "-c", script], timeout=50, check=True)
