@@ -355,10 +355,19 @@ def _bind(socket: "zmq.Socket[bytes]", endpoint: Endpoint) -> None:
     try:
         socket.bind(str(endpoint))
     except zmq.ZMQError as error:
-        if error.errno != errno.ENODEV or not endpoint.is_name:
+        # libzmq also takes an interface's name. An interface often gets its IPv4 address after its IPv6 address.
+        if error.errno != errno.ENODEV or not endpoint.is_name or _is_interface(endpoint.host):
             raise
         socket.set(zmq.IPV6, 1)
         socket.bind(str(endpoint))
+
+
+def _is_interface(name: str) -> bool:
+    try:
+        sockets.if_nametoindex(name)
+    except OSError:
+        return False
+    return True
 
 
 def _check_path(endpoint: Endpoint, with_keys: bool) -> None:
