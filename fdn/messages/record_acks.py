@@ -35,8 +35,8 @@ FLUSHED: Final = "fdn.node.flushed"
 Receivers: TypeAlias = Collection[str] | None
 # Beside the offers, the record holds the node's state, and each part's bytes with their name and framing.
 _PARTS_BYTES_MAX: Final = sum(each.record_bytes_max + len(each.name) + 4 for each in PARTS if each.record_bytes_max)
-# 256 bytes are reserved for the node's state.
-OFFERS_BYTES_MAX: Final = RecordsSettings().record_bytes_max - 256 - _PARTS_BYTES_MAX
+# 240 bytes are reserved for the node's state. The result must not shrink, or a node with many services would not start.
+OFFERS_BYTES_MAX: Final = RecordsSettings().record_bytes_max - 240 - _PARTS_BYTES_MAX
 _REQUEST_TIMEOUT_S: Final = 0.5  # the timeout of one request
 _WAITING_MAX: Final = 128  # requesters that wait here at once
 _TIMEOUT_MS_MAX: Final = 10_000
