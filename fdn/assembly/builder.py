@@ -174,6 +174,7 @@ class Assembly:
         self._hands_over = False  # whether this node drains, and its clients can move to another member
         self._has_drained_for_stop = False
         self._discovery: DiscoveryLoop | None = None
+        self._import_s = 0.0  # the time that the command line took to import the node and its apps
         self._stopping: asyncio.Task[None] | None = None
         self._announcer = RecordAnnouncer(
             compose=lambda: self._own_services.compose(self._dispatcher.offers().services),

@@ -100,6 +100,10 @@ class KernelNode(Protocol):
     def _subscription_options(self, subscription: "DeclaredSubscription") -> dict[str, Any]:
         """Return the options of a declared subscription, with the handler that runs on the loop."""
 
+    @property
+    def _import_s(self) -> float:
+        """The time that the command line took to import the node and its apps."""
+
     def _is_discovery_failing(self) -> bool:
         """Return whether the latest lookup of each discovery source has failed."""
 

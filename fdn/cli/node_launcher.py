@@ -7,6 +7,7 @@ import json
 import logging
 import os
 import sys
+import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -169,6 +170,7 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
         BadRequest: A name in `apps` does not refer to an app.
         Error: The node could not start.
     """
+    launched_at = time.monotonic()
     # The slow imports come after the settings have been validated.
     with collector_paused():
         from fdn.cli import log_setup
@@ -203,6 +205,7 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
         restarter.on_failure(error)
         raise
     node._loaded = loaded  # for `fdn config explain`
+    node._import_s = time.monotonic() - launched_at
 
     def on_ready(node: Node) -> None:
         # The restarter appends its arguments to the command line. After a `--`, they would not count as options.

@@ -120,7 +120,8 @@ class HttpDns(Part):
         So a lifespan counts only once a member has shown that the apps can start in the present cluster.
         """
         kernel, view = self.kernel, self.kernel.view()
-        if self._loop.time() - kernel.started_at > _STARTING_S_MAX:
+        # A startup probe counts from the start of the process.
+        if kernel.node._import_s + self._loop.time() - kernel.started_at > _STARTING_S_MAX:
             return
         if not self._has_started and self._apps_digest in self.records(view).values():
             yield "the apps are starting"

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import fdn
+from fdn.messages.record_acks import OFFERS_BYTES_MAX
 from fdn.services.http.service import HttpService
 from fdn.settings import DiscoverySettings
 from fdn.testing import Cluster, virtual
@@ -58,13 +59,15 @@ async def test_lifespans_that_wait_for_further_nodes_pass_readiness():
         await starting
 
 
+@pytest.mark.parametrize("import_s", [0, 40])
 @virtual
-async def test_a_long_lifespan_passes_readiness_before_a_startup_probe_gives_up():
+async def test_a_long_lifespan_passes_readiness_before_a_startup_probe_gives_up(import_s):
     set_up = asyncio.Event()
     async with Cluster(1, app=fdn.App("shop"), http=HTTP) as cluster:
         node = cluster.make("new", app_of("shop", set_up))
+        node._import_s = import_s
         starting = asyncio.create_task(node.start())
-        await cluster.advance(155)
+        await cluster.advance(155 - import_s)
         assert await readiness(node) == 200
         set_up.set()
         await starting
@@ -81,3 +84,7 @@ async def test_a_lone_worker_fails_readiness_while_its_discovery_fails(tmp_path,
         file.write_text("")  # an empty result: the source may list only ready nodes
         await cluster.advance(15)
         assert await readiness(node) == 200
+
+
+def test_the_digest_of_the_apps_leaves_the_offers_their_released_space():
+    assert OFFERS_BYTES_MAX >= 65_121
