@@ -132,11 +132,13 @@ def _warn_of_ignored_variables(arguments: Collection[str]) -> None:
     from fdn.settings import setting_fields
     from fdn.settings.config_file import variable_of
 
-    keys = ("environment", *(key for key, _ in setting_fields()))
+    # The process's own warnings read the variable of `warnings_off`.
+    keys = ("environment", *(key for key, _ in setting_fields() if key != "warnings_off"))
     variables = (variable_of(key) for key in keys if key.partition(".")[0] not in arguments)
     if ignored := ", ".join(name for name in variables if os.environ.get(name)):
         _log.warning(
-            "App.run() ignores %s; use `fdn run`, or pass settings=fdn.config_file.load(env=os.environ).settings",
+            "App.run() ignores %s; use `fdn run`, "
+            "or import fdn.config_file and pass settings=fdn.config_file.load(env=os.environ).settings",
             ignored,
         )
 

@@ -57,5 +57,21 @@ def test_app_run_names_the_variables_that_it_ignores(monkeypatch, caplog):
     monkeypatch.setattr(node_main, "leave_pid_1", lambda: None)
     monkeypatch.setenv("FDN_DATA_DIR", "data")
     monkeypatch.setenv("FDN_NODE_NAME", "n1")
+    monkeypatch.setenv("FDN_WARNINGS_OFF", "unknown")  # the process's own warnings read it
     fdn.App().run(name="n1")
     assert "App.run() ignores FDN_DATA_DIR;" in caplog.text
+
+
+def test_overrides_that_lose_nothing_give_no_warning(monkeypatch, tmp_path, capsys):
+    Path("etc.toml").write_text('bind = "tcp://127.0.0.1:7400"\ndata_dir = ""\n')
+    Path("fdn.toml").write_text('bind = "tcp://127.0.0.1:7500"\n')
+    monkeypatch.setenv("FDN_DATA_DIR", str(tmp_path / "new"))
+    assert run(["node", "run"]) == 0
+    assert "warning" not in capsys.readouterr().err
+
+
+def test_a_node_knows_how_long_its_imports_took(monkeypatch):
+    nodes = []
+    monkeypatch.setattr(node_main, "run_node", lambda node, **hooks: nodes.append(node) or 0)
+    assert run(["node", "run"]) == 0
+    assert nodes[0]._import_s > 0
