@@ -44,7 +44,7 @@ TABLE = {
     "HostReport": STATE,
     **dict.fromkeys(["SpawnTree", "ChangeTree", "ScaleTree", "StopTree"], ORDER),
     # consumer groups
-    **dict.fromkeys(["ReadEvents", "ListGroups", "ListDeadLetters", "ShowDeadLetter"], READS),
+    **dict.fromkeys(["ReadEvents", "FindGroup", "ListGroups", "ListDeadLetters", "ShowDeadLetter"], READS),
     **dict.fromkeys(["JoinGroup", "PullEvents", "SettleEvents"], STATE),
     **dict.fromkeys(["UpdateGroup", "DeleteGroup", "RetryDeadLetters", "DropDeadLetters"], ORDER),
 }
