@@ -315,7 +315,7 @@ def _override_lines(reply: Mapping[str, Any]) -> list[str]:
     """Return one line for each override, with the commands that keep or discard it."""
     return [
         f"override {it['path']} = {format_json(it['value'])} on {', '.join(it['nodes'])}"
-        f"{' and all other nodes' if it.get('is_cluster_wide') else ''} by {it['author']} "
+        f"{' and all other nodes with fdn 0.6 or later' if it.get('is_cluster_wide') else ''} by {it['author']} "
         f"{'ends' if it['active'] else 'ended'} {_time(it['ends_at'])}: `fdn config keep {it['path']}`, or `drop`"
         for it in reply["overrides"]
     ]
