@@ -150,7 +150,7 @@ class ClusterConfig(Handle, Generic[_C]):
 
         Raises:
             Conflict: There is no number, and the last hour's last change is another author's rollback, or a
-                reverted trial.
+                trial that fdn has reverted.
         """
         return await self._write(RollbackConfig(release=release, why=why))
 

@@ -223,7 +223,7 @@ class ConfigHead(msgspec.Struct, frozen=True):
         merged: The sequence number of the last merged `EventualEdit` of each boot, so that no edit merges twice.
         learning: The path that is being tuned.
         experiments: The results of recent experiments, oldest first.
-        reverted: The numbers of an operator's last reverted trial, and of the release that was stable at its end.
+        reverted: If the last write has reverted an operator's trial: its number, and that of the stable release.
     """
 
     version: int = 0

@@ -7,7 +7,7 @@ from msgspec import UNSET
 
 from fdn.errors import Conflict
 from fdn.keys.sealed_secrets import unseal
-from fdn.services.config.model import HEALER, ROLLBACK_TO, ConfigHead, StoredRelease
+from fdn.services.config.model import HEALER, ROLLBACK_TO, ROLLED_BACK_BY, ConfigHead, StoredRelease
 from fdn.services.config.replica import masked_text
 
 __all__ = (
@@ -16,6 +16,7 @@ __all__ = (
     "is_retried_release",
     "is_retried_rollback",
     "just_reverted",
+    "refuse_after_revert",
     "refuse_overlap",
     "refuse_second_rollback",
 )
@@ -51,10 +52,23 @@ def refuse_second_rollback(stable: StoredRelease, author: str, wall: float) -> N
         )
 
 
+def refuse_after_revert(trial: StoredRelease, stable: StoredRelease, author: str) -> None:
+    """Raise `Conflict` unless this author's own rollback has reverted the trial."""
+    if not f"{trial.evidence}: ".startswith(f"{ROLLED_BACK_BY}{author}: "):
+        hint = f"to undo release {stable.number} too, run `fdn config rollback {stable.parent}`"
+        raise Conflict(
+            f"the trial of release {trial.number} is already reverted",
+            hint=f"nothing has changed; {hint}" if stable.number else "nothing has changed",
+        )
+
+
 def is_retried_release(release: StoredRelease, parent: StoredRelease) -> bool:
-    """Return whether a release repeats its recent parent, with equal values, author and reason."""
+    """Return whether a release repeats its recent parent, with equal values, author and reason.
+
+    A release without a reason is no retry: a program may try the current value, and then undo only that.
+    """
     mine, theirs = ((it.by.author, it.by.why, [(c.path, c.after) for c in it.changes]) for it in (release, parent))
-    return mine == theirs and release.by.at - parent.by.at < _RECENT_S
+    return mine == theirs and bool(release.by.why) and release.by.at - parent.by.at < _RECENT_S
 
 
 def is_retried_rollback(stable: StoredRelease, author: str, why: str, wall: float) -> bool:
@@ -65,9 +79,9 @@ def is_retried_rollback(stable: StoredRelease, author: str, why: str, wall: floa
 
 
 def just_reverted(head: ConfigHead, wall: float) -> int:
-    """Return the number of an operator's trial that was reverted recently, with no release since. Otherwise 0."""
+    """Return the number of an operator's trial that was reverted recently, with no write since. Otherwise 0."""
     trial, stable = (0, 0) if head.reverted is UNSET else head.reverted
-    written_at = head.version / 1000  # the version is the wall time of the last write, in ms
+    written_at = head.version / 1000  # the wall time of the last write, in ms; any later write clears `reverted`
     return trial if stable == head.stable.number and wall - written_at < _RECENT_S else 0
 
 

@@ -18,8 +18,9 @@ A rollback undoes what the operator has seen, so it treats the head as follows:
   release directly on top of the one to undo.
 - Without a number, it is also a `Conflict` to undo another author's recent rollback.
 - Without a number, a rollback with the author and reason of the recent one is a retry, and returns that release.
-- Without a number, it is a `Conflict` if an operator's trial has just been reverted.
-- Without a number, a release and its retries are undone together.
+- Without a number, it is a `Conflict` if fdn or another author has just reverted an operator's trial.
+- Without a number, a release that has a reason is undone together with its retries.
+- The healer undoes exactly its own release, which `base` names.
 - The end of a drift repair does not count as the thing to undo. A repair returns only while the local values differ,
   and stays a repair.
 
@@ -79,6 +80,7 @@ from fdn.services.config.release_checks import (
     is_retried_release,
     is_retried_rollback,
     just_reverted,
+    refuse_after_revert,
     refuse_overlap,
     refuse_second_rollback,
 )
@@ -214,20 +216,24 @@ class Releaser:
                 head, ended = end_trial(head, False, evidence)
                 if request.release in (None, head.stable.number):
                     return head, ended
-            if (number := request.release) is None:
+            number = request.release
+            if number is None and request.author == HEALER and request.base == head.stable.number:
+                number = head.stable.parent
+            elif number is None:
                 if reverted := just_reverted(head, self._port.wall()):
                     trial = await self.read_release(reverted, request.timeout_s)
-                    if request.why and trial.evidence == evidence:  # a retry
+                    if request.why and trial.evidence == evidence:
+                        notes.append(_retry_note(head.stable))
                         return head, [*ended, trial]
-                    hint = f"to undo release {head.stable.number} too, run `fdn config rollback {head.stable.parent}`"
-                    raise Conflict(
-                        f"the trial of release {reverted} is already reverted",
-                        hint=f"nothing has changed; {hint}" if head.stable.number else "nothing has changed",
-                    )
+                    refuse_after_revert(trial, head.stable, request.author)
+                    if stable := head.stable.number:
+                        hint = f"to restore it, run `fdn config rollback {stable}`"
+                        notes.append(f"the trial was already reverted, so release {stable} is undone; {hint}")
                 undone = head.stable
                 while undone.by.is_drift_end:
                     undone = await self.read_release(undone.parent, request.timeout_s)
                 if is_retried_rollback(undone, request.author, request.why, self._port.wall()):
+                    notes.append(_retry_note(undone))
                     return head, [*ended, undone]
                 refuse_second_rollback(undone, request.author, self._port.wall())
                 undone = await self._first_attempt(undone, request.timeout_s)
@@ -247,14 +253,15 @@ class Releaser:
         return row | {"notes": [*notes, *row["notes"]]}
 
     async def _first_attempt(self, release: StoredRelease, timeout_s: float) -> StoredRelease:
-        """Return the release that `release` retries, or else `release` itself."""
-        with contextlib.suppress(NotFound):  # the history ends
-            while release.parent and not release.changes_values:
-                parent = await self.read_release(release.parent, timeout_s)
-                if not is_retried_release(release, parent):
-                    break
-                release = parent
-        return release
+        """Return the release that `release` retries, if the history still has its parent. Otherwise `release`."""
+        first = release
+        try:
+            parent = await self.read_release(first.parent, timeout_s)
+            while not first.changes_values and is_retried_release(first, parent):
+                first, parent = parent, await self.read_release(parent.parent, timeout_s)
+        except NotFound:
+            return release
+        return first
 
     async def _undo_notes(self, undone: StoredRelease, timeout_s: float) -> list[str]:
         """Return the notes for a rollback without a number that may miss its author's intent."""
@@ -405,6 +412,8 @@ class Releaser:
                 # nothing to write
                 if after == found:
                     return after, releases
+            if after.reverted == head.reverted:  # the new version would date the revert wrongly
+                after = replace(after, reverted=UNSET)
             # The version is at least the wall time in ms, so it also exceeds the versions of a store that was lost.
             after = replace(after, version=max(head.version + 1, int(port.wall() * 1000)))
             # If the store lacks this head, as after a restore, it may also lack the stable release. Write that too.
@@ -582,7 +591,7 @@ class Releaser:
         notes += [f"{key} hides the new value" for key in release.values if key not in keys and path_of(key) in keys]
         for name, it in self._replica.state.overrides.items():
             if release.number and path_of(it.path) in keys and not it.dropped and it.ends_at > self._port.wall():
-                others = " and all other nodes" if name.endswith(CLUSTER_WIDE) else ""
+                others = " and all other nodes with fdn 0.6 or later" if name.endswith(CLUSTER_WIDE) else ""
                 notes.append(f"an override hides {it.path} on {', '.join(it.nodes)}{others}")
         silent = sorted(validation.silent | {name for name, reason in missing.items() if reason != "left"})
         applied = {*(nodes or replies)}
@@ -646,6 +655,11 @@ def release_row(release: StoredRelease) -> dict[str, Any]:
     row = {"number": release.number, "state": release.state, "at": by.at, "author": by.author, "why": by.why}
     row |= {"never_take_back": True} if by.never_take_back else {}
     return row | {"evidence": release.evidence, "changes": release.changes, "conflicts": release.conflicts}
+
+
+def _retry_note(stable: StoredRelease) -> str:
+    hint = f"; to undo release {stable.number}, run `fdn config rollback {stable.parent}`" if stable.number else ""
+    return f"this rollback repeats the last one with its reason, so nothing has changed{hint}"
 
 
 def _release_key(number: int) -> str:

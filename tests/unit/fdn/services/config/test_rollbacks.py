@@ -4,7 +4,7 @@ import pytest
 
 import fdn
 from fdn.testing import until, virtual
-from tests.unit.fdn.services.config.shop import ask, started
+from tests.unit.fdn.services.config.shop import Shop, ask, started
 
 
 @virtual
@@ -13,6 +13,7 @@ async def test_a_retried_rollback_acts_once():
         await config.set(batch=5)
         first, retry = [await config.rollback(why="build 17: failed") for _ in range(2)]
         assert (retry.number, retry.nodes, config.now.batch) == (first.number, ("n1",), 1)
+        assert "`fdn config rollback 1`" in retry.notes[0]
         assert "`fdn config rollback 2`" in (await config.rollback(why="a mistake")).notes[0]
         assert config.now.batch == 5
 
@@ -21,9 +22,30 @@ async def test_a_retried_rollback_acts_once():
 async def test_a_rollback_undoes_a_release_with_its_retries():
     async with started(1) as (_, (config,)):
         for batch in (2, 5, 5, 5):
-            await config.set(batch=batch)
+            await config.set(batch=batch, why="build 17")
         await config.rollback()
         assert config.now.batch == 2
+
+
+@virtual
+async def test_a_sweep_that_tries_the_current_value_returns_to_it():
+    async with started(1) as (_, (config,)):
+        await config.set(batch=5)
+        for batch in (5, 4):
+            await config.set(batch=batch)
+            await config.rollback()
+        assert config.now.batch == 5
+
+
+@pytest.mark.parametrize("count", [4, 6])
+@virtual
+async def test_a_rollback_succeeds_if_retries_fill_the_history(count):
+    async with started(1, parts={"config": {"releases_max": 4}}) as (_, (config,)):
+        await config.set(batch=2)
+        for _ in range(count):
+            await config.set(batch=5, why="sync")
+        assert "has changed no value" in (await config.rollback()).notes[0]
+        assert config.now.batch == 5
 
 
 @pytest.mark.parametrize(("wait_s", "why"), [(3601, ""), (0, "another push")])
@@ -53,9 +75,44 @@ async def test_a_rollback_after_a_reverted_trial_spares_the_stable_release(endin
             await cluster[canary].stop()
             await until(lambda: node._config_holder().tree.saved.state.head.trial is None, 90)
         else:
-            assert [(await config.rollback(why="build 17")).state for _ in range(2)] == ["reverted"] * 2
+            assert [(await cluster[canary].config(Shop).rollback(why="17")).state for _ in range(2)] == ["reverted"] * 2
         with pytest.raises(fdn.Conflict, match="release 2 is already reverted"):
             await ask(node, "rollback")
         await config.set(open=False)
         await config.rollback()
         assert config.now == before
+
+
+@pytest.mark.parametrize("reasons", [("", ""), ("the trial", "its base")])
+@virtual
+async def test_the_author_who_has_reverted_a_trial_can_undo_the_stable_release_too(reasons):
+    async with started() as (_, (config, *_)):
+        await config.set(timeout_s=3)
+        await config.set(batch=5, first=0.3, watch=60)
+        _, second = [await config.rollback(why=why) for why in reasons]
+        assert (config.now.timeout_s, config.now.batch) == (2, 1)
+        assert "`fdn config rollback 1`" in second.notes[0]
+
+
+@virtual
+async def test_the_healer_undoes_its_own_release_after_a_reverted_trial():
+    async with started() as (cluster, (config, *_)):
+        await ask(cluster[0], "set", values={"shop.timeout_s": 3}, author="healer")
+        await config.set(batch=5, first=0.3, watch=60)
+        await config.rollback()
+        await ask(cluster[0], "rollback", base=1, author="healer", why="action 1 did not help")
+        assert config.now.timeout_s == 2
+
+
+@virtual
+async def test_a_later_write_does_not_renew_the_refusal_after_a_reverted_trial(monkeypatch):
+    monkeypatch.setattr("fdn.services.config.release_checks._RECENT_S", 10.0)
+    async with started() as (cluster, (config, other, _)):
+        await config.set(timeout_s=3)
+        await config.set(batch=5, first=0.3, watch=60)
+        await config.rollback()
+        await cluster.advance(11)
+        await ask(cluster[0], "learn", path="shop.batch")
+        await ask(cluster[0], "learn", path="")
+        await other.rollback()
+        assert config.now.timeout_s == 2
