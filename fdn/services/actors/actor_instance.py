@@ -274,9 +274,11 @@ class ActorInstance:
         given = {}
         if has_constructor:
             with contextlib.suppress(AttributeError, TypeError):  # the constructor may assign the state
-                if not turn.state:
-                    made.state = own_copy(made.state)  # all actors share a default
-                given = mutable_parts(made.state)
+                if turn.state:
+                    given = mutable_parts(made.state)
+                elif (copy := own_copy(made.state)) is not made.state:  # all actors share a default
+                    made.state = copy
+                    given = mutable_parts(copy)
         made.__init__(**{name: self._injected[wanted] for name, wanted in declared.constructor.items()})
         if hasattr(made, "state") != declared.is_saved and not callable(getattr(made, "state", None)):
             hint = f"write `state: TYPE` in {kind.__name__}, with a default or a type that needs no arguments"

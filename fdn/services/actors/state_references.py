@@ -53,20 +53,18 @@ class StateLinks:
         injected: The objects that fdn has supplied. They are not searched.
 
     Attributes:
-        has_unlinked: Whether a reference stays as it is, because the constructor has moved its part, or has
-            assigned a part that other actors may share.
+        has_unlinked: Whether a reference stays as it is, because the constructor has moved or assigned its
+            part. An assigned part may be a template, which must keep its value.
     """
 
     def __init__(self, actor: Any, given: dict[int, tuple[_Path, Any]], injected: Iterable[object]) -> None:
         self._links: list[_Link] = []
         self.has_unlinked = False
         paths = {key: path for key, (path, _) in mutable_parts(actor.state).items()}
-        objects, references = _search(actor, paths, injected)
-        shared = _shared(actor, objects, given) if any(it not in given for *_, it in references) else set()
-        for holder, key, part in references:
+        for holder, key, part in _references(actor, paths, injected):
             # A part that the constructor has moved has another place in a stored state.
-            if given[part][0] == paths[part] if part in given else shared.isdisjoint((holder, part)):
-                self._links.append(_Link(holder=objects[holder], key=key, path=paths[part], part=objects[part]))
+            if id(part) in given and given[id(part)][0] == paths[id(part)]:
+                self._links.append(_Link(holder=holder, key=key, path=paths[id(part)], part=part))
             else:
                 self.has_unlinked = True
 
@@ -82,15 +80,8 @@ class StateLinks:
                     link.part = part
 
 
-def _search(
-    actor: Any, parts: Collection[int], injected: Iterable[object]
-) -> tuple[dict[int, Any], list[tuple[int, Any, int]]]:
-    """Search an actor's attributes for the state's `parts`.
-
-    Returns:
-        The state's parts and the searched objects, by `id`. Each reference, as the ids of its holder and of its part
-        with the key between them.
-    """
+def _references(actor: Any, parts: Collection[int], injected: Iterable[object]) -> list[tuple[Any, Any, Any]]:
+    """Return the holder, the key and the part of each reference from an actor's attributes to the state's `parts`."""
     references = []
     seen = {id(actor), *map(id, injected)}
     holders = [actor]
@@ -99,28 +90,11 @@ def _search(
             if type(child) in SCALARS or (holder is actor and key == "state"):
                 continue
             if id(child) in parts:
-                references.append((id(holder), key, id(child)))
+                references.append((holder, key, child))
             elif id(child) not in seen and len(holders) < _HOLDERS_MAX:
                 seen.add(id(child))
                 holders.append(child)
-    reached = [*holders, *(it for _, it in _walk(actor.state, _PARTS_MAX))] if references else []
-    return {id(it): it for it in reached}, references
-
-
-def _shared(actor: Any, objects: dict[int, Any], given: Collection[int]) -> set[int]:
-    """Return the ids of the `objects` that code outside the actor can reach, such as a module's constant.
-
-    As in CPython's cycle collector, such an object has more references than the other `objects` account for.
-    """
-    children = {key: [id(child) for _, child in _children(it, _PARTS_MAX)] for key, it in objects.items()}
-    own = collections.Counter(itertools.chain.from_iterable(children.values()))
-    found = [key for key in _referenced_outside(objects, own) if key != id(actor) and key not in given]
-    shared = set(found)
-    for key in found:
-        further = {it for it in children[key] if it in objects and it != id(actor)} - shared
-        shared |= further
-        found += further
-    return shared
+    return references
 
 
 def _referenced_outside(objects: dict[int, Any], own: collections.Counter[int]) -> list[int]:
@@ -138,7 +112,9 @@ def mutable_parts(state: Any) -> dict[int, tuple[_Path, Any]]:
 
 
 def own_copy(state: Any) -> Any:
-    """Return a copy of a state that shares only its immutable values."""
+    """Return a copy of a state that shares only its immutable values. An immutable state is its own copy."""
+    if not any(_is_mutable(it) for _, it in _walk(state)):
+        return state
     return copy.deepcopy(state, {id(it): it for it in _generated_values(state)})
 
 

@@ -18,12 +18,16 @@ class Books(msgspec.Struct):
     entries: list[int] = []
 
 
+class Plan(msgspec.Struct, frozen=True):
+    name: str
+
+
 @dataclasses.dataclass
 class Ledger:
     books: Books
 
 
-@pytest.mark.parametrize("origin", ["type", "default", "constructor"])
+@pytest.mark.parametrize("origin", ["type", "default"])
 @virtual
 async def test_a_reference_that_the_constructor_keeps_leads_to_the_saved_state(origin):
     app = fdn.App()
@@ -35,8 +39,6 @@ async def test_a_reference_that_the_constructor_keeps_leads_to_the_saved_state(o
             state = Books()
 
         def __init__(self) -> None:
-            if origin == "constructor":
-                self.state = Books()
             self.ledger = Ledger(self.state)
             self.entries = self.state.entries
 
@@ -78,6 +80,48 @@ async def test_a_state_that_the_constructor_assigns_is_copied_and_a_change_of_th
         await cluster[0].actors.stop("account", "a")
         assert bool(template.books.entries) == through_reference
         assert await kinds_of_problems(cluster) == ({"actor_state_inexact"} if through_reference else set())
+
+
+@pytest.mark.parametrize("through_reference", [False, True])
+@virtual
+async def test_an_attribute_that_the_constructor_assigns_to_the_state_keeps_its_own_value(through_reference):
+    app = fdn.App()
+
+    @app.actor("limits")
+    class Limits:
+        state: dict[str, int]
+
+        def __init__(self) -> None:
+            self.defaults = {"seats": 10}
+            self.state = self.defaults
+
+        def lower(self) -> Any:
+            (self.defaults if through_reference else self.state)["seats"] = 5
+            return self.defaults
+
+    async with Cluster(1, app=app) as cluster:
+        assert await cluster[0].actor("limits", "a").lower() == {"seats": 5 if through_reference else 10}
+        await cluster[0].actors.stop("limits", "a")
+        assert await kinds_of_problems(cluster) == ({"actor_state_inexact"} if through_reference else set())
+
+
+@virtual
+async def test_a_constructor_recognises_an_immutable_default_by_identity():
+    app, unset = fdn.App(), Plan("")
+
+    @app.actor("user")
+    class User:
+        state: Plan = unset
+
+        def __init__(self) -> None:
+            if self.state is unset:
+                self.state = Plan("trial")
+
+        def plan(self) -> str:
+            return self.state.name
+
+    async with Cluster(1, app=app) as cluster:
+        assert await cluster[0].actor("user", "a").plan() == "trial"
 
 
 def app_with(fields: list[Any], construct: Any = None, **options: Any) -> fdn.App:
