@@ -129,6 +129,8 @@ class ActorInstance:
                 self._state = load()
                 self._object.state = self._state.value
                 if self._links is not None:
+                    if self._loaded is not None:  # the activation has rejected the last save
+                        self._links.untrack()
                     self._links.follow(self._state.value)
                 if stored == self._unrepeatable or self._differs_at_each_load(turn, load):
                     self._state.encoded = b""  # so that even a read saves the state
@@ -176,6 +178,8 @@ class ActorInstance:
             if saved is not None:
                 effects.state, effects.notes = saved
                 self._is_written = True
+                if self._links is not None:
+                    self._links.track(state.value)
             if state.losses or state.notes.undeclared:
                 effects.warnings = self._warnings()
             self._loaded = saved or stored

@@ -31,16 +31,20 @@ _GENERATED: Final = frozenset((str, bytes, int, float, uuid.UUID, datetime.date,
 # These limits bound the cost of an actor's start. The nearest objects come first.
 _HOLDERS_MAX: Final = 200  # the searched objects behind an actor's attributes, and the searched items of each
 _PARTS_MAX: Final = 500  # the parts of a state to which a reference is recognised
+_GONE: Final = object()  # what `_find` returns for a path that leads nowhere
 _Path = tuple[Any, ...]
 
 
 @dataclasses.dataclass(slots=True)
 class _Link:
-    """A reference to the state's `part` at `path`, in the attribute or item `key` of `holder`."""
+    """A reference to the state's `part` at `path`, in the attribute or item `key` of `holder`.
+
+    `path` is None while the part is outside the state.
+    """
 
     holder: Any
     key: Any
-    path: _Path
+    path: _Path | None
     part: Any
 
 
@@ -59,6 +63,7 @@ class StateLinks:
 
     def __init__(self, actor: Any, given: dict[int, tuple[_Path, Any]], injected: Iterable[object]) -> None:
         self._links: list[_Link] = []
+        self._former = self._links  # the links before the last `track`
         self.has_unlinked = False
         paths = {key: path for key, (path, _) in mutable_parts(actor.state).items()}
         for holder, key, part in _references(actor, paths, injected):
@@ -68,14 +73,30 @@ class StateLinks:
             else:
                 self.has_unlinked = True
 
+    def track(self, state: Any) -> None:
+        """Note the place of each referenced part in a newly saved state. A list's item, for example, may have moved."""
+        self._former, self._links = self._links, []
+        parts = None
+        for link in self._former:
+            part = _find(link.holder, (link.key,))
+            if part is link.part and (link.path is None or _find(state, link.path) is part):
+                self._links.append(link)
+                continue
+            parts = mutable_parts(state) if parts is None else parts
+            path = parts[id(part)][0] if id(part) in parts else None
+            self._links.append(_Link(holder=link.holder, key=link.key, path=path, part=part))
+
+    def untrack(self) -> None:
+        """Undo the last `track`, because its state was not stored."""
+        self._links = self._former
+
     def follow(self, state: Any) -> None:
         """Point each reference at its part of a newly loaded state, unless the program has reassigned it."""
         for link in self._links:
-            with contextlib.suppress(AttributeError, LookupError, TypeError):  # the part or the reference is gone
-                part = state
-                for key in link.path:
-                    part = _child(part, key)
-                if _child(link.holder, link.key) is link.part:
+            if link.path is None or _find(link.holder, (link.key,)) is not link.part:
+                continue
+            if (part := _find(state, link.path)) is not _GONE:
+                with contextlib.suppress(AttributeError, TypeError):  # the holder is immutable
                     _assign(link.holder, link.key, part)
                     link.part = part
 
@@ -189,6 +210,15 @@ def _children(value: Any, limit: int | None = None) -> Iterable[tuple[Any, Any]]
                 with contextlib.suppress(AttributeError):
                     found[name] = object.__getattribute__(value, name)
     return found.items()
+
+
+def _find(value: Any, path: _Path) -> Any:
+    try:
+        for key in path:
+            value = _child(value, key)
+    except (AttributeError, LookupError, TypeError):
+        return _GONE
+    return value
 
 
 def _child(value: Any, key: Any) -> Any:

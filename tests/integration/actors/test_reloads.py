@@ -1,6 +1,7 @@
 """The state that a caller has seen is the state that the actor has after a reload."""
 
 import asyncio
+import contextlib
 import dataclasses
 import datetime
 import uuid
@@ -122,6 +123,40 @@ async def test_a_constructor_recognises_an_immutable_default_by_identity():
 
     async with Cluster(1, app=app) as cluster:
         assert await cluster[0].actor("user", "a").plan() == "trial"
+
+
+@pytest.mark.parametrize("is_refused", [False, True])
+@virtual
+async def test_a_reference_stays_with_its_item_when_the_item_moves_in_the_state(is_refused):
+    app = fdn.App()
+
+    @app.actor("shelf")
+    class Shelf:
+        state: list[Books] = [Books([0]), Books([1]), Books([2])]  # noqa: RUF012
+
+        def __init__(self) -> None:
+            self.by_number = dict(enumerate(self.state))
+
+        def drop_first(self) -> None:
+            del self.state[0]
+            if is_refused:
+                self.state.append(Books([2**60] * 1_000_000))
+
+        def fail(self) -> None:
+            raise fdn.Conflict("refused")
+
+        def add(self, number: int) -> Any:
+            self.by_number[number].entries.append(9)
+            return [it.entries for it in self.state]
+
+    async with Cluster(1, app=app) as cluster:
+        shelf = cluster[0].actor("shelf", "a")
+        with pytest.raises(fdn.BadRequest) if is_refused else contextlib.nullcontext():
+            await shelf.drop_first()
+        with pytest.raises(fdn.Conflict):
+            await shelf.fail()
+        await shelf.add(0)
+        assert await shelf.add(1) == ([[0, 9], [1, 9], [2]] if is_refused else [[1, 9], [2]])
 
 
 def app_with(fields: list[Any], construct: Any = None, **options: Any) -> fdn.App:
