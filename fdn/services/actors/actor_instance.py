@@ -22,7 +22,7 @@ import inspect
 import itertools
 import typing
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -50,6 +50,8 @@ from fdn.services.actors.type_notes import describe
 from fdn.warnings.kinds import Warn
 
 __all__ = ("ActorInstance", "IsolatedInstance", "TurnInput")
+
+_EMPTY_RESULTS: Final = tuple(map(pack, (None, False, 0, 0.0, "", b"", [], {})))
 
 
 class TurnInput(msgspec.Struct):
@@ -100,6 +102,7 @@ class ActorInstance:
         self._loaded: tuple[bytes, bytes] | None = None  # the stored form that the object's `state` equals, if any
         self._state = LoadedState(None)
         self._unrepeatable: tuple[bytes, bytes] | None = None  # a stored form whose next load would give another state
+        self._has_unsaved_value = False  # whether the loaded state has a computed value that is not stored
         self._links: StateLinks | None = None
         self._original: LoadedState | None = None  # the constructor's own state, if an attribute still leads into it
         # Whether any call of this instance has produced a new state.
@@ -132,8 +135,7 @@ class ActorInstance:
                     if self._loaded is not None:  # the activation has rejected the last save
                         self._links.untrack()
                     self._links.follow(self._state.value)
-                if stored == self._unrepeatable or self._differs_at_each_load(turn, load):
-                    self._state.encoded = b""  # so that even a read saves the state
+                self._has_unsaved_value = stored == self._unrepeatable or self._differs_at_each_load(turn, load)
             if self._fence is not None:
                 self._fence.is_in_call = True
                 self._fence.is_in_doubt = False
@@ -169,6 +171,8 @@ class ActorInstance:
         elif declared.is_saved:
             state = self._state
             state.value = self._object.state
+            if self._has_unsaved_value and _may_show_state(effects, method.returns):
+                state.encoded = b""  # so that even a read saves the state
             try:
                 saved = declared.codec.save(self._actor, state)
             except BadRequest as error:
@@ -178,6 +182,7 @@ class ActorInstance:
             if saved is not None:
                 effects.state, effects.notes = saved
                 self._is_written = True
+                self._has_unsaved_value = False
                 if self._links is not None:
                     self._links.track(state.value)
             if state.losses or state.notes.undeclared:
@@ -296,10 +301,16 @@ class ActorInstance:
                     declared.codec.save(self._actor, original := LoadedState(made.state))
                     self._original = original
         if declared.is_saved and not turn.state:
-            if has_computed_value(made):
+            if made.state is not getattr(kind, "state", None) and has_computed_value(made):
                 self._unrepeatable = turn.state, turn.notes
             self._initial = declared.codec.save(self._actor, LoadedState(made.state)) or self._initial
         return made
+
+
+def _may_show_state(effects: TurnEffects, returns: Any) -> bool:
+    """Return whether a call may have passed a value of the state on. A look-up that has found nothing has not."""
+    is_command = returns in (None, type(None))
+    return is_command or effects.result not in _EMPTY_RESULTS or bool(effects.alarms or effects.outbox)
 
 
 class IsolatedInstance:

@@ -212,6 +212,53 @@ async def test_a_read_stores_a_fresh_state_only_if_it_has_a_computed_value(field
 
 
 @pytest.mark.parametrize(
+    ("method", "is_stored"), [("plan", False), ("entries", False), ("find", False), ("mail", True), ("remind", True)]
+)
+@virtual
+async def test_a_call_that_shows_no_computed_value_stores_no_absent_actor(method, is_stored):
+    app, kind = fdn.App(), msgspec.defstruct("Invite", [("entries", list[int], []), *made_by(new_id)])
+
+    @app.actor("plan")
+    class User:
+        # Only the default refers to its text, as to a literal of a module whose import has ended.
+        state: Plan = Plan("free plan".upper())
+
+        def plan(self) -> str:
+            return self.state.name
+
+    @app.actor("invite")
+    class Invite:
+        state: kind
+        me: fdn.ActorContext
+
+        def entries(self) -> list[int]:
+            return self.state.entries
+
+        def find(self) -> int | None:
+            return None
+
+        def mail(self) -> None:
+            """Stands for a command that passes the value on."""
+
+        def remind(self) -> int:
+            self.me.alarm(self.mail, after="1h")
+            return 0
+
+        def value(self) -> Any:
+            return self.state.value
+
+    async with Cluster(1, app=app) as cluster:
+        node, name = cluster[0], "plan" if method == "plan" else "invite"
+        await getattr(node.actor(name, "a"), method)()
+        await node.actors.stop(name, "a")
+        assert bool(await node.actors.ls(name)) == is_stored
+        await getattr(node.actor(name, "b"), method)()
+        value = await node.actor("invite", "b").value()
+        await node.actors.stop("invite", "b")
+        assert await node.actor("invite", "b").value() == value
+
+
+@pytest.mark.parametrize(
     ("fields", "migration", "version"),
     [
         (made_by(new_id), dict, 2),
