@@ -241,7 +241,7 @@ def define_task(
     limits = msgspec.structs.replace(
         read_timing(cron, timezone, every, f"task {name}"),
         concurrency=1 if ordered else concurrency or 0,
-        per=per or "",
+        per="" if per is None else per,
         rate=rate_text,
         rate_starts=starts,
         rate_period_s=period_s,
