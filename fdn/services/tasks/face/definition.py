@@ -173,7 +173,7 @@ def define_task(
     timeout: Duration | None = None,
     priority: int = 0,
     concurrency: int | None = None,
-    per: str = "",
+    per: str | None = "",
     rate: str | float | None = None,
     keep: Duration = "1d",
     slots: int | None = None,
@@ -210,6 +210,7 @@ def define_task(
         is_limit = key != "retries"
         if not (count is None and is_limit) and (type(count) is not int or count < is_limit):
             raise ConfigError(f"task {name} has {key}={count!r}", hint=f"expected a whole number, {is_limit:d} or more")
+    per = "" if per is None else per
     skipped = _as_tuple(no_retry)
     chosen = _as_tuple(BaseException if retry_on is None else retry_on)
     has_lanes = key_rate is not None or ordered or fair
@@ -241,7 +242,7 @@ def define_task(
     limits = msgspec.structs.replace(
         read_timing(cron, timezone, every, f"task {name}"),
         concurrency=1 if ordered else concurrency or 0,
-        per="" if per is None else per,
+        per=per,
         rate=rate_text,
         rate_starts=starts,
         rate_period_s=period_s,
