@@ -16,7 +16,7 @@ _UNDECIDED_MAX: Final = 1000
 
 
 class GaugeLedger:
-    """What the calls of one pool have done to gauges.
+    """Records how the calls of one pool have changed gauges.
 
     Attributes:
         levels: The ids of the gauges and families that a call has set, or that a finished call has left changed.

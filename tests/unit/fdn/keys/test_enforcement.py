@@ -1,4 +1,4 @@
-"""What a rule does to running nodes and their clients, and what a refusal says."""
+"""Rules take effect on running nodes and their clients, and a refusal names its cause."""
 
 import asyncio
 import contextlib

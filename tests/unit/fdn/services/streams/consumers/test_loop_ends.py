@@ -1,4 +1,4 @@
-"""What becomes of an iterator's event when its loop, its reader or its subscription ends."""
+"""The outcome of an iterator's event when its loop, its reader or its subscription ends."""
 
 import asyncio
 import contextlib
