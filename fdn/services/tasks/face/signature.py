@@ -123,6 +123,8 @@ class TaskSignature:
         Raises:
             BadRequest: An argument has lost its parameter.
         """
+        if parameters == self.parameter_list:
+            return packed
         try:
             rebound = rebind_packed(packed, parameters, self.parameter_list)
             return packed if rebound is packed else self._with_positional_only(rebound, packed)
@@ -138,7 +140,7 @@ class TaskSignature:
             detail := assumed_renaming(len(split_arguments(packed)[0]), parameters, self.parameter_list)
         ):
             warn(NAME_CHANGED, self.title, detail)
-        if keys := [it for it in values if it in self._with_defaults]:
+        if self._with_defaults and (keys := [it for it in values if it in self._with_defaults]):
             encoded = self.bind(*split_arguments(self.rebind(packed, parameters)))
             for key in keys:
                 place = f"parameter {key} of {self.title}"

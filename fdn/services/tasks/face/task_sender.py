@@ -315,11 +315,11 @@ def _submission(name: str, tasks: list[NewTask]) -> SubmitTasks:
 
 
 async def _within(ended: "asyncio.Future[TaskEnd]", timeout_s: float) -> TaskEnd | None:
+    timer = ended.get_loop().call_later(timeout_s, _settle, ended, None)
     try:
-        await asyncio.wait([ended], timeout=timeout_s)
-        return ended.result() if ended.done() else None
+        return await ended
     finally:
-        ended.cancel()
+        timer.cancel()
 
 
 def _settle_ends(waiters: _Waiters, ends: list[TaskEnd]) -> None:
