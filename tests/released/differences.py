@@ -24,11 +24,18 @@ _GRACE_OF_STEPS = {
         "test_workflow_changes.py::test_a_step_that_finishes_as_its_workflow_is_cancelled_is_undone",
     ],
 }
+_HOLDER_OF_DATA_DIR = {
+    "The error blamed another process for a `data_dir` that a node of the same process holds.": [
+        "test_identity.py::test_one_process_at_a_time",
+        "test_node.py::test_a_data_directory_in_use_is_a_conflict",
+    ],
+}
 # By the first eight digits of a release's commit: each reason, and its tests.
 # A name without `[CASE]` stands for all cases.
 DIFFERENCES = {
     "44a80b53": {
         **_FULL_REGISTERS,
+        **_HOLDER_OF_DATA_DIR,
         **_GRACE_OF_STEPS,
         "`once` ran a function that returns None, refused its result, and ran it again for each later caller.": [
             "test_typed_rows.py::test_nodes_and_clients_refuse_wrong_types_with_the_same_message",
@@ -50,6 +57,7 @@ DIFFERENCES = {
     },
     "ae4fae5b": {
         **_FULL_REGISTERS,
+        **_HOLDER_OF_DATA_DIR,
         **_GRACE_OF_STEPS,
         **_HINT_FOR_BIND,
         "`strict` refused a correct program: a new loop after one that no error has ended. That only warns.": [
@@ -89,6 +97,7 @@ DIFFERENCES = {
     },
     "ac953b2b": {
         **_FULL_REGISTERS,
+        **_HOLDER_OF_DATA_DIR,
         **_GRACE_OF_STEPS,
         **_HINT_FOR_BIND,
         "The test lists all commands, or all that one class lacks. So each addition fails it.": [
@@ -113,6 +122,7 @@ DIFFERENCES = {
     },
     "7d94a01a": {
         **_FULL_REGISTERS,
+        **_HOLDER_OF_DATA_DIR,
         **_GRACE_OF_STEPS,
         **_HINT_FOR_BIND,
         "The healer judged a release without a control group, and so took coincidence for cause.": [

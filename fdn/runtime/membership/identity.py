@@ -40,6 +40,7 @@ UNCOMPARED = "uncompared"  # a marker file in the former log, until that log was
 COPIES_FILE = "copies.sqlite"  # in the data directory: the leaderless data
 ACKNOWLEDGED_FILE = f"{LOG_FOLDER}/acknowledged.json"  # see `fdn.coordination.raft_group.rollback_guard`
 _FILE = "identity.json"
+_lock_descriptors: set[int] = set()  # of the data directories that this process has locked
 _LOCK = "lock"
 
 
@@ -152,7 +153,7 @@ class NodeIdentity:
     def release(self) -> None:
         """Unlock the data directory for another process. Idempotent."""
         if self.lock_fd >= 0:
-            os.close(self.lock_fd)
+            _unlock(self.lock_fd)
             self.lock_fd = -1
 
 
@@ -199,7 +200,7 @@ def establish_identity(name: str, data_dir: str) -> NodeIdentity:
     try:
         return _renew(directory, name, lock_fd)
     except BaseException as error:
-        os.close(lock_fd)
+        _unlock(lock_fd)
         if isinstance(error, OSError):
             raise ConfigError(
                 f"the identity in data_dir {data_dir!r} cannot be kept: {error.strerror or error}",
@@ -218,12 +219,32 @@ def _lock(directory: Path) -> int:
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
+        lock_file = os.fstat(descriptor)
         os.close(descriptor)
+        if _is_held_here(lock_file):
+            raise Conflict(
+                f"data_dir {str(directory)!r} is in use by another node of this process",
+                hint="stop that node first, or name another directory; if a notebook has lost it, restart the kernel",
+            ) from None
         raise Conflict(
             f"data_dir {str(directory)!r} is in use by another process",
             hint="every node needs a data directory of its own; stop the other node, or name another directory",
         ) from None
+    _lock_descriptors.add(descriptor)
     return descriptor
+
+
+def _unlock(descriptor: int) -> None:
+    _lock_descriptors.discard(descriptor)
+    os.close(descriptor)
+
+
+def _is_held_here(lock_file: os.stat_result) -> bool:
+    for descriptor in _lock_descriptors.copy():
+        with contextlib.suppress(OSError):  # another thread has released the lock
+            if os.path.samestat(os.fstat(descriptor), lock_file):
+                return True
+    return False
 
 
 def open_identity(data_dir: str) -> NodeIdentity:

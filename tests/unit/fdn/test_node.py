@@ -257,7 +257,7 @@ async def test_a_data_directory_in_use_is_a_conflict(tmp_path: Path):
     async with World() as world:
         await world.start("n1", data_dir=str(tmp_path))
         other = world.make("n2", data_dir=str(tmp_path), bind="memory://elsewhere")
-        with pytest.raises(fdn.Conflict, match="in use by another process"):
+        with pytest.raises(fdn.Conflict, match="in use by another node of this process"):
             await other.start()
 
 

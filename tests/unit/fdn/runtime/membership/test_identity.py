@@ -1,4 +1,5 @@
 import errno
+import fcntl
 import json
 import os
 import re
@@ -7,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from fdn.errors import ConfigError, Conflict
-from fdn.runtime.membership.identity import default_name, establish_identity
+from fdn.runtime.membership.identity import _LOCK, default_name, establish_identity
 
 
 def test_without_a_directory_every_start_is_a_new_node():
@@ -41,9 +42,13 @@ def test_a_kept_name_need_not_be_repeated(tmp_path: Path):
 
 def test_one_process_at_a_time(tmp_path: Path):
     holder = establish_identity("n1", str(tmp_path))
-    with pytest.raises(Conflict, match="is in use by another process"):
+    with pytest.raises(Conflict, match="is in use by another node of this process"):
         establish_identity("n1", str(tmp_path))
     holder.release()
+    with open(tmp_path / _LOCK) as foreign:
+        fcntl.flock(foreign, fcntl.LOCK_EX)
+        with pytest.raises(Conflict, match="is in use by another process"):
+            establish_identity("n1", str(tmp_path))
     establish_identity("n1", str(tmp_path)).release()
 
 
