@@ -14,6 +14,7 @@ from fdn.client.serving import ClientJob
 from fdn.errors import BadRequest, ConfigError
 from fdn.metrics.error_share import blame_caller
 from fdn.values import annotations
+from fdn.values.imported_modules import after_autoreload
 from fdn.warnings.log import WarningLog
 from fdn.warnings.messages import WRONG_PLAIN_TYPE
 
@@ -136,6 +137,7 @@ class Handler:
             # A plain type is only checked. `object` among its classes means that every value fits.
             if warnings is not None and each not in typed and object not in classes_of(kind):
                 self._converters[each] = _checking(name, parameters[each], kind, warnings)
+        after_autoreload(self, lambda it, _: vars(it).update(vars(Handler(name, function, warnings))))
 
     def call(self, job: ClientJob, items: Any) -> Any:
         """Call the function for a job, and return its result: a value, a coroutine or a generator.

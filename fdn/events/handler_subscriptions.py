@@ -49,6 +49,7 @@ from fdn.scopes.background import start_task
 from fdn.scopes.context import Context, Scope, scope_var
 from fdn.scopes.process_exits import from_signal
 from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.values.imported_modules import after_autoreload
 from fdn.warnings.kinds import Warn
 
 if TYPE_CHECKING:
@@ -162,6 +163,8 @@ class HandledSubscription(Subscription[Any]):
         # the decoder of a handler that takes one argument and no context
         single = self._signature.single if self._signature.context_name is None else None
         self._fast_decode = single.decode if single is not None and intercept is None and not retries else None
+        if self._fast_decode is not None:
+            after_autoreload(self, lambda it, _: setattr(it, "_fast_decode", it._signature.single.decode))
         self._is_inline = not is_coroutine and intercept is None and not retries and not latest
         self._retries = retries
         if not self._is_inline and not is_coroutine and intercept is None:

@@ -36,6 +36,7 @@ from fdn.runner.call_admission import CallAdmission
 from fdn.runner.function_runner import Runner
 from fdn.scopes.context import scope_var
 from fdn.scopes.scope_blocks import warn_in_process
+from fdn.values.imported_modules import after_autoreload
 from fdn.warnings.log import WarningLog
 from fdn.warnings.messages import UNKNOWN_ARGUMENT
 
@@ -116,6 +117,7 @@ class Method:
     """
 
     __slots__ = (
+        "__weakref__",
         "admission",
         "counts",
         "decode_run",
@@ -175,13 +177,13 @@ class Method:
                 hint="make it `async def`",
             )
         self.plain = self.is_coroutine and self.signature.context_name is None and not takes_stream
-        single = self.signature.single
         self.inline = not (self.is_coroutine or self.is_stream or self.executor is not None or service.retries)
         has_fast_path = (self.plain and not service.retries) or (self.inline and self.signature.context_name is None)
-        self.fast_decode = single.decode if single is not None and has_fast_path and relay is None else None
+        self.fast_decode: Callable[[Any], Any] | None = None
         self.decode_run: Callable[[Any], list[Any]] | None = None
-        if self.fast_decode is not None and single is not None:
-            self.decode_run = self.signature.decoder_of(list[single.type]).decode  # type: ignore[name-defined]  # known at run time only
+        if has_fast_path and relay is None:
+            self._take_decoders()
+            after_autoreload(self, lambda it, _: it._take_decoders())
         self.service = service
         self.counts: ServiceCounts = service.counts
         self.fresh_context = service.fresh_context
@@ -189,6 +191,12 @@ class Method:
         self.relay = relay
         self.is_switched = False
         self.workers: WorkerTasks | None = None
+
+    def _take_decoders(self) -> None:
+        """Set the decoders of the fast path, which needs a signature with one required parameter."""
+        single = self.signature.single
+        self.fast_decode = None if single is None else single.decode
+        self.decode_run = None if single is None else self.signature.decoder_of(list[single.type]).decode  # type: ignore[name-defined]  # known at run time only
 
     def failure(self, error: BaseException) -> BaseException:
         """Return `error` as the caller should see it. Relays and system services set `retryable` themselves."""

@@ -16,6 +16,7 @@ from fdn.messages.post_decode import completing
 from fdn.messages.pydantic_models import decodable, dump_model, is_model, is_path, load_stored
 from fdn.messages.renamed_fields import renamed_fields
 from fdn.values.arrays import plain_scalar
+from fdn.values.imported_modules import clear_after_autoreload
 from fdn.values.raw_values import bytes_of
 from fdn.warnings.kinds import Warn
 from fdn.warnings.state import KEY_FIELD_RENAMED
@@ -90,6 +91,7 @@ def _decoder(kind: Any) -> Callable[[bytes], Any]:
 
 @functools.lru_cache(maxsize=1024)
 def _cached_decoder(kind: Any) -> Callable[[bytes], Any]:
+    clear_after_autoreload(_cached_decoder)
     if kind in (bytes, str):
         return bytes if kind is bytes else bytes.decode
     if (foreign := undecodable_class(kind)) is not None:

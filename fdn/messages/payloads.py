@@ -23,6 +23,7 @@ from fdn.transports.buffer_ownership import owned_parcel
 from fdn.transports.parcel import ATTACHED_BYTES_MIN, Body, Parcel
 from fdn.transports.wire.envelope import NIL, Envelope
 from fdn.values import annotations
+from fdn.values.imported_modules import after_autoreload, clear_after_autoreload
 from fdn.warnings.kinds import Warn
 
 __all__ = (
@@ -181,6 +182,7 @@ def decoder_for(returns: Any, *, checks: bool = False) -> "msgspec.msgpack.Decod
     Raises:
         BadRequest: MessagePack cannot hold such a type.
     """
+    clear_after_autoreload(decoder_for)
     try:
         if (foreign := undecodable_class(returns)) is not None:
             raise TypeError(f"fdn cannot decode the class {foreign.__qualname__}")
@@ -314,10 +316,15 @@ class Signature:
         if not self._by_keyword:
             return function
         first = self._positional_only
-        names = self.names[first:]
         return lambda *values, **context: function(
-            *values[:first], **dict(zip(names, values[first:], strict=False)), **context
+            *values[:first], **dict(zip(self.names[first:], values[first:], strict=False)), **context
         )
+
+    def adopt(self, other: "Signature") -> None:
+        """Take the parameters of the reloaded handler."""
+        if self._exact:
+            other.report_unknown(self._on_unknown)
+        vars(self).update(vars(other))
 
 
 def signature_of(
@@ -342,6 +349,9 @@ def signature_of(
         ) from error
     if strict and signature.config_error is not None:
         raise signature.config_error
+    after_autoreload(
+        signature, lambda it, _: it.adopt(signature_of(name, function, strict=strict, checks=checks, warn=warn))
+    )
     return signature
 
 

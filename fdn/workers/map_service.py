@@ -22,6 +22,7 @@ from fdn.runtime.diagnostics.redaction import redacted
 from fdn.scopes.context import Context
 from fdn.scopes.scope_blocks import warn_in_process
 from fdn.values import annotations
+from fdn.values.imported_modules import after_autoreload
 from fdn.workers.code_digest import digest_of
 from fdn.workers.pool_limits import cores
 from fdn.workers.pooled_handlers import PooledTarget
@@ -89,6 +90,8 @@ class MappedFunction:
             else:
                 self._fields.append((name, decodable(hint), _UNSET))
         self._positional_only = [key for key, it in self._signature.parameters.items() if it.kind is it.POSITIONAL_ONLY]
+        again = functools.partial(MappedFunction, target, method, subject, supplied, ignored)
+        after_autoreload(self, lambda it, _: setattr(it, "__dict__", vars(again())))
 
     @functools.cached_property
     def _decoder(self) -> Any:

@@ -21,6 +21,7 @@ from typing import Any, Final
 import msgspec
 
 import fdn
+from fdn.values.imported_modules import after_autoreload
 from fdn.values.process_hooks import ProcessHooks
 
 __all__ = ("LOADED", "LoadedCode", "ModuleSource", "is_library_name", "is_own_file", "module_name", "read_source")
@@ -181,7 +182,17 @@ class LoadedCode:
             return kept[1]
         if (source := self._at_import.pop(path, None) or read_source(name, path, unchanged_since)) is not None:
             self._kept[path] = spec, source
+            after_autoreload(self, LoadedCode._read_again)
         return source
+
+    def _read_again(self, names: Collection[str]) -> None:
+        """Adopt the files of modules that were changed in place, which gives them no new spec."""
+        for name, module in _modules(names.__contains__):
+            self._at_import.pop(module["__file__"], None)
+            if self._kept.pop(module["__file__"], None) is not None:
+                self._source(name, module, float("inf"))
+        self._checksums = {}
+        self.imports += 1
 
 
 def module_name(name: str) -> str:

@@ -31,6 +31,7 @@ from fdn.services.tasks.face.parameter_outline import outline_parameters
 from fdn.services.tasks.face.value_shapes import shape_of
 from fdn.services.tasks.value_encoding import pack_value
 from fdn.values import annotations
+from fdn.values.imported_modules import after_autoreload
 from fdn.values.stored_arguments import assumed_renaming, parameter_list
 from fdn.warnings.kinds import Warn
 from fdn.warnings.work import NAME_CHANGED
@@ -88,6 +89,7 @@ class TaskSignature:
         self._descriptions: dict[str, Any] = {}
         self._samples = PayloadSamples()
         self._result = self._decoder("return", hints.get("return", Any))
+        after_autoreload(self, lambda it, _: setattr(it, "__dict__", vars(TaskSignature(name, function, noun))))
 
     @property
     def takes_flow(self) -> bool:
