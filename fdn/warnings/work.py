@@ -14,11 +14,14 @@ __all__ = (
     "DJANGO_IMPORT_FAILED",
     "DUE_RUN_DROPPED",
     "EXPIRED_TASK_RETRIED",
+    "GENERATOR_COPIED",
+    "GLOBAL_OUTDATED",
     "INNER_CALL_REPEATED",
     "KEYWORD_WITHHELD",
     "LATE_CHANGE_DROPPED",
     "LATE_CHANGE_IN_DOUBT",
     "LOCK_OVER_WAIT",
+    "MAP_RUNS_OTHER_CODE",
     "MERGE_IGNORES_OPTION",
     "NAME_CHANGED",
     "PRIORITY_IGNORED",
@@ -80,6 +83,17 @@ EXPIRED_TASK_RETRIED: Final = WarningKind(
     harm="A retry makes a failed or cancelled task ready after its `expires=` has passed. The task runs.",
     remedy="submit a new task to run stale work, and keep such work out of retry_all with since=",
 )
+GENERATOR_COPIED: Final = WarningKind(
+    id="generator_copied",
+    harm="A function in worker processes reads a random generator of its script or notebook. "
+    "Each copy draws the same numbers.",
+    remedy="create the generator inside the function, from a seed among its arguments",
+)
+GLOBAL_OUTDATED: Final = WarningKind(
+    id="global_outdated",
+    harm="A program assigns a global variable that worker processes have copied. They keep the former value.",
+    remedy="pass the value as an argument, or assign it before the node starts",
+)
 INNER_CALL_REPEATED: Final = WarningKind(
     id="inner_call_repeated",
     harm="An actor's method may be running again after a lost call, and calls another actor without `id=`. "
@@ -100,6 +114,11 @@ KEYWORD_WITHHELD: Final = WarningKind(
     id="keyword_withheld",
     harm="`submit` takes `id=`, `after=`, `at=` or `priority=` as its option. The task's `**kwargs` does not get it.",
     remedy="pass the function's keywords as kwargs={...}, which may be empty",
+)
+MAP_RUNS_OTHER_CODE: Final = WarningKind(
+    id="map_runs_other_code",
+    harm="A map or an executor gets a function whose version no node has. Nodes with another version run the calls.",
+    remedy="restart the nodes with the caller's code, or give map the function's name to accept any version",
 )
 MERGE_IGNORES_OPTION: Final = WarningKind(
     id="merge_ignores_option",

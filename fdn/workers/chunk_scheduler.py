@@ -43,6 +43,8 @@ from fdn.errors import (
 from fdn.messages.payloads import decode, decoder_for, encode
 from fdn.scopes.background import cancel, done_within, start_task
 from fdn.values import annotations
+from fdn.values.imported_modules import clear_after_autoreload
+from fdn.warnings.work import MAP_RUNS_OTHER_CODE
 from fdn.workers.code_digest import CodeDigest, digest_of
 from fdn.workers.task_options import warn_of_options
 
@@ -123,6 +125,7 @@ class ChunkScheduler:
         self._plain: set[str] = set()  # nodes that serve the function without worker processes
         self._digest = digest_of(function.function, has_variables=True)
         self._distances: dict[str, int] = {}  # of each probed node's code, also while the node is excluded
+        self._other_versions: set[str] = set()  # nodes whose code is known to differ, until their first chunk
         self._busy: dict[str, int] = {}
         # by node id: the earliest time of its next probe; infinite once a probe has begun, until the node is excluded
         self._probe_at: dict[str, float] = {}
@@ -154,6 +157,10 @@ class ChunkScheduler:
                 if not begin():
                     return []
                 begin = lambda: True  # noqa: E731
+                if node in self._other_versions:
+                    self._other_versions.remove(node)
+                    detail = f"no node has the caller's version, so node {node} runs another"
+                    self._node._warnings.warn(MAP_RUNS_OTHER_CODE, f"function {self._name}", detail)
                 outcomes = await (self._call_plainly if node in self._plain else self._send)(node, calls)
                 break
             except (BadRequest, WorkerTimeout) as error:
@@ -268,7 +275,9 @@ class ChunkScheduler:
     def _admit(self, node: str, slots: int, digest: str) -> None:
         """Make a node usable. An older release of fdn sends no digest."""
         self._slots[node] = slots
-        self._distances[node] = self._digest.distance(CodeDigest(*digest.split()[:4])) if self._digest.code else 0
+        theirs = CodeDigest(*digest.split()[:4])
+        self._distances[node] = self._digest.distance(theirs) if self._digest.code else 0
+        (self._other_versions.add if self._digest.contradicts(theirs) else self._other_versions.discard)(node)
         if self._distances[node]:
             _log.info("node %s has another version of %s; nodes with the caller's come first", node, self._name)
 
@@ -345,6 +354,7 @@ def _return_type(function: Callable[..., Any] | None) -> Any:
 
 @functools.lru_cache(256)
 def _reply_type(returns: Any) -> Any:
+    clear_after_autoreload(_reply_type)
     fields = [("results", list[returns]), ("errors", dict[int, Any]), ("seconds", float)]
     return msgspec.defstruct("reply", fields)
 
@@ -353,6 +363,7 @@ def _reply_type(returns: Any) -> Any:
 def _payload_names(function: Callable[..., Any]) -> list[str]:
     from fdn import Context, Node
 
+    clear_after_autoreload(_payload_names)
     hints = annotations.hints_of(function, include_extras=False)
     return [name for name in annotations.signature(function).parameters if hints.get(name) not in (Context, Node)]
 

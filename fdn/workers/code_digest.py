@@ -5,21 +5,28 @@ do not count. Two minor versions of Python give different digests.
 """
 
 import contextlib
+import dis
+import functools
 import hashlib
 import inspect
 import os
-from collections.abc import Iterator
+import sys
+import zlib
+from collections.abc import Iterator, Mapping
 from types import CodeType, FunctionType
 from typing import Any, Final, NamedTuple
 
+from fdn.values.arrays import is_array
 from fdn.workers.used_source import used_statements
 
-__all__ = ("CodeDigest", "digest_of")
+__all__ = ("CodeDigest", "code_blocks", "digest_of", "global_names", "is_interactive", "value_text")
 
 _PROCESS: Final = os.urandom(8).hex()
 _SCALARS: Final = (str, bytes, float, complex, bool, type(None))
 _ITEMS_MAX: Final = 256
 _DEPTH_MAX: Final = 2
+_SAMPLES_MAX: Final = 65_536  # items of an array that count
+_PYTHON: Final = f"py{sys.version_info.major}.{sys.version_info.minor}"
 
 
 class CodeDigest(NamedTuple):
@@ -27,7 +34,8 @@ class CodeDigest(NamedTuple):
 
     Attributes:
         code: Covers the code and defaults of the function, and of the functions of its module that it uses.
-        source: Covers the statements of the constants, classes and helper modules that the function uses.
+        source: Covers the statements of the constants, classes and helper modules that the function uses. A notebook
+            has no source file, so the values of its variables count instead.
         namespace: Identifies the function's module in this process.
         variables: Covers the global variables that the code reads, if worker processes have copied them. They count
             only within one namespace, as in a notebook, because such values may differ between machines on purpose.
@@ -46,6 +54,19 @@ class CodeDigest(NamedTuple):
             return 2
         return int(other.namespace == self.namespace and other.variables not in ("", self.variables))
 
+    def contradicts(self, other: "CodeDigest") -> bool:
+        """Return whether `other` is known to be another version. Only parts with an equal prefix are comparable."""
+        if _prefix(self.code) != _prefix(other.code):
+            return False
+        return self.code != other.code or (
+            _prefix(self.source) == _prefix(other.source) and self.source != other.source
+        )
+
+
+def is_interactive(namespace: Mapping[str, Any]) -> bool:
+    """Return whether these global variables are those of a notebook or an interactive session."""
+    return namespace.get("__name__") == "__main__" and "__file__" not in namespace
+
 
 def digest_of(function: Any, *, has_variables: bool = False) -> CodeDigest:
     """Return the digest of a function. Any other object gets the empty digest."""
@@ -55,16 +76,20 @@ def digest_of(function: Any, *, has_variables: bool = False) -> CodeDigest:
     namespace = inner.__globals__
     code: list[object] = []
     variables: list[object] = []
+    values: list[object] = []
     functions = [inner, *([function] if function is not inner and isinstance(function, FunctionType) else [])]
     for each in functions:  # the list grows meanwhile
         if each.__globals__ is not namespace:
             continue
-        blocks = list(_blocks(each.__code__))
-        code += [(it.co_code, it.co_names, it.co_varnames, [*map(_text, it.co_consts)]) for it in blocks]
-        code += _text(each.__defaults__), _text(each.__kwdefaults__)
+        blocks = list(code_blocks(each.__code__))
+        code += [(it.co_code, it.co_names, it.co_varnames, [*map(value_text, it.co_consts)]) for it in blocks]
+        code += value_text(each.__defaults__), value_text(each.__kwdefaults__)
         used = [namespace[name] for block in blocks for name in block.co_names if name in namespace]
+        if is_interactive(namespace):
+            read, assigned = global_names(each.__code__)
+            values += [_portable_text(namespace.get(name)) for name in sorted(read - assigned)]
         if has_variables:
-            variables += [_text(it, by_identity=True) for it in used]
+            variables += [value_text(it, by_identity=True) for it in used]
         for cell in each.__closure__ or ():
             with contextlib.suppress(ValueError):  # the cell is empty
                 used.append(cell.cell_contents)
@@ -72,21 +97,30 @@ def digest_of(function: Any, *, has_variables: bool = False) -> CodeDigest:
         functions += [it for it in dict.fromkeys(helpers) if type(it) is FunctionType and it not in functions]
     place = [_PROCESS, os.getpid(), id(namespace)]
     return CodeDigest(
-        code=_hashed(code),
-        source=_hashed(used_statements(inner)),
+        code=f"{_PYTHON}:{_hashed(code)}",
+        source=f"values:{_hashed(values)}" if is_interactive(namespace) else f"file:{_hashed(used_statements(inner))}",
         namespace=_hashed(place),
         variables=_hashed(variables) if has_variables else "",
     )
 
 
-def _blocks(code: CodeType) -> Iterator[CodeType]:
+@functools.lru_cache(maxsize=1024)
+def global_names(code: CodeType) -> tuple[frozenset[str], frozenset[str]]:
+    """Return the global names that a function reads, and those that it assigns."""
+    instructions = [it for block in code_blocks(code) for it in dis.get_instructions(block)]
+    read = frozenset(it.argval for it in instructions if it.opname == "LOAD_GLOBAL")
+    return read, frozenset(it.argval for it in instructions if it.opname == "STORE_GLOBAL")
+
+
+def code_blocks(code: CodeType) -> Iterator[CodeType]:
+    """Yield a code object, and those of its inner functions and classes."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _blocks(constant)
+            yield from code_blocks(constant)
 
 
-def _text(value: Any, depth: int = _DEPTH_MAX, *, by_identity: bool = False) -> str:
+def value_text(value: Any, depth: int = _DEPTH_MAX, *, by_identity: bool = False) -> str:
     """Describe a plain value by its content, and any other by its class or identity. This runs no user code."""
     kind = type(value)
     if kind is int:
@@ -95,9 +129,21 @@ def _text(value: Any, depth: int = _DEPTH_MAX, *, by_identity: bool = False) -> 
         return repr(value)
     if kind in (tuple, list, set, frozenset, dict) and depth and len(value) <= _ITEMS_MAX:
         items = (*value, *value.values()) if kind is dict else tuple(value)
-        texts = [_text(it, depth - 1, by_identity=by_identity) for it in items]
+        texts = [value_text(it, depth - 1, by_identity=by_identity) for it in items]
         return repr(sorted(texts) if kind in (set, frozenset) else texts)
     return str(id(value)) if by_identity else kind.__name__
+
+
+def _portable_text(value: Any) -> str:
+    """Describe a value alike in each process. A large array counts by evenly spaced items."""
+    if is_array(value) and not value.dtype.hasobject:
+        samples = value.flat[:: value.size // _SAMPLES_MAX + 1]
+        return f"{value.dtype} {value.shape} {zlib.crc32(samples.tobytes())}"
+    return value_text(value)
+
+
+def _prefix(part: str) -> str:
+    return part.partition(":")[0]
 
 
 def _hashed(parts: object) -> str:

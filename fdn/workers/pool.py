@@ -22,20 +22,23 @@ import itertools
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from fdn.errors import BadRequest, Cancelled, ConfigError, Error, WorkerDied, WorkerTimeout
 from fdn.runner.slots import HeldSlots, RunTimeout
 from fdn.runner.virtual_time import hold_virtual_clock
 from fdn.scopes.background import cancel, start_task
 from fdn.scopes.context import plain_scope
+from fdn.scopes.scope_blocks import warn_in_process
 from fdn.settings.workers import WorkerSettings
 from fdn.values.backoff import Backoff
 from fdn.values.durations import Duration
 from fdn.values.exception_reports import message_of
 from fdn.values.imported_modules import imported
 from fdn.values.units import format_duration, format_size
+from fdn.warnings.work import GLOBAL_OUTDATED
 from fdn.workers.child import WorkerCall
+from fdn.workers.copied_globals import CopiedGlobals
 from fdn.workers.forkserver import ForkServer
 from fdn.workers.loop_state import loop_pool_state
 from fdn.workers.pickling import dumps
@@ -54,6 +57,14 @@ _IDLE_S: Final = 60.0  # a process above the lower bound ends after it was not n
 _Timers: TypeAlias = dict[str, asyncio.TimerHandle | RunTimeout]
 
 
+class _PackedFunction(NamedTuple):
+    """The pickle of a pool's function for one worker, its global variables, and its number in the pool."""
+
+    buffers: Sequence[bytes | memoryview]
+    copied: CopiedGlobals
+    serial: int
+
+
 class WorkerPool:
     """Runs `function` in worker processes. Use it on one event loop, and close it.
 
@@ -65,6 +76,7 @@ class WorkerPool:
         recycle_after: The number of calls after which a process is replaced.
         processes_min: The lower bound of `processes`. Further processes end after a minute without a call.
         name: The pool's name in messages.
+        is_stateless: Whether a worker may be replaced when a notebook changes a variable that the function reads.
 
     Attributes:
         size: The number of calls that run at once.
@@ -84,7 +96,11 @@ class WorkerPool:
         recycle_after: int | None = None,
         processes_min: int | None = None,
         name: str = "",
+        is_stateless: bool = False,
     ) -> None:
+        self._is_stateless = is_stateless
+        self._serial = 0  # of the function's last pickle
+        self._retired_serial = 0  # the workers of the pickles up to this one take no further call
         self.function = function
         self.name = name or getattr(function, "__qualname__", type(function).__qualname__)
         # 0 is the number of threads
@@ -180,6 +196,10 @@ class WorkerPool:
                     self._idle.append(await self._start_worker(self._pack_function()))
                     self._set_start_failure("")
 
+    def renew(self) -> None:
+        """Let only new workers take the following calls. Any thread may call it."""
+        self._retired_serial = self._serial
+
     async def wait_idle(self) -> None:
         """Return when the running and waiting calls have ended."""
         async with contextlib.AsyncExitStack() as held:
@@ -238,7 +258,8 @@ class WorkerPool:
             if not self._idle:
                 self._pack(call, ProxiedObjects())  # only to collect the modules to preload
             worker = await self._take_worker(holding)
-            buffers = self._pack(call._replace(clock_offset_s=loop.time() - time.monotonic()), proxied)
+            call = call._replace(clock_offset_s=loop.time() - time.monotonic())
+            buffers = self._pack(call, proxied, CopiedGlobals())
             self._proxied.update(proxied)
             if timeout_s is not None:
                 timers["time"] = RunTimeout(timeout_s, holding, lambda: worker.kill(self._timeout_error(timeout_s)))
@@ -257,9 +278,11 @@ class WorkerPool:
                 self._put_back(worker)
             self._slots.release()
 
-    def _pack(self, call: WorkerCall, proxied: ProxiedObjects) -> list[bytes | memoryview]:
+    def _pack(
+        self, call: WorkerCall, proxied: ProxiedObjects, copied: CopiedGlobals | None = None
+    ) -> list[bytes | memoryview]:
         try:
-            return dumps(tuple(call), proxied.replace, self._modules)
+            return dumps(tuple(call), proxied.replace, self._modules, copied.copy if copied else None)
         except Exception as error:
             raise BadRequest(
                 f"a call of {self.name} cannot be sent to a worker process: {error}",
@@ -268,10 +291,13 @@ class WorkerPool:
 
     async def _take_worker(self, holding: HeldSlots | None) -> WorkerProcess:
         """Return an idle or a new worker with the node's present code. Wait while none can start."""
+        serial = self._serial  # a later pickle is new enough, even if a variable keeps changing
         while not self._is_closed:
             if self._idle:
                 worker = self._idle.pop()
                 assert self._server is not None
+                if worker.is_usable and worker.serial <= serial and self._is_outdated(worker):
+                    self._stop(worker)
                 if worker.is_usable and (worker.code is self._server.code() or await self._update(worker)):
                     return worker
                 continue
@@ -287,6 +313,20 @@ class WorkerPool:
             finally:
                 self._worker_waiters -= 1
         raise self._closed_error()
+
+    def _is_outdated(self, worker: WorkerProcess) -> bool:
+        """Return whether a new worker must replace this one. Warn of a changed variable if the worker has to stay."""
+        if worker.serial <= self._retired_serial:
+            return True
+        if worker.copied is None or not (name := worker.copied.changed()):
+            return False
+        if self._is_stateless and worker.copied.is_interactive:
+            with contextlib.suppress(Exception):  # the new value cannot be sent
+                dumps(self.function, ProxiedObjects().replace)
+                return True
+        worker.copied = None
+        warn_in_process(GLOBAL_OUTDATED, self.name, f"the variable {name} has changed, and a worker keeps its old copy")
+        return False
 
     async def _next_change(self) -> None:
         self._changed.clear()
@@ -308,7 +348,7 @@ class WorkerPool:
         self._stop(worker)
         return False
 
-    async def _start_for_calls(self, function: Sequence[bytes | memoryview]) -> None:
+    async def _start_for_calls(self, function: _PackedFunction) -> None:
         """Start a worker, and add it to the idle workers.
 
         The start outlives a caller that gives up. If several concurrent starts fail, only the last one retries, with
@@ -359,16 +399,19 @@ class WorkerPool:
             self._changed.set()
         self.start_failure = reason
 
-    def _pack_function(self) -> list[bytes | memoryview]:
+    def _pack_function(self) -> _PackedFunction:
+        copied = CopiedGlobals()
+        self._serial += 1
         try:
-            return dumps(self.function, self._proxied.replace, self._modules)
+            buffers = dumps(self.function, self._proxied.replace, self._modules, copied.copy)
         except Exception as error:
             raise ConfigError(
                 f"{self.name} cannot be sent to a worker process, because of an object that it refers to: {error}",
                 hint="open connections, files and locks inside the function, or at the top of an imported module",
             ) from error
+        return _PackedFunction(buffers, copied, self._serial)
 
-    async def _start_worker(self, function: Sequence[bytes | memoryview]) -> WorkerProcess:
+    async def _start_worker(self, function: _PackedFunction) -> WorkerProcess:
         if len(self._workers) >= self.size + _EXITING_MAX:
             with hold_virtual_clock(is_timed=True):
                 await asyncio.wait([it.ended for it in self._workers], return_when=asyncio.FIRST_COMPLETED)
@@ -376,13 +419,15 @@ class WorkerPool:
             raise self._closed_error()
         self._server = self._server or ForkServer.acquire()
         worker = WorkerProcess(self.name, self._proxied, self._server)
+        worker.copied = function.copied
+        worker.serial = function.serial
         self._workers.add(worker)
         worker.ended.add_done_callback(lambda _: self._workers.discard(worker), context=contextvars.Context())
         watch = start_task(self._report_slow_start(), context=contextvars.Context())
         try:
             with hold_virtual_clock(is_timed=False):
                 await worker.fork(self._modules)
-                await worker.exchange(function)
+                await worker.exchange(function.buffers)
         except BaseException:
             worker.kill()
             raise

@@ -1,8 +1,11 @@
 """The registry of one node's pools: those of its services, subscriptions, mapped tasks and local executors."""
 
 import asyncio
+import contextlib
 import functools
 import inspect
+import os
+import sys
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any
 
@@ -38,6 +41,7 @@ class PoolRegistry:
         self._services: dict[str, PooledTarget] = {}
         self._functions: dict[str, MappedFunction] = {}
         self._local: dict[int, WorkerPool] = {}
+        self._inherited: dict[int, object] = {}  # by size, what a worker inherits, at the last local executor
 
     def pooled(self, name: str, target: Any, limits: PoolLimits, run_info: FunctionRun | None = None) -> PooledTarget:
         """Return a target with a pool that ends with the node. Without `run_info`, the target is a service."""
@@ -97,11 +101,14 @@ class PoolRegistry:
         return self._functions.get(name)
 
     def local(self, limits: PoolLimits) -> WorkerPool:
-        """Return the pool that local executors of this size share."""
+        """Return the pool that local executors of this size share. A new executor gets the present directory."""
         if limits.processes not in self._local:
             # `print` is only a placeholder: a local executor sends its function with each call
             pool = WorkerPool(print, processes=limits.processes, name="the local executor")
             self._pools.add(self._local.setdefault(limits.processes, pool))
+        if self._inherited.get(limits.processes) != (inherited := _inherited_state()):
+            self._inherited[limits.processes] = inherited
+            self._local[limits.processes].renew()
         return self._local[limits.processes]
 
     async def warm(self) -> None:
@@ -139,3 +146,11 @@ class PoolRegistry:
             supplied,
             ignored_options(task, limits),
         )
+
+
+def _inherited_state() -> object:
+    """Return the directory, the environment and the module path, which a new worker takes from this process."""
+    directory = ""
+    with contextlib.suppress(OSError):  # the directory was deleted
+        directory = os.getcwd()
+    return directory, dict(os.environ), list(sys.path)

@@ -18,7 +18,7 @@ from fdn.runner.function_executor import FunctionExecutor
 from fdn.runner.function_runner import Runner
 from fdn.runner.run_limits import RunLimits
 from fdn.values import annotations
-from fdn.workers.code_digest import CodeDigest, digest_of
+from fdn.workers.code_digest import CodeDigest, digest_of, is_interactive
 from fdn.workers.pool_limits import PoolLimits
 from fdn.workers.snapshots import snapshot
 
@@ -94,20 +94,28 @@ class PooledTarget:
         else:
             make = functools.partial(_identity, target)
         self.functions = _functions_of(target)
-        # Worker processes keep the code and the variables of this moment.
-        self._copied_code = digest_of(self.functions.get(""), has_variables=True) if limits.processes else None
+        # Worker processes keep the variables of this moment, and a script's code. They follow a notebook.
+        function = self.functions.get("")
+        self._namespace = getattr(function and inspect.unwrap(function), "__globals__", {})
+        is_kept = limits.processes and not is_interactive(self._namespace)
+        self._copied_code = digest_of(function, has_variables=True) if is_kept else None
         # `make` returns the object whose methods run: a new instance of a class, or the target itself
         self._run = _PoolFunction(make, is_in_process=bool(limits.processes))
         self._run_limits = RunLimits(limits.timeout)
         self.pool: FunctionExecutor | None = None
         if limits.size:
             # the keywords of a `WorkerPool`; None runs the calls on threads
-            options = limits._asdict() if limits.processes else None
+            options = limits._asdict() | {"is_stateless": function is not None} if limits.processes else None
             self.pool = FunctionExecutor(runner, name, threads=limits.threads, pool=options, function=self._run)
 
     def code_digest(self) -> CodeDigest:
         """Return the version of the function that the pool runs. It is empty for a class."""
-        return self._copied_code or digest_of(self.functions.get(""))
+        if self._copied_code is None:
+            return digest_of(self.functions.get(""))
+        if self._namespace.get("__name__") == "__main__":
+            return self._copied_code
+        # workers follow the reload of a module
+        return digest_of(self.functions.get(""))._replace(variables=self._copied_code.variables)
 
     def make_stub(self) -> Any:
         """Return the stub function or object that the node serves instead of the target."""

@@ -23,6 +23,7 @@ from fdn.scopes.background import settle, start_task
 from fdn.transports.offload import offload
 from fdn.values.imported_modules import imported
 from fdn.workers.child import PARENT_KEY, CallbackProxy, MetricProxy, NodeProxy, SeriesKey
+from fdn.workers.copied_globals import CopiedGlobals
 from fdn.workers.forkserver import ForkServer
 from fdn.workers.gauge_ledger import GaugeChanges, GaugeLedger
 from fdn.workers.pickling import PortableError, dumps, loads
@@ -89,11 +90,15 @@ class WorkerProcess:
         ended: Resolves to the exit code when the process has ended.
         is_usable: False after the worker was stopped or killed, or has died.
         code: The version of the application's modules that the worker has, from `ForkServer.code`.
+        copied: The global variables that the worker has got with its function, while the pool watches them.
+        serial: The number of the pickle from which the worker has its function.
     """
 
     def __init__(self, name: str, proxied: ProxiedObjects, server: ForkServer) -> None:
         self._server = server
         self.code = server.code()
+        self.copied: CopiedGlobals | None = None
+        self.serial = 0
         # set by `stop`, so it also marks a graceful exit
         self._exit_timer: asyncio.TimerHandle | None = None
         self._name, self._proxied = name, proxied

@@ -220,9 +220,8 @@ class StepWorkers:
         processes, settings = step.pool.processes, self._host.settings
         if processes not in self._executors:
             if processes:
-                executor = FunctionExecutor(
-                    self._host.runner, self._workflow.name, pool={"processes": processes}, function=step.function
-                )
+                pool = {"processes": processes, "is_stateless": True}
+                executor = FunctionExecutor(self._host.runner, self._workflow.name, pool=pool, function=step.function)
                 self._executors[processes] = executor, Slots(processes)
             else:
                 executor = FunctionExecutor(self._host.runner, self._workflow.name)

@@ -112,7 +112,7 @@ class TaskRunner:
         self._definition, self._host, self._name = definition, host, definition.name
         self._policy, self._signature = definition.policy(), definition.signature
         self._kind: RunKind = "workflow" if definition.is_workflow else "task"
-        pool = definition.pool._asdict() if definition.pool.processes else None
+        pool = definition.pool._asdict() | {"is_stateless": True} if definition.pool.processes else None
         self._function = function_of(definition)
         # The executor of the function: the event loop, threads, or a `pool` of worker processes.
         self._place = FunctionExecutor(host.runner, self._name, pool=pool, function=self._function)
