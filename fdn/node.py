@@ -66,6 +66,7 @@ from fdn.verbs.coordination import NodeCoordinationMethods
 from fdn.verbs.events import NodeEventMethods
 from fdn.verbs.large_objects import NodeLargeObjectMethods
 from fdn.verbs.members import NodeMembershipMethods, NodeStats
+from fdn.verbs.notebook_handlers import note_apps
 from fdn.verbs.options import WhenFull
 from fdn.verbs.services import NodeServiceMethods
 from fdn.warnings.work import DJANGO_IMPORT_FAILED
@@ -267,6 +268,7 @@ class Node(
             scope_var.reset(token)
         self._state = "running"
         _log.info("node %s runs at %s", self.name, self.endpoint, extra={"node": self.id, "endpoint": self.endpoint})
+        note_apps(self, self._apps)
 
     async def drain(self) -> DrainReport:
         """Stop accepting work, and finish the running work within `drain_timeout_s`.

@@ -43,7 +43,6 @@ from fdn.client.streams import ClientService, ClientStream, ClientSubscription, 
 from fdn.client.unclosed_clients import EXITS, close_at_exit, close_dropped, open_clients
 from fdn.client.wait_timeouts import WaitTimeouts, delay_s
 from fdn.errors import Error, raised_by_handler
-from fdn.parts import TASK_WORKER, resolve
 from fdn.scopes.child_exit import run_at_child_exit
 from fdn.scopes.interruptions import start_daemon
 from fdn.values.durations import Duration
@@ -434,7 +433,7 @@ class Client(ClientMethods):
             ConfigError: The task is a workflow, takes a node, or has `processes=`.
             Conflict: The connected node runs the task itself.
         """
-        return ClientService(self, await self._run_steps(self._operations.offer(resolve(TASK_WORKER)(self, task))))
+        return ClientService(self, await self._run_steps(self._offer_task(task)))
 
     # -- the driver
 

@@ -167,6 +167,7 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
         _STREAM: Callable[..., ClientStream[Any]]
         _SUBSCRIPTION: Callable[..., ClientSubscription[Any]]
 
+        def _note_handler(self, place: str, handler: Any, owner: Any, is_open: Callable[[Any], bool]) -> None: ...
         def _subscribe_durably(self, pattern: str, handler: Any, **options: Any) -> Any: ...
 
     async def call_all(
@@ -356,7 +357,9 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             opening = self._subscribe_durably(
                 pattern, handler, payload=payload, timeout=timeout, **options, **concurrency_options
             )
-            return cast("DurableSubscription[Any]", await resolved(opening))
+            subscription = await resolved(opening)
+            self._note_handler(f"the subscription to {pattern}", handler, subscription, lambda it: not it.closed)
+            return cast("DurableSubscription[Any]", subscription)
         check_concurrency(handler, concurrency, ordered_by)
         retries = subscription_retries(retries, handler)
         convert = None if payload is None else converter(payload)
@@ -367,6 +370,9 @@ class ClientMethods(CoordinationDriver["ClientClaim"], SharedCoordinationMethods
             notify = GapNotices(self, pattern, on_gap).notify
         inbox = await resolved(self._run_steps(self._operations.subscribe(pattern, queue, timeout, notify, latest)))
         inbox.has_handler = handler is not None
+        self._note_handler(
+            f"the subscription to {pattern}", handler, inbox, lambda it: not (it.closed or it.is_draining)
+        )
         return self._SUBSCRIPTION(self, inbox, handler, retries, convert, **concurrency_options)
 
     async def drain(self) -> None:

@@ -31,8 +31,10 @@ from fdn.client.publish_operations import PublishOperations
 from fdn.client.scopes import has_own_expiry
 from fdn.client.serving import ClientJob, ServedName
 from fdn.errors import BadRequest, ConfigError, Error, raised_by_handler
+from fdn.parts import TASK_WORKER, resolve
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.entropy import random_bits, random_bytes
+from fdn.values.imported_modules import is_interactive_session
 
 if TYPE_CHECKING:
     from fdn.client.client_keys import ClientKeys
@@ -322,7 +324,7 @@ class Driver:
             raise ConfigError(f"handler {name} is an `async def`", hint="serve it with fdn.Client, or make it a `def`")
         if not self._BLOCKS and handler.takes_items and not handler.may_suspend:
             raise ConfigError(f"handler {name} takes a stream", hint="make it an `async def` with an AsyncIterator")
-        return self._operations.serve(
+        offering = self._operations.serve(
             name,
             version=version,
             capabilities=capabilities,
@@ -330,6 +332,31 @@ class Driver:
             takes_items=handler.takes_items,
             handler=handler,
         )
+        return self._noting(offering, f"service {name}", function)
+
+    def _offer_task(self, task: Callable[..., Any]) -> Steps[ServedName]:
+        """Validate a task, and return the steps that offer its worker."""
+        worker = resolve(TASK_WORKER)(self, task)
+        return self._noting(self._operations.offer(worker), f"task {worker.name}", task)
+
+    def _noting(self, offering: Steps[ServedName], place: str, function: Any) -> Steps[ServedName]:
+        service = yield from offering
+        self._note_handler(place, function, service, lambda it: it.error is None and not it.is_draining)
+        return service
+
+    def _note_handler(self, place: str, handler: Any, owner: Any, is_open: Callable[[Any], bool]) -> None:
+        """Warn if the handler of a notebook's earlier cell still has this place."""
+        if is_interactive_session():
+            from fdn.warnings.rerun_cells import note_handler
+
+            note_handler(
+                self._warnings.warn,
+                place,
+                handler,
+                owner,
+                is_open,
+                lambda: [self._core.connection.node.get("node", "")],
+            )
 
     def _check_delivery(self, delivery: str | None, latest: str | None) -> None:
         """Reject `latest=` with acknowledged delivery, and warn that `fdn.deadline` has no effect on such an event."""

@@ -23,7 +23,6 @@ from fdn.client.handler_coroutines import Items, feed, send_items, serve_job
 from fdn.client.pending import Pending
 from fdn.client.scopes import enter, meta_of, within_deadline
 from fdn.client.serving import ClientJob, own_service_var
-from fdn.parts import TASK_WORKER, resolve
 from fdn.runner.thread_pool import WorkerThreads
 from fdn.scopes.interruptions import cannot_wait
 from fdn.sync.blocking import add_blocking_forms, at_once, blocking_proxy, run_at_once
@@ -226,7 +225,7 @@ class Client(BlockingDriver, BlockingClientVerbs):
 
     def work(self, task: Callable[..., Any]) -> ClientService:
         """Blocking form of `fdn.Client.work`. The function runs on a thread, and stops only by `is_cancelled`."""
-        return ClientService(self, self._run_steps(self._operations.offer(resolve(TASK_WORKER)(self, task))))
+        return ClientService(self, self._run_steps(self._offer_task(task)))
 
     @blocking_proxy
     def proxy(

@@ -27,6 +27,7 @@ from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.runtime.diagnostics.call_site import call_site
 from fdn.transports.buffer_ownership import in_sockets
 from fdn.values.durations import Duration, to_seconds
+from fdn.verbs.notebook_handlers import note_on_node
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
 from fdn.verbs.pool_owner import PoolOwner
 from fdn.warnings.messages import BUFFER_IN_USE, MESSAGE_OPTION_IGNORED
@@ -359,6 +360,7 @@ class NodeEventMethods(PoolOwner):
                 latest=latest,
                 decoder=PLAIN if payload is None else decoder_for(payload),  # type: ignore[arg-type]
             )
+        note_on_node(self, f"the subscription to {pattern}", given_handler, subscription, lambda it: not it.closed)
         if (owner := current_owner()) is not None:
             owner.add_subscription(subscription, durable or queue, given_handler)
         if isinstance(subscription, Subscription):

@@ -13,6 +13,7 @@ from fdn.runner.ownership import current_owner
 from fdn.scopes.background import TaskSet, start_task
 from fdn.values.durations import Duration
 from fdn.verbs.config import NodeConfigMethods
+from fdn.verbs.notebook_handlers import note_service
 from fdn.verbs.worker_pools import NodeWorkerPoolMethods
 
 if TYPE_CHECKING:
@@ -91,6 +92,7 @@ class NodeServiceMethods(NodeWorkerPoolMethods, NodeConfigMethods):
             self._removals.keep(start_task(self._dispatcher.remove(name), self._loop))
             raise
         self._compare_version(name, str(version or ""))
+        note_service(self, name, target)
         if owner is not None:
             owner.services[name] = self._dispatcher.workers_of(name)
             owner.served.add(name)

@@ -13,6 +13,7 @@ __all__ = (
     "LIMIT_SKIPS_STREAMS",
     "MESSAGE_OPTION_IGNORED",
     "MQTT_WILDCARD",
+    "OLD_HANDLER_RUNS",
     "ORDER_FIELD_MISSING",
     "PUBLISHED_WHILE_CUT_OFF",
     "UNKNOWN_ARGUMENT",
@@ -31,6 +32,12 @@ MESSAGE_OPTION_IGNORED: Final = WarningKind(
     "or `fdn.deadline` around a client's at-least-once event.",
     remedy="omit the option",
     is_refused=True,
+)
+OLD_HANDLER_RUNS: Final = WarningKind(
+    id="old_handler_runs",
+    harm="A notebook defines a handler again, and offers it beside the earlier one. "
+    "Old and new code share the calls and tasks, and both handle each event.",
+    remedy="close the earlier node, client or subscription before the cell runs again, or restart the kernel",
 )
 LIMIT_SKIPS_STREAMS: Final = WarningKind(
     id="limit_skips_streams",
