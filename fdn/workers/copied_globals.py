@@ -4,7 +4,6 @@ A function of a script or notebook travels by value, with the variables that it 
 a later change of the variable, and each copy of a random generator draws the same numbers.
 """
 
-import pickle
 import random
 import weakref
 from collections.abc import Callable, Mapping
@@ -42,11 +41,11 @@ class _Variable(NamedTuple):
 
 
 class _GeneratorCopies(NamedTuple):
-    """The number of copies of one random generator, and its pickled state at the last copy."""
+    """The number of copies of one random generator, and its state at the last copy."""
 
     generator: object
     copies: int
-    state: bytes
+    state: str
 
 
 _generators: dict[str, _GeneratorCopies] = {}  # by the name of the variable
@@ -101,11 +100,8 @@ def _next_copy(name: str, generator: Any) -> object:
     """Return the generator for one more copy. Each further copy of an unseeded generator has a stream of its own."""
     last = _generators.get(name)
     if last is None or last.generator is not generator:
-        last = _GeneratorCopies(generator, 0, b"")
-    try:
-        state = pickle.dumps(generator.getstate() if isinstance(generator, random.Random) else generator)
-    except Exception:  # a subclass that only cloudpickle can send
-        return generator
+        last = _GeneratorCopies(generator, 0, "")
+    state = _state_of(generator)
     _generators[name] = _GeneratorCopies(generator, last.copies + 1, state)
     bits: Any = getattr(generator, "bit_generator", None)
     seeds: Any = getattr(bits, "seed_seq", None)
@@ -117,6 +113,14 @@ def _next_copy(name: str, generator: Any) -> object:
         detail = "worker processes get equal copies of this random generator, which draw the same numbers"
         warn_in_process(GENERATOR_COPIED, f"the variable {name}", detail)
     return generator
+
+
+def _state_of(generator: Any) -> str:
+    if isinstance(generator, random.Random):
+        return repr(generator.getstate())
+    if hasattr(generator, "bit_generator"):
+        return repr(generator.bit_generator.state)
+    return repr(generator.get_state(legacy=False))
 
 
 def _is_generator(value: object) -> bool:

@@ -71,10 +71,18 @@ async def test_a_worker_that_must_keep_its_copy_causes_a_warning(names, value, c
     assert "the variable scale has changed" in caplog.text
 
 
-@pytest.mark.parametrize(("seed", "distinct"), [("", 4), ("42", 1)])
+@pytest.mark.parametrize(
+    ("made", "distinct"),
+    [
+        ("numpy.random.default_rng()", 4),
+        ("numpy.random.default_rng(42)", 1),
+        ("numpy.random.RandomState(42)", 1),
+        ("random.Random()", 1),
+    ],
+)
 @virtual
-async def test_copies_of_a_random_generator_differ_or_cause_a_warning(seed, distinct, caplog):
-    cells = notebook(f"import numpy\nrng = numpy.random.default_rng({seed})\ndef draw(): return rng.random()")
+async def test_copies_of_a_random_generator_differ_or_cause_a_warning(made, distinct, caplog):
+    cells = notebook(f"import numpy, random\nrng = {made}\ndef draw(): return rng.random()")
     async with Cluster(1) as cluster:
         executor = cluster[0].executor(local=True, processes=1)
         drawn = [await asyncio.wrap_future(executor.submit(cells["draw"])) for _ in range(4)]
