@@ -40,11 +40,13 @@ from fdn.errors import (
     WorkerTimeout,
     from_wire,
 )
+from fdn.messages.payload_samples import PayloadSamples
 from fdn.messages.payloads import decode, decoder_for, encode
 from fdn.scopes.background import cancel, done_within, start_task
 from fdn.values import annotations
 from fdn.values.imported_modules import clear_after_autoreload
 from fdn.warnings.work import MAP_RUNS_OTHER_CODE
+from fdn.workers.argument_samples import report_arguments
 from fdn.workers.code_digest import CodeDigest, digest_of
 from fdn.workers.task_options import warn_of_options
 
@@ -118,6 +120,7 @@ class ChunkScheduler:
         self._loop = asyncio.get_running_loop()
         self._returns = _return_type(function.function)
         self._reply = decoder_for(_reply_type(self._returns))
+        self._samples = PayloadSamples()
         self.chunk_items = 1
         self.on_slots: Callable[[], None] = lambda: None
         # by node id: `_slots` counts its workers, and `_busy` its chunks in flight
@@ -150,6 +153,11 @@ class ChunkScheduler:
         Raises:
             Error: No node can run the function.
         """
+        for call in calls:
+            if self._samples.settled:
+                break
+            if self._samples.should_inspect(self._name, call):
+                report_arguments(self._node._warnings.warn, self._name, self._function, *call)
         deaths = 0
         while True:
             node = await self._acquire()

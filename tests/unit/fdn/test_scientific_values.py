@@ -1,0 +1,47 @@
+"""The values of numerical programs arrive equal, are refused with a remedy, or cause a warning."""
+
+import collections
+import dataclasses
+import datetime
+import functools
+import math
+import re
+from typing import Any
+
+import msgspec
+import numpy
+import pandas
+import pydantic
+import pytest
+
+import fdn
+from fdn.messages.payloads import decode, encode
+from fdn.testing import Cluster, virtual
+from fdn.values.durations import to_seconds
+
+
+def warned(caplog) -> list[str]:
+    found = re.findall(r"fdn warning (\w+)", caplog.text)
+    caplog.clear()
+    return found
+
+
+@virtual
+async def test_a_map_warns_of_an_item_that_loses_its_type(caplog):
+    app, span = fdn.App(), datetime.timedelta(seconds=5)
+
+    @app.task
+    async def untyped(node: fdn.Node, factor: int, it) -> str:
+        return str(it * factor)
+
+    @app.task
+    async def typed(task: fdn.TaskContext, factor, it: datetime.timedelta) -> str:
+        return str(it * factor)
+
+    async with Cluster(1, app=app, strict=True) as cluster:
+        assert [it async for it in cluster[0].map(functools.partial(typed, 2), [span])] == ["0:00:10"]
+        assert [it async for it in cluster[0].map(functools.partial(untyped, 2), ["a"])] == ["aa"]
+        assert warned(caplog) == []
+        assert [it async for it in cluster[0].map(functools.partial(untyped, 2), [span])] == ["PT5SPT5S"]
+        assert "parameter it of untyped" in caplog.text
+        assert warned(caplog) == ["type_lost"]
