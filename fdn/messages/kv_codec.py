@@ -11,7 +11,7 @@ import msgspec
 from fdn.errors import BadRequest
 from fdn.messages.decodability import HINT, undecodable_class
 from fdn.messages.encoding import is_lazy_text
-from fdn.messages.lossy_values import stored_changes
+from fdn.messages.lossy_values import may_differ, stored_changes
 from fdn.messages.post_decode import completing
 from fdn.messages.pydantic_models import decodable, dump_model, is_model, is_path, load_stored
 from fdn.messages.renamed_fields import renamed_fields
@@ -38,7 +38,7 @@ def encode_kv_value(value: Any, kind: Any, warn: Warn | None = None) -> bytes:
     decode = _decoder(kind)
     try:
         data = bytes_of(value) if kind in (bytes, str) else _encode(value)
-        decode(data)
+        decoded = decode(data)
         if b"null" in data and kind not in (bytes, str):
             _check_finite(msgspec.to_builtins(value, enc_hook=_to_encodable))
     except _CODEC_ERRORS as error:
@@ -47,7 +47,7 @@ def encode_kv_value(value: Any, kind: Any, warn: Warn | None = None) -> bytes:
             hint="store a value that fits the annotations; JSON holds no NaN and no infinity",
         ) from error
     if warn is not None:
-        for change in stored_changes(value, "a key"):
+        for change in stored_changes(value, "a key", is_equal=not may_differ(value, decoded, b"")):
             warn(*change)
     return data
 

@@ -6,6 +6,7 @@ finding names classes and fields. It never contains a value, or a key of a dict.
 """
 
 import contextlib
+import dataclasses
 import datetime
 import decimal
 import enum
@@ -21,7 +22,7 @@ import msgspec.inspect as kinds
 from fdn.messages.encoding import are_equal, encode_inline
 from fdn.messages.payloads import decoder_for
 from fdn.messages.pydantic_models import dump_model
-from fdn.messages.type_descriptions import bare_type, type_at
+from fdn.messages.type_descriptions import bare_type, classes_of, type_at
 from fdn.messages.unset_fields import borrows_name, is_model_instance
 from fdn.values.imported_modules import imported
 from fdn.values.unset_marks import SCALARS
@@ -61,15 +62,22 @@ def report_changes(warn: Warn, place: str, value: Any, kind: kinds.Type | None, 
         warn(warning, place, detail)
 
 
-def stored_changes(value: Any, holder: str) -> list[tuple[WarningKind, str, str]]:
-    """Return the arguments of `warn` for the models in a key or in a child's arguments.
+def stored_changes(value: Any, holder: str, *, is_equal: bool = False) -> list[tuple[WarningKind, str, str]]:
+    """Return the arguments of `warn` for the models and records in a key or in a child's arguments.
 
     Both are compared byte for byte with what earlier releases have stored, so they cannot mark unset fields.
+
+    Args:
+        is_equal: Whether the caller has decoded the value, and has found it equal.
     """
     found = []
     with contextlib.suppress(Exception):  # the encoder reports a value that cannot be stored
-        for model in itertools.islice(_models_in(value), _ITEMS_MAX) if imported("pydantic") else ():
+        for model in itertools.islice(_models_in(value), _ITEMS_MAX) if imported("pydantic") or not is_equal else ():
             place = f"{type(model).__name__} in {holder}"
+            if not is_model_instance(model):
+                if not is_equal and (detail := _post_init_change(model)):
+                    found.append((MODEL_CHANGES.never_refused, place, detail))
+                continue
             if detail := _model_change(model):
                 found.append((MODEL_CHANGES, place, detail))
             if _is_partial_update(model):
@@ -78,9 +86,12 @@ def stored_changes(value: Any, holder: str) -> list[tuple[WarningKind, str, str]
 
 
 def _models_in(value: Any) -> Iterator[Any]:
+    """Yield the models in a value, and the records with a `__post_init__`."""
     if is_model_instance(value):
         yield value
         value = vars(value)
+    elif hasattr(type(value), "__post_init__"):
+        yield value
     if isinstance(value, dict):
         value = value.values()
     elif not isinstance(value, list | tuple | set | frozenset):
@@ -133,6 +144,9 @@ def _changes(value: Any, kind: Any, is_reply: bool) -> Iterator[tuple[WarningKin
         if not SCALARS.issuperset(map(type, value)):
             parts = ((it, kind if is_untyped else type_at(kind, at)) for at, it in enumerate(value))
     else:
+        is_own = kind is None or type(value) in classes_of(kind)
+        if is_own and hasattr(type(value), "__post_init__") and (detail := _post_init_change(value)):
+            yield MODEL_CHANGES.never_refused, detail
         parts = ((getattr(value, it, None), type_at(kind, it)) for it in fields or ())
     for item, inner in itertools.islice((it for it in parts if type(it[0]) not in SCALARS), _ITEMS_MAX):
         yield from _changes(item, inner, is_reply)
@@ -150,6 +164,28 @@ def _model_change(model: Any) -> str:
     is_borrowed = any(borrows_name(cls, it) for it in names)
     cause = ", because an alias is another field's name; rename that field" if is_borrowed else ""
     return f"{', '.join(f'{cls.__name__}.{it}' for it in names)} does not arrive equal{cause}" if names else ""
+
+
+def _post_init_change(record: Any) -> str:
+    """Describe the fields of a dataclass or Struct that change when its receiver runs `__post_init__` again."""
+    cls: Any = type(record)
+    names = (
+        [it.name for it in dataclasses.fields(cls) if it.compare]
+        if dataclasses.is_dataclass(cls)
+        else _fields_of(record)
+    )
+    try:
+        copy = decoder_for(record.__class__).decode(encode_inline(record))
+        pairs = {it: (getattr(record, it), getattr(copy, it)) for it in names}
+        # A field that only loses its type, as under `Any`, keeps its encoding.
+        changed = [
+            f"{cls.__name__}.{name}"
+            for name, (sent, arrived) in pairs.items()
+            if not _is_kept(sent, arrived) and encode_inline(sent) != encode_inline(arrived)
+        ]
+    except Exception:  # the receiver reports a value that it cannot decode
+        return ""
+    return f"{', '.join(changed)} changes, because the receiver runs __post_init__ again" if changed else ""
 
 
 def _is_kept(sent: Any, arrived: Any) -> bool:

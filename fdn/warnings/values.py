@@ -34,9 +34,10 @@ MODEL_CHANGES: Final = WarningKind(
     id="model_changes",
     harm="A pydantic model in an argument, a key or a step's result does not arrive equal. A field is excluded, "
     "a serializer rewrites it, a validator converts it again, or its annotation is `Any`. "
-    "`strict` refuses only a task's submission.",
+    "A dataclass or Struct changes too if its `__post_init__` converts a field again. "
+    "`strict` refuses only a model in a task's submission.",
     remedy='annotate the field, use SecretStr instead of exclude=True, give a serializer when_used="json", '
-    "and make validators idempotent",
+    "and make validators and __post_init__ idempotent",
     is_refused=True,
 )
 VALIDATOR_RESULT_UNUSED: Final = WarningKind(

@@ -45,3 +45,52 @@ async def test_a_map_warns_of_an_item_that_loses_its_type(caplog):
         assert [it async for it in cluster[0].map(functools.partial(untyped, 2), [span])] == ["PT5SPT5S"]
         assert "parameter it of untyped" in caplog.text
         assert warned(caplog) == ["type_lost"]
+
+
+@dataclasses.dataclass
+class Beam:
+    angle: float
+
+    def __post_init__(self):
+        self.angle = math.radians(self.angle)
+
+
+class Ray(msgspec.Struct):
+    angle: float
+
+    def __post_init__(self):
+        self.angle = math.radians(self.angle)
+
+
+@dataclasses.dataclass
+class Steady:
+    angle: float
+    extra: Any = (1, 2)
+    stamp: int = dataclasses.field(default=0, compare=False)
+
+    def __post_init__(self):
+        self.angle = abs(self.angle)
+        self.stamp += 1
+
+
+@pytest.mark.parametrize("kind", [Beam, Ray, Steady])
+@virtual
+async def test_a_post_init_that_converts_a_field_again_warns(kind, caplog):
+    app, value = fdn.App(), kind(-180.0)
+
+    @app.task
+    async def take(it: list[kind]) -> None: ...
+
+    @app.service("ignore")
+    async def ignore(it: kind) -> None: ...
+
+    async with Cluster(1, app=app, strict=True) as cluster:
+        for sender in (cluster[0], cluster.client(strict=True)):
+            for send, arguments in (
+                (sender.submit, (take, [value])),
+                (sender.call, ("ignore", value)),
+                (sender.kv.put, ("k", value)),
+            ):
+                await send(*arguments)
+                assert (f"{kind.__name__}.angle" in caplog.text) == (kind is not Steady)
+                assert warned(caplog) == ([] if kind is Steady else ["model_changes"])
