@@ -29,6 +29,10 @@ def bytes_of(value: Any, hint: str = "expected bytes, or a string") -> bytes:
     try:
         if isinstance(value, str):
             return value.encode()
+        if getattr(getattr(value, "dtype", None), "hasobject", False):
+            raise BadRequest(
+                "an array of Python objects holds only their addresses", hint="pass json.dumps(value.tolist())"
+            )
         # a numpy scalar is a buffer without dimensions, and is refused
         if hasattr(value, "__bytes__") or memoryview(value).ndim:
             return bytes(value)

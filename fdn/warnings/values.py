@@ -19,7 +19,8 @@ __all__ = (
 TYPE_LOST: Final = WarningKind(
     id="type_lost",
     harm="An argument or a result has no annotation, and arrives as a plain value. A `Decimal`, a `UUID` or a date "
-    "becomes text, and a model becomes a dict. `strict` refuses only a task's submission.",
+    "becomes text, and a model becomes a dict. A key keeps no mask of a numpy array, and no unit of a numpy time. "
+    "`strict` refuses only a task's submission.",
     remedy="annotate the place with the value's type, or convert the value before sending it",
     is_refused=True,
 )

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, TypeAlias
 
 from fdn.errors import BadRequest
 from fdn.values.durations import NO_LIMIT_S, Duration, refuse_months, to_seconds
+from fdn.values.imported_modules import imported
 from fdn.values.raw_values import EXPIRY_PREFIX, bytes_of, valid_text
 
 if TYPE_CHECKING:
@@ -67,9 +68,22 @@ def encode_value(value: Any, warnings: "Callable[[], WarningLog] | None" = None)
         from fdn.messages.kv_codec import encode_kv_value  # a script with plain values does not load msgspec
 
         return encode_kv_value(value, kind, None if warnings is None else warnings().warn)
-    return bytes_of(
+    data = bytes_of(
         value, "expected bytes, a string, a dataclass, a msgspec.Struct or a pydantic model; or pass json.dumps(value)"
     )
+    if warnings is not None and hasattr(kind, "dtype") and (lost := _lost_with_memory(value)):
+        from fdn.warnings.values import TYPE_LOST
+
+        detail = f"the store keeps only its memory, without its {lost}"
+        warnings().warn(TYPE_LOST, f"{kind.__name__} in a key", detail)
+    return data
+
+
+def _lost_with_memory(value: Any) -> str:
+    """Name the part of a numpy value that is not in its buffer. Return an empty text if there is none."""
+    if (masked := imported("numpy.ma")) is not None and masked.isMaskedArray(value):
+        return "mask" if any(masked.getmask(value).tobytes()) else ""
+    return "unit" if getattr(value.dtype, "kind", "") in ("M", "m") else ""
 
 
 def ttl_seconds(ttl: Duration | None) -> float | None:
