@@ -5,6 +5,7 @@ msgspec encodes most types itself. This module adds arrays, paths, pydantic mode
 
 import array
 import contextlib
+import datetime
 import pathlib
 import sys
 from collections.abc import Callable
@@ -51,9 +52,18 @@ def to_encodable(value: Any) -> Any:
             return convert(value)
     if is_lazy_text(value):
         return str.__str__(str(value))
-    is_table = hasattr(type(value), "__arrow_c_stream__")  # pandas, pyarrow and polars
-    advice = "; send its Arrow IPC stream, as the manual shows under 'Data frames'" if is_table else ""
-    raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported{advice}")
+    raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported{_advice(value)}")
+
+
+def _advice(value: Any) -> str:
+    """Return the end of a refusal, which says what to send instead. It may be empty."""
+    if hasattr(type(value), "__arrow_c_stream__"):  # pandas, pyarrow and polars
+        return "; send its Arrow IPC stream, as the manual shows under 'Data frames'"
+    if isinstance(value, complex):
+        return "; send (value.real, value.imag), or a numpy array"
+    if isinstance(value, getattr(sys.modules.get("numpy"), "void", ())):
+        return "; send value.item(), or a slice of its array"
+    return ""
 
 
 def is_lazy_text(value: Any) -> bool:
@@ -80,10 +90,11 @@ def are_equal(one: Any, other: Any) -> bool:
 
 
 def _field_to_encodable(value: Any) -> Any:
-    try:
-        return to_encodable(value)
-    except TypeError:  # pydantic also knows URLs, paths and IP addresses
-        return sys.modules["pydantic_core"].to_jsonable_python(value)
+    # pydantic writes a subclass of a time, such as a pandas `Timestamp`, as text that keeps its offset.
+    if not isinstance(value, datetime.datetime | datetime.timedelta):
+        with contextlib.suppress(TypeError):  # pydantic also knows URLs, paths and IP addresses
+            return to_encodable(value)
+    return sys.modules["pydantic_core"].to_jsonable_python(value)
 
 
 encode_inline: Final = msgspec.msgpack.Encoder(enc_hook=to_encodable).encode  # returns one buffer, without attachments

@@ -24,6 +24,7 @@ from fdn.messages.payloads import decoder_for
 from fdn.messages.pydantic_models import dump_model
 from fdn.messages.type_descriptions import bare_type, classes_of, type_at
 from fdn.messages.unset_fields import borrows_name, is_model_instance
+from fdn.values.arrays import plain_scalar
 from fdn.values.imported_modules import imported
 from fdn.values.unset_marks import SCALARS
 from fdn.warnings.kinds import Warn, WarningKind
@@ -115,6 +116,8 @@ def _fields_of(value: Any) -> Any:
 def _changes(value: Any, kind: Any, is_reply: bool) -> Iterator[tuple[WarningKind, str]]:
     """Yield the warning and the detail of each change that `value` undergoes for a receiver of type `kind`."""
     kind = bare_type(kind)
+    if hasattr(type(value), "dtype") and (scalar := plain_scalar(value)) is not None:
+        value = scalar
     name = type(value).__name__
     fields = _fields_of(value)
     is_untyped = isinstance(kind, kinds.AnyType) or getattr(kind, "cls", None) is object

@@ -100,8 +100,9 @@ def _encode_parts(value: object) -> Any:
 
 
 def _unsendable(value: object, error: Exception) -> BadRequest:
+    advice = "; send a larger integer as text" if isinstance(error, OverflowError) else ""
     return BadRequest(
-        f"{type(value).__name__} cannot be sent: {error}",
+        f"{type(value).__name__} cannot be sent: {error}{advice}",
         hint="send plain values, dataclasses, msgspec.Structs or pydantic models; convert other objects first",
     )
 

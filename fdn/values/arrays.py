@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 __all__ = ("copy_array_bytes", "describe", "is_array", "is_array_type", "listed", "plain_scalar", "rebuild")
 
 _DIMENSIONS_MAX: Final = 32
+_FINE_UNITS: Final = ("ns]", "ps]", "fs]", "as]")  # the ends of the dtypes that are finer than Python's times
+_NO_TIME: Final = "no datetime equals NaT; send None"
 
 
 def is_array(value: object) -> bool:
@@ -35,18 +37,47 @@ def is_array_type(kind: object) -> bool:
 
 
 def plain_scalar(value: object) -> Any:
-    """Return the Python value of a numpy number or boolean, or None for any other value.
+    """Return the Python value of a numpy number, boolean or time, or of a pandas time. Otherwise return None.
 
     Raises:
-        TypeError: The value is a time span that no `timedelta` equals.
+        TypeError: The value is a time that no Python value equals.
     """
-    numpy = imported("numpy")
-    if numpy is None or not isinstance(value, numpy.number | numpy.bool_):
+    if (numpy := imported("numpy")) is None:
         return None
+    if not isinstance(value, numpy.number | numpy.bool_):
+        return _numpy_time(value) if isinstance(value, numpy.datetime64) else _pandas_time(value)
     plain = listed(value)
     if isinstance(plain, str):
         raise TypeError(f"no timedelta equals {plain}; convert it with astype('timedelta64[us]'), or send an array")
     return plain
+
+
+def _numpy_time(value: Any) -> Any:
+    """Return the `date` or `datetime` that equals a `datetime64`. A week, month or year is no point in time."""
+    if (plain := value.item()) is None:
+        raise TypeError(_NO_TIME)
+    if value.dtype.str.endswith(_FINE_UNITS) and (coarse := value.astype("M8[us]")) == value:
+        plain = coarse.item()
+    if isinstance(plain, int) or value.dtype.str.endswith(("Y]", "M]", "W]")):
+        raise TypeError(
+            "no datetime equals this datetime64; convert it with astype('datetime64[us]'), or send an array"
+        )
+    return plain
+
+
+def _pandas_time(value: Any) -> Any:
+    """Return the Python value that equals a `Timestamp` or `Timedelta`, or None for any other value."""
+    if (pandas := imported("pandas")) is None:
+        return None
+    if value is pandas.NaT:
+        raise TypeError(_NO_TIME)
+    if isinstance(value, pandas.Timestamp) and not value.nanosecond:
+        return value.to_pydatetime()
+    if isinstance(value, pandas.Timedelta) and not value.nanoseconds:
+        return value.to_pytimedelta()
+    if isinstance(value, pandas.Timestamp | pandas.Timedelta):
+        raise TypeError(f'a {type(value).__name__} travels without nanoseconds; send value.round("us")')
+    return None
 
 
 def listed(value: Any) -> Any:
@@ -60,7 +91,7 @@ def listed(value: Any) -> Any:
         return [listed(it) for it in value]
     if not isinstance(plain := value.item(), int):
         return plain
-    if value.dtype.str.endswith(("ns]", "ps]", "fs]", "as]")) and (coarse := value.astype("m8[us]")) == value:
+    if value.dtype.str.endswith(_FINE_UNITS) and (coarse := value.astype("m8[us]")) == value:
         return coarse.item()
     return str(value)
 

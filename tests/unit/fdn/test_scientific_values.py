@@ -111,3 +111,62 @@ async def test_the_store_refuses_pointers_and_warns_of_a_lost_mask_or_unit(caplo
             for partial in (numpy.ma.array([1.0], mask=[1]), numpy.datetime64("2020-01-01"), numpy.timedelta64(1, "s")):
                 await sender.kv.put("k", partial)
                 assert warned(caplog) == ["type_lost"]
+
+
+@pytest.mark.parametrize(
+    ("value", "plain"),
+    [
+        (numpy.datetime64("2020-01-02"), datetime.date(2020, 1, 2)),
+        (numpy.datetime64("2020-01-02T03:04:05.000006", "ns"), datetime.datetime(2020, 1, 2, 3, 4, 5, 6)),
+        (pandas.Timestamp("2020-01-02"), datetime.datetime(2020, 1, 2)),
+        (pandas.Timestamp("2020-01-02", tz="UTC"), datetime.datetime(2020, 1, 2, tzinfo=datetime.UTC)),
+        (pandas.Timedelta("1s"), datetime.timedelta(seconds=1)),
+    ],
+)
+@virtual
+async def test_a_time_of_numpy_or_pandas_travels_as_the_equal_python_value(value, plain, caplog):
+    app = fdn.App()
+
+    @app.task
+    async def untyped(it) -> None: ...
+
+    async def is_equal(it: type(plain)) -> bool:
+        return it == plain
+
+    async with Cluster(1, app=app) as cluster:
+        cluster[0].serve("is_equal", is_equal)
+        for sender in (cluster[0], cluster.client()):
+            assert await sender.call("is_equal", value)
+        assert warned(caplog) == []
+        await cluster[0].submit(untyped, value)
+        assert warned(caplog) == ([] if getattr(plain, "tzinfo", None) else ["type_lost"])
+
+
+@pytest.mark.parametrize(
+    ("value", "advice"),
+    [
+        (1j, "value.real, value.imag"),
+        (numpy.complex64(1j), "value.real, value.imag"),
+        (numpy.zeros(1, "i4,f8")[0], "value.item()"),
+        (pandas.NaT, "send None"),
+        (numpy.datetime64("NaT", "s"), "send None"),
+        (numpy.datetime64(1, "ns"), "datetime64[us]"),
+        (numpy.datetime64("2020-01"), "datetime64[us]"),
+        (pandas.Timestamp(1), 'round("us")'),
+        (pandas.Timedelta(1), 'round("us")'),
+        (2**100, "as text"),
+    ],
+)
+@virtual
+async def test_the_refusal_of_a_scalar_says_what_to_send(value, advice):
+    async with Cluster(1) as cluster:
+        for sender in (cluster[0], cluster.client()):
+            with pytest.raises(fdn.BadRequest, match=re.escape(advice)):
+                await sender.publish("values", value)
+
+
+def test_a_timestamp_in_a_model_keeps_its_offset():
+    class Reading(pydantic.BaseModel):
+        at: datetime.datetime
+
+    assert decode(encode(Reading(at=pandas.Timestamp("2020-01-02T00:00+01:00")))) == {"at": "2020-01-02T00:00:00+01:00"}
