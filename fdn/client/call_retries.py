@@ -5,6 +5,7 @@ from typing import Any, Final
 
 from fdn.client.codec import Meta
 from fdn.errors import Error, may_have_run
+from fdn.values.arrays import plain_integer
 from fdn.values.backoff import Backoff
 
 __all__ = ("RETRY_BACKOFF_S", "CallRetries")
@@ -19,7 +20,7 @@ class CallRetries:
 
     def __init__(self, retry: Any, rand: Callable[[], float]) -> None:
         # The whole budget of retries. It never decreases: `_made` counts the retries that are used.
-        self._left = getattr(retry, "attempts", retry) or 0
+        self._left = plain_integer(getattr(retry, "attempts", retry) or 0)
         self._retry = retry
         self._rand = rand
         self._made = 0

@@ -15,7 +15,7 @@ import msgpack
 from fdn.client.attachment_decoding import insert_attachments, on_ext
 from fdn.client.unpacking import UNDECODABLE, elements, unpack
 from fdn.errors import BadRequest
-from fdn.values.arrays import is_array
+from fdn.values.arrays import is_array, plain_integer
 
 __all__ = (
     "TO_CALLEE",
@@ -247,6 +247,8 @@ def encode_send_options(key: str | bytes | None, priority: int) -> dict[int, Any
     size = len(key.encode()) if isinstance(key, str) and _is_utf8(key) else len(key) if isinstance(key, bytes) else 0
     if key is not None and not 0 < size <= _KEY_BYTES_MAX:
         raise BadRequest(f"key={key!r}", hint=f"expected UTF-8 text or bytes of 1 to {_KEY_BYTES_MAX} bytes")
+    if type(priority) is not int:
+        priority = plain_integer(priority)
     if type(priority) is not int or abs(priority) > _PRIORITY_MAX:
         raise BadRequest(
             f"priority={priority!r}", hint=f"expected a whole number from {-_PRIORITY_MAX} to {_PRIORITY_MAX}"

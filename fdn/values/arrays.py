@@ -14,7 +14,16 @@ from fdn.values.imported_modules import imported
 if TYPE_CHECKING:
     import numpy
 
-__all__ = ("copy_array_bytes", "describe", "is_array", "is_array_type", "listed", "plain_scalar", "rebuild")
+__all__ = (
+    "copy_array_bytes",
+    "describe",
+    "is_array",
+    "is_array_type",
+    "listed",
+    "plain_integer",
+    "plain_scalar",
+    "rebuild",
+)
 
 _DIMENSIONS_MAX: Final = 32
 _FINE_UNITS: Final = ("ns]", "ps]", "fs]", "as]")  # the ends of the dtypes that are finer than Python's times
@@ -50,6 +59,12 @@ def plain_scalar(value: object) -> Any:
     if isinstance(plain, str):
         raise TypeError(f"no timedelta equals {plain}; convert it with astype('timedelta64[us]'), or send an array")
     return plain
+
+
+def plain_integer(value: Any) -> Any:
+    """Return a numpy integer as an `int`, and any other value unchanged."""
+    is_integer = getattr(getattr(value, "dtype", None), "kind", "") in ("i", "u") and not value.ndim
+    return int(value) if is_integer else value
 
 
 def _numpy_time(value: Any) -> Any:

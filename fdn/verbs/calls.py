@@ -38,6 +38,7 @@ from fdn.runtime.data.send_options import NO_OPTIONS, Key, SendOptions
 from fdn.scopes.context import Scope, joined, nested, scope_var
 from fdn.scopes.scope_blocks import ScopeBlock
 from fdn.settings.policy import Policy
+from fdn.values.arrays import plain_integer
 from fdn.values.durations import Duration, to_seconds
 from fdn.verbs.options import T, WhenFull, check_timeout, send_options, with_headers
 from fdn.warnings.messages import LIMIT_SKIPS_STREAMS, MESSAGE_OPTION_IGNORED
@@ -187,6 +188,8 @@ class NodeCallMethods(Assembly):
         if timeout is not None:
             timeout = check_timeout(timeout)
         decoder = PLAIN if returns is None else decoder_for(returns)  # type: ignore[arg-type]
+        if retry is not None:
+            retry = plain_integer(retry)
         # a plain number is the number of retries
         tries = Retry(retry) if isinstance(retry, int) else retry
         options = self._no_options

@@ -7,6 +7,7 @@ from fdn.assembly.builder import Assembly
 from fdn.blobs.blob_store import BlobSource
 from fdn.errors import BadRequest
 from fdn.messages.blob import Blob
+from fdn.values.arrays import plain_integer
 
 if TYPE_CHECKING:
     import numpy
@@ -78,6 +79,7 @@ class NodeLargeObjectMethods(Assembly):
 
         try:
             kind = numpy.dtype(dtype)
+            shape = plain_integer(shape)
             dimensions = (shape,) if isinstance(shape, int) else tuple(shape)
             if kind.hasobject or min(dimensions, default=0) < 0:
                 raise ValueError("expected numbers in an array of no negative size")

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, TypeAlias
 
 from fdn.errors import BadRequest
+from fdn.values.arrays import plain_integer
 from fdn.values.durations import NO_LIMIT_S, Duration, refuse_months, to_seconds
 from fdn.values.imported_modules import imported
 from fdn.values.raw_values import EXPIRY_PREFIX, bytes_of, valid_text
@@ -31,6 +32,7 @@ __all__ = (
 LATCH_COUNT_SUFFIX: Final = "/fdn.count"  # follows a latch's key: the record of the first countdown's count
 # The attributes that mark a msgspec Struct, a dataclass and a pydantic model.
 _TYPED: Final = ("__struct_fields__", "__dataclass_fields__", "model_dump_json")
+_PLAIN: Final = frozenset((str, bytes, int, bool))
 _PROPERTIES: Final = ("value", "created", "modified", "version")  # indexed by the values of `fdn.Property`
 _OPERATORS: Final = ("equal", "unequal", "less", "greater")  # indexed by the values of `fdn.Operator`
 _COMPARED: Final = ("value", "modified", "version", "created")  # a condition compares the first of these that it has
@@ -119,7 +121,7 @@ def cas_condition(key: str, revision: Any, expected: Any) -> dict[str, Any]:
     """Return the condition of `kv.cas` as a map."""
     if (revision is None) == (expected is None):
         raise BadRequest(f"cas({key!r}) needs either revision= or expected=")
-    if revision is not None and not (isinstance(revision, int) and revision >= 0):
+    if revision is not None and not (isinstance(plain_integer(revision), int) and revision >= 0):
         raise BadRequest(f"revision={revision!r}", hint="expected a row's revision, or 0 for a key that does not exist")
     return {"key": key, "value": expected} if revision is None else {"key": key, "modified": int(revision)}
 
@@ -169,7 +171,7 @@ def _steps(name: str, given: Any) -> Iterable[Any]:
 
 
 def _checked(step: Mapping[str, Any], warnings: "Callable[[], WarningLog] | None" = None) -> dict[str, Any]:
-    fields = dict(step)
+    fields = {name: it if type(it) in _PLAIN else plain_integer(it) for name, it in step.items()}
     if "key" in fields:
         valid_text("the key", fields["key"])
     # In a condition, a value of None means that another property is compared.

@@ -6,6 +6,7 @@ from typing import Any, Final
 from fdn.coordination.key_value.kv_validation import is_shown
 from fdn.errors import BadRequest, Error
 from fdn.system_requests.reason_codes import reason_of
+from fdn.values.arrays import plain_integer
 from fdn.values.raw_values import valid_text
 
 __all__ = ("PAGE_ENTRIES_MAX", "pages")
@@ -24,6 +25,7 @@ async def pages(
         start: The first key.
         limit: The maximum number of entries; 0 means no limit.
     """
+    limit = plain_integer(limit)
     if type(limit) is not int or limit < 0:
         raise BadRequest(f"limit={limit!r}", hint="expected a number of rows, or 0 for all")
     fields = {"key": valid_text("the prefix", prefix), "prefix": True, "start": valid_text("start", start)}

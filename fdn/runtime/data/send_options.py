@@ -10,6 +10,7 @@ import blake3
 
 from fdn.errors import BadRequest
 from fdn.transports.wire.envelope import MetaKey
+from fdn.values.arrays import plain_integer
 
 __all__ = (
     "KEY_BYTES_MAX",
@@ -73,6 +74,8 @@ class SendOptions:
             raise BadRequest(
                 f"key={key!r}", hint=f"expected a str or bytes of 1 to {KEY_BYTES_MAX} bytes: write key=str(number)"
             )
+        if type(priority) is not int:
+            priority = plain_integer(priority)
         if type(priority) is not int or priority not in PRIORITIES:
             raise BadRequest(
                 f"priority={priority!r}",

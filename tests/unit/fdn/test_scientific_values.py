@@ -170,3 +170,19 @@ def test_a_timestamp_in_a_model_keeps_its_offset():
         at: datetime.datetime
 
     assert decode(encode(Reading(at=pandas.Timestamp("2020-01-02T00:00+01:00")))) == {"at": "2020-01-02T00:00:00+01:00"}
+
+
+@virtual
+async def test_a_numpy_integer_counts_as_a_whole_number():
+    one = numpy.int64(1)
+    async with Cluster(1) as cluster:
+        cluster[0].serve("echo", lambda it: it)
+        for count, sender in enumerate((cluster[0], cluster.client()), 1):
+            assert await sender.counter("c").add(one) == count
+            await sender.submit("later", priority=one)
+            assert await sender.call("echo", 2, priority=one, retry=one) == 2
+            await sender.publish("values", priority=one)
+            await sender.kv.cas(f"k{count}", b"v", revision=numpy.int64(0))
+            assert len(await sender.kv.list("k", limit=one)) == 1
+            with pytest.raises(fdn.BadRequest):
+                await sender.submit("later", priority=numpy.float64(1.5))

@@ -27,6 +27,7 @@ from fdn.services.tasks.records import HEADER, QueuePolicy
 from fdn.services.tasks.schedules import first_due
 from fdn.services.tasks.value_encoding import pack_value
 from fdn.values import annotations
+from fdn.values.arrays import plain_integer
 from fdn.values.backoff import Backoff
 from fdn.values.durations import Duration, read_seconds, refuse_months, to_seconds
 from fdn.values.units import parse_number
@@ -355,6 +356,7 @@ def valid_task_name(name: object, error: type[Error] = BadRequest) -> str:
 
 def valid_priority(priority: object, error: type[Error] = BadRequest) -> int:
     """Return `priority` if it is in range."""
+    priority = plain_integer(priority)
     if not isinstance(priority, int) or abs(priority) > _PRIORITY_MAX:
         hint = f"expected a whole number from -{_PRIORITY_MAX} to {_PRIORITY_MAX}; a higher priority starts first"
         raise error(f"priority={priority!r}", hint=hint)
