@@ -29,6 +29,8 @@ def read_seconds(value: Any) -> float:
 
         return parse_duration(value)
     try:
+        if hasattr(value, "dtype") and getattr(value.dtype, "kind", "") == "m":  # `float` ignores a timedelta64's unit
+            value = value / value.dtype.type(1, "s")
         seconds = float(value.total_seconds() if hasattr(value, "total_seconds") else value)
     except (TypeError, ValueError, OverflowError):
         seconds = math.nan

@@ -186,3 +186,11 @@ async def test_a_numpy_integer_counts_as_a_whole_number():
             assert len(await sender.kv.list("k", limit=one)) == 1
             with pytest.raises(fdn.BadRequest):
                 await sender.submit("later", priority=numpy.float64(1.5))
+
+
+def test_a_numpy_time_span_is_a_duration_in_its_own_unit():
+    for span in (numpy.timedelta64(3600 * 10**9, "ns"), numpy.timedelta64(1, "h"), numpy.timedelta64(3600)):
+        assert to_seconds("after", span) == 3600
+    for unclear in (numpy.timedelta64(1, "M"), numpy.timedelta64("NaT", "s")):
+        with pytest.raises(fdn.BadRequest, match="expected seconds"):
+            to_seconds("after", unclear)
