@@ -197,7 +197,10 @@ def validation_error(error: Exception) -> BadRequest:
     # a warning that `strict` has turned into a refusal
     if isinstance(refusal := error.__cause__, BadRequest) and "warning" in refusal.facts:
         return refusal
-    return BadRequest(f"payload does not fit: {error}", hint="compare it with the handler's annotations")
+    # msgspec names every extension of MessagePack `ext`.
+    reason = str(error).replace("got `ext`", "got a numpy array, a blob or another extension")
+    advice = "" if reason == str(error) else "; send array.tolist(), or annotate numpy.ndarray"
+    return BadRequest(f"payload does not fit: {reason}", hint=f"compare it with the handler's annotations{advice}")
 
 
 class Signature:

@@ -194,3 +194,13 @@ def test_a_numpy_time_span_is_a_duration_in_its_own_unit():
     for unclear in (numpy.timedelta64(1, "M"), numpy.timedelta64("NaT", "s")):
         with pytest.raises(fdn.BadRequest, match="expected seconds"):
             to_seconds("after", unclear)
+
+
+@virtual
+async def test_the_refusal_of_an_array_for_a_list_names_numpy():
+    async def total(numbers: list[float]) -> None: ...
+
+    async with Cluster(1) as cluster:
+        cluster[0].serve("total", total)
+        with pytest.raises(fdn.BadRequest, match=r"numpy array.*tolist"):
+            await cluster[0].call("total", numpy.ones(2))
