@@ -18,9 +18,9 @@ import functools
 import sys
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any, TypeGuard, TypeVar
 
-__all__ = ("as_future", "before_cancel_all", "is_guarded", "start_task")
+__all__ = ("as_future", "before_cancel_all", "is_guarded", "is_task", "start_task")
 
 _T = TypeVar("_T")
 before_cancel_all: dict[asyncio.AbstractEventLoop, Callable[[], None]] = {}
@@ -46,6 +46,11 @@ def start_task(
 def is_guarded(task: asyncio.Task[Any]) -> bool:
     """Return whether `start_task` has started a task while its loop was in `before_cancel_all`."""
     return getattr(task.cancel, "func", None) is _cancel_guarded
+
+
+def is_task(value: object) -> TypeGuard[asyncio.Task[Any]]:
+    """Return whether a value is a task. nest_asyncio replaces `asyncio.Task`, so two such classes may exist."""
+    return hasattr(value, "get_coro") and asyncio.isfuture(value)
 
 
 def _cancel_guarded(reference: "weakref.ref[asyncio.Task[Any]]", msg: object = None) -> bool:
@@ -84,7 +89,7 @@ def _start_lazily(
 
 def as_future(work: Awaitable[_T]) -> asyncio.Future[_T]:
     """Do what `asyncio.ensure_future` does by default, under any task factory."""
-    if isinstance(work, asyncio.Future):
+    if asyncio.isfuture(work):
         return work
     return start_task(work if isinstance(work, Coroutine) else _awaited(work))
 

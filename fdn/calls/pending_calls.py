@@ -11,6 +11,7 @@ The deadline travels as the remaining milliseconds. A call that times out, or wh
 import asyncio
 import logging
 import random
+from asyncio import Future  # bound once, because nest_asyncio replaces `asyncio.Future`
 from collections.abc import Container
 from typing import Any, Final
 
@@ -33,7 +34,7 @@ from fdn.values.request_ids import request_id_counter
 __all__ = ("PendingCalls", "decode_error", "lost_call")
 
 _log = logging.getLogger("fdn.messaging.calls")
-_set_result: Final = asyncio.Future.set_result  # CPython 3.11 does not cache the methods of a future
+_set_result: Final = Future.set_result  # CPython 3.11 does not cache the methods of a future
 _CALL: Final = int(Kind.CALL)
 # A pending call: the callee's node id, the future of the reply, the target, and the call's bucket in `TimingWheel`.
 _Pending = tuple[str, "asyncio.Future[Body]", str, set[int]]
@@ -158,7 +159,7 @@ class PendingCalls:
                 hint="make fewer at once, or raise calls.in_flight_max",
             )
         call_id = next(self._ids)
-        future: asyncio.Future[Body] = asyncio.Future(loop=self._loop)
+        future: asyncio.Future[Body] = Future(loop=self._loop)
         self._pending[call_id] = node, future, to, self._deadlines.add(call_id, deadline_at)
         envelope = Envelope(_CALL, to, call_id, 0, meta, body)
         try:

@@ -42,6 +42,7 @@ from fdn.messages.payloads import DECODE_ERRORS, decode, open_parcel
 from fdn.messages.subject_matching import valid_pattern, valid_queue, warn_of_mqtt
 from fdn.runtime.data.data_plane import Ticket
 from fdn.runtime.data.send_options import clusters_of
+from fdn.scopes.background import is_task
 from fdn.scopes.context import Scope, inherited_meta, unpack_headers, unpack_trace, unpack_tracestate
 from fdn.scopes.tracing import parse_trace, traceparent_of
 from fdn.transports.parcel import Parcel
@@ -387,7 +388,7 @@ class Subscription(Generic[I_co]):
     def _has_live_reader(self) -> bool:
         """Whether a task that has not ended iterates over the subscription."""
         reader = self._reader and self._reader()
-        return bool(self._readers) or (isinstance(reader, asyncio.Task) and not reader.done())
+        return bool(self._readers) or (is_task(reader) and not reader.done())
 
     def _holdup(self) -> Holdup | None:
         """Return a holdup if the full queue makes publishers wait. A slow reader that blocks nobody is no holdup."""

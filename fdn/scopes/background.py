@@ -9,7 +9,7 @@ import contextvars
 from collections.abc import Awaitable, Coroutine, Iterable
 from typing import Any, Final, Protocol, TypeVar
 
-from fdn.transports.task_start import as_future, start_task
+from fdn.transports.task_start import as_future, is_task, start_task
 
 __all__ = (
     "TaskSet",
@@ -18,6 +18,7 @@ __all__ = (
     "cancel",
     "cancel_all",
     "done_within",
+    "is_task",
     "run_all",
     "settle",
     "start_task",

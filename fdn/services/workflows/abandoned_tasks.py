@@ -61,7 +61,9 @@ def abandon(tasks: Iterable[Any]) -> None:
     try:
         for task in tasks:
             # The base class's method marks the task as cancelled, without throwing into its coroutine.
-            asyncio.Future.cancel(task)
+            # That class is not `asyncio.Future` once nest_asyncio has replaced the latter.
+            base: Any = next(it for it in type(task).__mro__ if it.__name__ == "Future")
+            base.cancel(task)
             with contextlib.suppress(Exception, asyncio.CancelledError, BaseExceptionGroup):
                 task.get_coro().close()
     finally:

@@ -22,6 +22,7 @@ import zlib
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeVar
 
+from fdn.scopes.background import is_task
 from fdn.services.workflows.as_completed_order import rank_in_as_completed
 from fdn.services.workflows.history_cursor import FlowCursor
 from fdn.services.workflows.timer_replay import ReplayedTimers
@@ -207,7 +208,7 @@ class Scheduler:
             self._callbacks += 1
             if self.stepped is not None:
                 task = getattr(handle._callback, "__self__", None)  # type: ignore[attr-defined]
-                if isinstance(task, asyncio.Task):
+                if is_task(task):
                     self.stepped[task] = None
             _run(handle)
             if self._unordered:

@@ -27,6 +27,7 @@ from collections.abc import Container, Iterator
 from typing import Any, Final, NamedTuple
 
 from fdn.metrics.thread_frames import awaited_by
+from fdn.scopes.background import is_task
 from fdn.services.workflows.deterministic_scheduler import Scheduler
 
 __all__ = ("EXTERNAL_AWAIT_S_MAX", "ExternalAwait", "ExternalAwaitTracker")
@@ -137,9 +138,9 @@ class ExternalAwaitTracker:
         """
         if isinstance(awaited, list | set):
             return any(map(self._has_foreign, awaited))
-        if not isinstance(awaited, asyncio.Future) or awaited.done():
+        if not asyncio.isfuture(awaited) or awaited.done():
             return False
-        if isinstance(awaited, asyncio.Task):
+        if is_task(awaited):
             return awaited is not self._body and awaited not in self._scheduler.tasks
         callbacks = (callback for callback, _ in awaited._callbacks or ())
         is_thread = any(getattr(it, "__module__", "") == "asyncio.futures" for it in callbacks)  # set by `wrap_future`
