@@ -9,10 +9,18 @@ pieces. A *reference* names a blob and its *holders*, the nodes that serve it.
 
 import asyncio
 import contextlib
-import inspect
 import os
 import random
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Generator,
+    Iterable,
+    Sequence,
+)
 from threading import get_ident
 from typing import TYPE_CHECKING, Any
 
@@ -238,9 +246,9 @@ async def _each(source: Any) -> AsyncIterator[Buffer]:
             for part in source:
                 yield part
     finally:
-        if inspect.isasyncgen(source):
+        if isinstance(source, AsyncGenerator):
             await source.aclose()
-        elif inspect.isgenerator(source):
+        elif isinstance(source, Generator):
             source.close()
 
 

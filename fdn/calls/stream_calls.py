@@ -11,10 +11,9 @@ A *switched* call is one that this node forwards without a task; see `fdn.calls.
 
 import asyncio
 import functools
-import inspect
 import logging
 import math
-from collections.abc import AsyncIterable, Callable, Container, Iterable, Sequence
+from collections.abc import AsyncIterable, Callable, Container, Generator, Iterable, Sequence
 from typing import Any, Final
 
 from fdn.calls.caller import Caller
@@ -582,7 +581,7 @@ class StreamCaller:
 
 async def _close_producer(items: Items) -> None:
     """Close a generator or stream that was abandoned before its end. Nothing else closes it in time."""
-    if inspect.isgenerator(items):
+    if isinstance(items, Generator):
         items.close()
     elif isinstance(items, AsyncIterable) and hasattr(items, "aclose"):
         await items.aclose()

@@ -9,13 +9,14 @@ from __future__ import annotations  # evaluating annotations would slow the star
 import contextlib
 import functools
 import threading
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator
 from types import AsyncGeneratorType, FunctionType
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, TypeAlias, TypeVar, cast, overload
 
 from fdn.client.client_operations import resolved
 from fdn.coordination.locks.with_blocks import BlockPlace, OpenBlocks, block_place
 from fdn.errors import Error
+from fdn.scopes.interrupted_reads import InterruptibleGenerator
 from fdn.scopes.interruptions import cannot_wait
 from fdn.system_requests.api_variants import add_lazily
 from fdn.system_requests.handle import Handle
@@ -99,7 +100,7 @@ def blocking_form(run: Run, value: Any) -> Any:
     if isinstance(value, Handle):
         value._note_thread(threading.get_ident())
         return Blocking(run, value)
-    return _items(run, value) if isinstance(value, AsyncIterator) else value
+    return InterruptibleGenerator(_items(run, value)) if isinstance(value, AsyncIterator) else value
 
 
 class Blocking:
@@ -267,7 +268,7 @@ def _run_locked(lock: Any, run: Run, make: Callable[[], Any]) -> Any:
         return run(make)
 
 
-def _items(run: Run, items: AsyncIterator[Any]) -> Iterator[Any]:
+def _items(run: Run, items: AsyncIterator[Any]) -> Generator[Any, None, None]:
     async def read() -> Any:
         return await anext(items, _END)
 

@@ -34,6 +34,7 @@ from fdn.runner.slot_lending import holding_var, wait_in_slices
 from fdn.runtime.diagnostics.call_site import call_site
 from fdn.runtime.loops.loop_end import AT_ONCE_S
 from fdn.runtime.loops.plane_thread import PlaneLoop
+from fdn.scopes.interrupted_reads import InterruptibleGenerator
 from fdn.scopes.interruptions import (
     cannot_wait,
     holds_logging_lock,
@@ -397,7 +398,7 @@ class Node(BlockingNodeVerbs):
 
         self._check()
         options: dict[str, Any] = {"ordered": ordered, "return_exceptions": return_exceptions, "progress": progress}
-        return MapRun(self._node, function, items, **options).blocking_results(self._do)
+        return InterruptibleGenerator(MapRun(self._node, function, items, **options).blocking_results(self._do))
 
     def once(self, name: str, work: Callable[[], bytes | str | None], **options: Unpack[_OnceOptions]) -> bytes:
         """Blocking form of `fdn.Node.once`. `work` is a plain function, and runs on a worker thread."""

@@ -15,6 +15,7 @@ import msgspec
 from fdn.handlers.services import Service
 from fdn.runner.slot_lending import AwaitedTask, with_lent_slot
 from fdn.scopes.context import Context, Scope, scope_var
+from fdn.scopes.interrupted_reads import InterruptibleAsyncGenerator
 from fdn.verbs.pool_owner import PoolOwner
 
 if TYPE_CHECKING:
@@ -97,7 +98,7 @@ class NodeWorkerPoolMethods(PoolOwner):
         self._check_running()
         node = cast("MapNode", self)
         run = MapRun(node, function, items, ordered=ordered, return_exceptions=return_exceptions, progress=progress)
-        return run.results()
+        return InterruptibleAsyncGenerator(run.results())
 
     def executor(self, *, local: bool = False, processes: int | str = "auto") -> Executor:
         """Return a `concurrent.futures.Executor` that runs services and tasks on all nodes that have them.

@@ -17,7 +17,17 @@ import contextlib
 import itertools
 import sys
 import time
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sized
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    AsyncIterator,
+    Callable,
+    Coroutine,
+    Generator,
+    Iterable,
+    Iterator,
+    Sized,
+)
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest
@@ -78,7 +88,7 @@ class MapRun:
         # `_changed` wakes `_step`, and `_has_capacity` wakes `_pump`
         self._changed, self._has_capacity = asyncio.Event(), asyncio.Event()
 
-    async def results(self) -> AsyncIterator[Any]:
+    async def results(self) -> AsyncGenerator[Any, None]:
         """Yield the results on the node's loop."""
         try:
             items: list[Any] = []
@@ -89,7 +99,9 @@ class MapRun:
         finally:
             await self._close()
 
-    def blocking_results(self, run: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]) -> Iterator[Any]:
+    def blocking_results(
+        self, run: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]
+    ) -> Generator[Any, None, None]:
         """Yield the results on the caller's thread, which also reads the items.
 
         Args:
