@@ -69,6 +69,9 @@ _ONE_WAY_BATCH: Final = 320
 # messages of one loop iteration that are sent early; further ones fill the send queue, so that their sender waits and
 # the loop runs
 _EARLY_MAX: Final = 1024
+# A burst reads the clock for each of its first messages, and then once for each this many.
+_CLOCK_EVERY: Final = 32
+_COMPUTING_S: Final = 0.005  # between two such readings; a slower sender computes, and may not yield for long
 
 
 class Client(ClientMethods):
@@ -132,6 +135,7 @@ class Client(ClientMethods):
         # The core's deadline for which `_timer` is armed, or None.
         self._timer_at: float | None = None
         # Set while `_flush_batch` is scheduled. New messages then join the batch.
+        self._burst_read_at = 0.0  # the last reading of the clock in this loop iteration's burst
         self._flush_handle: asyncio.Handle | None = None
         self._without_loop = threading.Lock()  # held by the thread that closes the client without its loop
         call = self._reference.call
@@ -548,18 +552,26 @@ class Client(ClientMethods):
             self._queued = self._queued or 1
         elif self._loop is not None and not self._loop.is_closed():
             self._flush_handle = self._loop.call_soon(self._flush_batch)
+            self._burst_read_at = self._clock()
             self._push()
 
     def _send_soon(self, batch_size: int) -> None:
         """Act as `_pump_soon`, but also send after every `batch_size` messages of a burst.
 
-        The node can then work on the first messages while the sender produces further ones.
+        The node can then work on the first messages while the sender produces further ones. A sender that computes
+        between its messages gains nothing from a batch, so its messages leave at once.
         """
         if self._flush_handle is None:
             self._pump_soon()
             return
         self._queued = queued = self._queued + 1
-        if not queued % batch_size and queued <= _EARLY_MAX:
+        if queued % _CLOCK_EVERY and queued > _CLOCK_EVERY:
+            return  # each `batch_size` is a multiple of `_CLOCK_EVERY`
+        before, self._burst_read_at = self._burst_read_at, self._clock()
+        if self._burst_read_at - before > _COMPUTING_S:
+            self._queued = 1  # a new burst begins
+            self._push()
+        elif not queued % batch_size and queued <= _EARLY_MAX:
             self._push()
 
     def _flush_batch(self) -> None:
@@ -599,6 +611,7 @@ class Client(ClientMethods):
         if self._flush_handle is None and self._core.connection.received - received >= _BURST_MESSAGES:
             # runs after the woken tasks, so their messages share one batch
             self._flush_handle = self._loop.call_soon(self._flush_batch)
+            self._burst_read_at = self._clock()
         if more and not self._is_read_scheduled:
             self._is_read_scheduled = True
             self._loop.call_soon(self._resume_reading)
