@@ -39,6 +39,7 @@ LOOP_ACKNOWLEDGES: Final = WarningKind(
     harm="An exception or `break` has left a loop over a subscription. "
     "A new loop, or the end of the subscription, acknowledges the last event, although it may be unhandled. "
     "A durable subscription also warns if it lets another reader acknowledge the event of an idle reader. "
+    "It warns too if it withholds the last event while the same thread loops over another subscription of the group. "
     "A `break` after the handling is harmless, so `strict` refuses only a new loop inside an `except` block.",
     remedy="handle the event, and call mark_handled() before break; "
     "after an error, call mark_failed(error) on a durable "

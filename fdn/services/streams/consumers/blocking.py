@@ -25,6 +25,7 @@ from fdn.services.streams.consumers.event import DurableEvent
 from fdn.services.streams.consumers.readers import origin_var, thread_var
 from fdn.services.streams.consumers.subscription import DurableSubscription
 from fdn.values.durations import NO_LIMIT_S, Duration
+from fdn.warnings.state import LOOP_ACKNOWLEDGES
 
 __all__ = ("BlockingDurableSubscription", "subscribe_client", "subscribe_node")
 
@@ -40,6 +41,8 @@ class _ThreadReader:
     def __init__(self, job: "concurrent.futures.Future[Any] | None") -> None:
         self._error: BaseException | None = None
         self._callbacks: dict[Callable[[Any], object], asyncio.AbstractEventLoop] = {}
+        # the last `for` loop of this thread over each subscription; the reference is dead once the loop is left
+        self.loops: weakref.WeakKeyDictionary[DurableSubscription[Any], weakref.ref[Any]] = weakref.WeakKeyDictionary()
         self._is_job = job is not None
         if job is not None:
             self._token: weakref.ref[Any] = weakref.ref(job)
@@ -189,7 +192,10 @@ class BlockingDurableSubscription(Generic[T]):
         # read in the caller's thread, because the loop's thread cannot see its exception
         is_after_error = isinstance(sys.exception(), Exception)
         self._run_on_loop(lambda: self._subscription._begin_loop(is_after_error))
-        return _LoopIterator(self)
+        thread, iterator = _ThreadReader.current(), _LoopIterator(self)
+        thread.loops[self._subscription] = weakref.ref(iterator)
+        self._warn_of_withheld_event(thread)
+        return iterator
 
     def __next__(self) -> DurableEvent[T]:
         if (event := self.next(NO_LIMIT_S)) is None:
@@ -232,6 +238,18 @@ class BlockingDurableSubscription(Generic[T]):
         self._run_on_loop(self._subscription.wait_closed)
         if self._subscription.error is not None:
             raise self._subscription.error
+
+    def _warn_of_withheld_event(self, thread: _ThreadReader) -> None:
+        """Warn if the thread has left a loop over another subscription of the group, and still holds its event.
+
+        The program may still mark that event, so it cannot go back to the group.
+        """
+        for earlier, loop in list(thread.loops.items()):
+            is_left = loop() is None and earlier.durable == self.durable and earlier.pattern == self.pattern
+            if is_left and not earlier.closed and thread in earlier._owners.copy().values():
+                detail = "it withholds the event at which its loop was left, until it or its node or client is closed"
+                place = f"an earlier subscription to the durable group {self.durable}"
+                earlier._port.warnings.warn(LOOP_ACKNOWLEDGES, place, detail)
 
     def _read(self, timeout: Duration, loop_key: object) -> DurableEvent[T] | None:
         """Request the next event, for the `for` loop with `loop_key`, or for none."""

@@ -227,3 +227,19 @@ def test_a_failure_in_a_blocking_loop_warns_only_of_a_batch(shop, collects, capl
             if len(batch) == 3:
                 raise ConnectionError
     assert ("batch_acknowledged" in caplog.text) == collects
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize("is_marked", [False, True])
+def test_a_loop_warns_of_the_event_that_an_earlier_subscription_of_its_thread_withholds(shop, caplog, is_marked):
+    group = f"again-{is_marked}".lower()
+    with shop.subscribe("orders", durable=group) as earlier, shop.subscribe("orders", durable=group) as later:
+        with contextlib.suppress(KeyboardInterrupt):
+            for _ in earlier:
+                iter(later)
+                raise KeyboardInterrupt
+        assert "withholds" not in caplog.text
+        if is_marked:
+            earlier.mark_handled()
+        iter(later)
+        assert ("withholds" in caplog.text) != is_marked
