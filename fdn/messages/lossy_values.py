@@ -139,6 +139,8 @@ def _changes(value: Any, kind: Any, is_reply: bool) -> Iterator[tuple[WarningKin
         parts = [(dump_model(value), None)]
         if is_own and not is_reply and (detail := _shifted_fields(value)):
             yield OFFSET_LOST, detail
+    elif isinstance(value, dict) and hasattr(type(value), "todense"):  # scipy's `dok_array`
+        yield TYPE_LOST.never_refused, f"a {name} arrives as a dict without its shape, and from a node without entries"
     elif isinstance(value, dict):
         key_kind: Any = kind if is_untyped else getattr(kind, "key_type", None)
         yield from _changes([*value], kinds.ListType(key_kind), is_reply)

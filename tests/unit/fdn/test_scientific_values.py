@@ -1,6 +1,5 @@
 """The values of numerical programs arrive equal, are refused with a remedy, or cause a warning."""
 
-import collections
 import dataclasses
 import datetime
 import functools
@@ -204,3 +203,14 @@ async def test_the_refusal_of_an_array_for_a_list_names_numpy():
         cluster[0].serve("total", total)
         with pytest.raises(fdn.BadRequest, match=r"numpy array.*tolist"):
             await cluster[0].call("total", numpy.ones(2))
+
+
+@virtual
+async def test_a_sparse_array_that_is_a_dict_warns(caplog):
+    class Sparse(dict):  # as scipy's `dok_array`, which keeps its entries in an attribute
+        def todense(self): ...
+
+    async with Cluster(1, strict=True) as cluster:
+        cluster[0].serve("echo", lambda it: it)
+        await cluster[0].call("echo", {"matrix": Sparse()})
+        assert warned(caplog) == ["type_lost"]
