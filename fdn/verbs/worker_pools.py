@@ -15,7 +15,6 @@ import msgspec
 from fdn.handlers.services import Service
 from fdn.runner.slot_lending import AwaitedTask, with_lent_slot
 from fdn.scopes.context import Context, Scope, scope_var
-from fdn.scopes.interrupted_reads import InterruptibleAsyncGenerator
 from fdn.verbs.pool_owner import PoolOwner
 
 if TYPE_CHECKING:
@@ -93,6 +92,7 @@ class NodeWorkerPoolMethods(PoolOwner):
             RemoteError: The function raised. For a built-in exception, the error is also an instance of its class.
             WorkerDied: One item killed its worker three times.
         """
+        from fdn.scopes.interrupted_reads import InterruptibleAsyncGenerator
         from fdn.workers.map_run import MapRun
 
         self._check_running()
