@@ -8,7 +8,7 @@ import asyncio
 import logging
 import os
 import socket
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Final
 
 from fdn.bridge.options import BridgeOptions
@@ -32,6 +32,7 @@ class BridgeEnd:
 
     Attributes:
         addresses: The addresses, with the real port after `bind=0`.
+        all_ends: The sockets and tunnels of this bridge, including this one.
         public_key: The CURVE key in Z85, or empty.
         received: The messages that the bridge has taken, from a program or from the cluster.
         sent: The messages that the bridge has passed on, and the requests that got a result.
@@ -46,6 +47,7 @@ class BridgeEnd:
         self.options = options
         self.loop = asyncio.get_running_loop()
         self.addresses: list[str] = []
+        self.all_ends: Sequence[BridgeEnd] = (self,)
         self.public_key = ""
         self.received = self.sent = self.refused = self.unknown = 0
         self.drops: DropLog = DropLog(_log.warning, lambda seconds: self.loop.call_later(seconds, self.drops.flush))

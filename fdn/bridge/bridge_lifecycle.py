@@ -57,6 +57,7 @@ async def run_bridge(
         sockets = [_open(*each, affinity) for each in zip(described, stacks, clients, strict=True)]
         roles = []
         for socket, client in zip(sockets, clients, strict=True):
+            socket.all_ends = sockets
             # With `serve=` and `work=`, `timeout=` limits the wait for the program's reply, not the client's calls.
             if socket.options.timeout and socket.options.use not in ("serve", "work"):
                 client.timeout = socket.options.timeout

@@ -11,6 +11,8 @@ A PUSH sends such messages in *windows*, each bounded in bytes and time. Before 
 
 - If the receivers have capacity, or are unknown, the window opens.
 - If there are receivers without capacity, the PUSH waits without a time limit.
+- If a known consumer group is absent beside other receivers, the PUSH waits for the client's timeout, at most
+  `_ABSENT_GROUP_S`, and then forgets that group.
 - If there is no receiver, the PUSH waits for the client's timeout, and then sets `_has_no_receiver`. While that is set,
   windows open without a wait, and their messages count as dropped or unknown.
 """
@@ -33,10 +35,11 @@ from fdn.bridge.bodies import (
 )
 from fdn.bridge.bridge_end import STOPPING, UNSERVED_S
 from fdn.bridge.large_messages import LARGE_BYTES
-from fdn.bridge.receivers import ReceiverCounts, has_capacity
+from fdn.bridge.receivers import AwaitedGroups, ReceiverCounts, has_capacity
 from fdn.bridge.sockets import BridgeSocket
 from fdn.client.client import Client
 from fdn.errors import DeadlineExceeded, Error
+from fdn.messages.subject_matching import PatternTrie
 from fdn.scopes.background import cancel_all, start_task
 from fdn.system_requests.retry import with_retries
 from fdn.values.backoff import Backoff
@@ -55,6 +58,7 @@ _WINDOW_S: Final = 0.1  # a window's lifetime; well below the time for which a l
 _SHORT_TOPIC_BYTES: Final = 64  # the subject of such a topic needs no truncation, even if each byte is percent-encoded
 _CONFIRM_S: Final = 1.0
 _FULL_S: Final = 10.0  # how long a PUSH waits for a full PULL before the bridge logs the wait
+_ABSENT_GROUP_S: Final = 60.0  # the longest time for which an absent group delays a subject's other receivers
 # the bridge warns if the waiting messages of one connection may exceed this
 _WAITING_BYTES_QUIET: Final = 512 * 1024 * 1024
 _BACKOFF: Final = Backoff(0.002, 0.1)
@@ -89,6 +93,15 @@ def _read(socket: BridgeSocket, frames: MessageParts) -> tuple[str, Any, dict[st
     return subject, socket.body.read(body), {ONE_FRAME: subject} if len(frames) == 1 else None
 
 
+def _own_groups(socket: BridgeSocket) -> set[str]:
+    """Return the groups in which the PULLs of the same bridge receive the events of a PUSH."""
+    groups = PatternTrie[str]()
+    for end in socket.all_ends:
+        if end.options.kind == "pull" and not end.options.durable:
+            groups.add(end.options.name, end.options.queue)
+    return set(groups.matching(socket.options.name)) if socket.options.use == "publish" else set()
+
+
 class _Sender:
     """Sends events or casts, and counts them when the node has confirmed them."""
 
@@ -97,6 +110,7 @@ class _Sender:
         self._client = client
         self._is_cast = socket.options.use == "cast"
         self._receivers = ReceiverCounts(client, "call" if self._is_cast else "publish", socket.options.name)
+        self._groups = AwaitedGroups(_own_groups(socket))
         # The messages given to the client that no confirmation has counted yet.
         self._unconfirmed = 0
         self._confirming = asyncio.Lock()
@@ -156,13 +170,18 @@ class _Sender:
             polled_at = socket.loop.time()
             counts = await self._receivers.fetch()
             # `counts` is None if the receivers are unknown, and empty if there is no receiver.
-            if counts is None or (counts and has_capacity(counts)):
+            if counts is None:
                 self._has_no_receiver = False
                 break
-            if counts:
+            if counts and not has_capacity(counts):
                 self._has_no_receiver, last_seen_at = False, polled_at
                 if polled_at - begun_at >= _FULL_S:
                     socket.log(logging.INFO, "the PUSH waits, because each PULL of a group for %s is full", name)
+            elif self._awaits_group(counts, polled_at, last_seen_at):
+                self._has_no_receiver = False
+            elif counts:
+                self._has_no_receiver = False
+                break
             # Stop waiting. The messages sent from now on count as dropped or unknown, so count the earlier ones first.
             elif self._has_no_receiver or polled_at - last_seen_at >= self._client.timeout:
                 await self._confirm()
@@ -176,6 +195,20 @@ class _Sender:
             await asyncio.sleep(_BACKOFF.delay_s(attempt))
         self._window_bytes = _WINDOW_BYTES
         self._window_ends_at = socket.loop.time() + _WINDOW_S
+
+    def _awaits_group(self, counts: dict[str, int], now: float, waiting_since: float) -> bool:
+        """Return whether the PUSH must wait for an absent group, although its subject has other receivers."""
+        socket = self._socket
+        name = socket.options.name
+        if not (absent := self._groups.absent(counts, now)):
+            return False
+        waited_s = now - waiting_since
+        is_over = self._has_no_receiver or socket.is_stopping or waited_s >= self._client.timeout
+        if overdue := self._groups.give_up(now if is_over else now - _ABSENT_GROUP_S):
+            socket.warn("the group %s misses the messages of %s until it has a receiver", ", ".join(overdue), name)
+        elif waited_s >= UNSERVED_S:
+            socket.warn("the PUSH waits, because %s has no receiver in the group %s", name, ", ".join(absent))
+        return absent != overdue
 
     async def _confirm_regularly(self) -> None:
         while True:
