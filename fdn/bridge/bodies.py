@@ -24,6 +24,7 @@ __all__ = (
     "MessageParts",
     "Oversized",
     "frames_of",
+    "has_wildcard",
     "pattern_of",
     "split_head",
     "subject_of",
@@ -200,6 +201,11 @@ def topic_of(subject: str) -> bytes:
     return b".".join(b"" if it == _EMPTY_TOKEN else urllib.parse.unquote_to_bytes(it) for it in subject.split("."))
 
 
+def has_wildcard(pattern: str) -> bool:
+    """Return whether a pattern matches more than one subject."""
+    return not {"*", ">"}.isdisjoint(pattern.split("."))
+
+
 def pattern_of(prefix: bytes, scope: str) -> str:
     """Return the narrowest pattern inside `scope` that covers a SUB's prefix, or "" if no subject is in both.
 
@@ -207,7 +213,7 @@ def pattern_of(prefix: bytes, scope: str) -> str:
     The bytes after a space may belong to the body of a single frame, so they select nothing here.
     """
     # the messages of a single subject may lack a topic, and so begin with any bytes
-    if not {"*", ">"} & {*scope.split(".")}:
+    if not has_wildcard(scope):
         return scope
     # The prefix's complete tokens. The last one may be cut short, so it is dropped.
     whole = subject_of(prefix[:_TOPIC_BYTES_MAX].partition(b" ")[0]).split(".")[:-1]

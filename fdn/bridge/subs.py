@@ -11,7 +11,7 @@ import itertools
 import logging
 from typing import Any, Final
 
-from fdn.bridge.bodies import WHOLE, MessageParts, frames_of, pattern_of, topic_of
+from fdn.bridge.bodies import WHOLE, MessageParts, frames_of, has_wildcard, pattern_of, topic_of
 from fdn.bridge.sockets import BridgeSocket
 from fdn.client.client import Client
 from fdn.client.streams import ClientSubscription
@@ -65,6 +65,9 @@ class _Subs:
         self._filters: set[bytes] = set()  # all prefixes, also those that exceed a limit
         self._topic_filters: dict[str, tuple[bytes, ...]] = {}  # by subject, its non-empty prefixes in `_filters`
         self._has_logged_shapes = False
+        self._subject_with_topics = ""  # the last subject whose bare message has matched the same prefixes
+        # On a socket with a single subject, a prefix can only be meant for the messages' own bytes.
+        self._adds_topics = not socket.options.topic and has_wildcard(socket.options.name or ">")
         self._feeds: dict[str, asyncio.Task[None]] = {}  # by pattern
         # a serial number for each open subscription's pattern; the oldest has the lowest
         self._ages: dict[str, int] = {}
@@ -133,7 +136,7 @@ class _Subs:
                         if event.missed:
                             socket.warn("an unknown number of events of %s was missed", pattern)
                     elif frames := take_event(socket, event, socket.options.topic):
-                        if event.headers and event.headers.get(WHOLE) == event.subject and not socket.options.topic:
+                        if event.headers and event.headers.get(WHOLE) == event.subject and self._adds_topics:
                             frames = self._with_wanted_topic(event.subject, frames)
                         # `send` returns 0 on success, and an errno if a SUB is full.
                         if socket.send(frames):
@@ -160,8 +163,16 @@ class _Subs:
         if not wanted:
             return bare
         if not any(map(bare[0].startswith, self._filters)):
+            if subject == self._subject_with_topics:
+                self._socket.warn(
+                    "a SUB gets some messages of %s behind a topic frame, because its prefix matches that subject; "
+                    "set topic=none to filter only by the messages' bytes",
+                    subject,
+                )
             return [topic_of(subject), *bare]
-        if not self._has_logged_shapes and not all(map(bare[0].startswith, wanted)):
+        if all(map(bare[0].startswith, wanted)):
+            self._subject_with_topics = subject
+        elif not self._has_logged_shapes:
             self._has_logged_shapes = True
             self._socket.warn(
                 "a SUB that filters by the subject %s misses events, because another SUB takes them without a topic; "
