@@ -366,6 +366,12 @@ class BridgeSocket(BridgeEnd):
         self._socket.set(zmq.XPUB_NODROP, 1)
         self._is_lossy = True
 
+    def subscribe(self, prefix: bytes) -> None:
+        """Send the PUBs a further subscription."""
+        if not self._socket.closed:
+            self._socket.set(zmq.SUBSCRIBE, prefix)
+            self._refresh()
+
     def disconnect_all(self) -> None:
         """End all connections. The programs connect again, but a frozen program finishes no handshake."""
         (self.connections if self._relay is None else self._relay).disconnect_all()

@@ -12,6 +12,7 @@ import logging
 from typing import Any, Final
 
 from fdn.bridge.bodies import WHOLE, MessageParts, frames_of, has_wildcard, pattern_of, topic_of
+from fdn.bridge.proxy_loops import PROBE_START, LoopDetector
 from fdn.bridge.sockets import BridgeSocket
 from fdn.client.client import Client
 from fdn.client.streams import ClientSubscription
@@ -78,9 +79,14 @@ class _Subs:
     async def run(self) -> None:
         socket = self._socket
         scope = socket.options.name or ">"
+        loops = LoopDetector(socket)
         # An XPUB reports the first subscription to a prefix, and the end of the last subscription.
         async for frames in socket.messages():
             change, prefix = frames[0][:1], frames[0][1:]
+            if change == _SUBSCRIBE:
+                loops.on_subscribed(prefix)
+            if prefix.startswith(PROBE_START):
+                continue
             pattern = scope if socket.options.topic == "none" else pattern_of(prefix, scope)
             self._topic_filters.clear()
             if change == _SUBSCRIBE:

@@ -1,5 +1,11 @@
 """SUBs get what a plain PUB would send them."""
 
+import pytest
+import zmq
+
+from fdn.testing import eventually
+from tests.integration.bridge.linking import PATIENCE_S
+
 
 def test_a_socket_with_one_subject_filters_by_the_bytes_of_the_messages(link, logged):
     subscriber = link("sub subscribe=news").program(subscribe=b"news")
@@ -17,3 +23,22 @@ def test_a_prefix_that_matches_a_subject_and_some_of_its_messages_is_warned_of(l
     publisher.send(b"mixed 1")
     publisher.send(b"other 2")
     logged("set topic=none")
+
+
+@pytest.mark.parametrize("is_one_proxy", [True, False])
+def test_a_proxy_that_is_linked_both_ways_is_warned_of(link, logged, context, caplog, is_one_proxy):
+    with context.socket(zmq.XSUB) as front, context.socket(zmq.XPUB) as back:
+        ports = [it.bind_to_random_port("tcp://127.0.0.1") for it in (front, back)]
+        link(f"sub connect={ports[0]}", f"pub connect={ports[1]}")
+
+        def is_judged():
+            while back.poll(0):
+                subscription = back.recv()
+                if is_one_proxy:
+                    front.send(subscription)
+            return "circles" in caplog.text if is_one_proxy else "has subscribed" in caplog.text
+
+        if not is_one_proxy:
+            front.send(b"\1")
+        eventually("the bridge has the subscriptions", is_judged, PATIENCE_S)
+    assert ("circles" in caplog.text) == is_one_proxy
