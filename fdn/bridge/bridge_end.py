@@ -55,6 +55,9 @@ class BridgeEnd:
         self.changed = asyncio.Event()
         self._tasks = TaskSet()
         self._warned_at: dict[str, float] = {}  # by template
+        self._unlogged_unknown = 0
+        self._unknown_reason = ""
+        self._unknown_timer: asyncio.TimerHandle | None = None
 
     def __str__(self) -> str:
         # `kind` is the type of the program's socket, such as `req`, or `tunnel`.
@@ -85,7 +88,20 @@ class BridgeEnd:
         """Count and log messages that may be lost."""
         if count:
             self.unknown += count
-            self.warn("up to %d message(s) may be lost: %s", count, reason)
+            self._unlogged_unknown += count
+            self._unknown_reason = str(reason)
+            if self._unknown_timer is None:
+                self.log_unknown()
+
+    def log_unknown(self) -> None:
+        """Log the possibly lost messages since the last such line. Further ones share a line after `_QUIET_S`."""
+        if self._unknown_timer:
+            self._unknown_timer.cancel()
+            self._unknown_timer = None
+        if count := self._unlogged_unknown:
+            self._unlogged_unknown = 0
+            _log.warning("%s: up to %d message(s) may be lost: %s", self, count, self._unknown_reason)
+            self._unknown_timer = self.loop.call_later(_QUIET_S, self.log_unknown)
 
     def warn(self, template: str, *values: object) -> None:
         """Log a warning, unless a warning with this template is recent."""

@@ -574,6 +574,7 @@ class BridgeSocket(BridgeEnd):
         if self._goodbyes.has_unread_input and self.options.kind in _CALLERS:
             self.warn("requests that arrived during the stop may be lost, unread")
         self.drops.flush()
+        self.log_unknown()
 
 
 def _needs_relay(options: BridgeOptions) -> bool:
