@@ -4,6 +4,9 @@ The name is offered exactly while a program can accept a request. A request keep
 failure, even after its caller has left. So stale requests cannot pile up, and a late reply is never matched with
 another request.
 
+The casts that wait when the last program leaves are the *backlog* of the withdrawn service. They wait for the next
+program within the socket's timeout, and precede the casts of the next offer.
+
 A reply finds its request in one of three ways:
 
 - By id, with `envelope=id`, which is the default for a REP. Only this way allows several open requests.
@@ -31,13 +34,14 @@ from fdn.bridge.request_connections import RequestConnections
 from fdn.bridge.sockets import BridgeSocket
 from fdn.client.client import Client, ClientService
 from fdn.errors import Overloaded, Unreachable
-from fdn.scopes.background import start_task
+from fdn.scopes.background import done_within, start_task
 from fdn.scopes.context import get_scope
 
 __all__ = ("serve_repliers",)
 
 _log = logging.getLogger(__name__)
 _GRACE_S: Final = 1.0
+_POLL_S: Final = 0.01  # a withdrawn service has no signal for the end of its handlers
 _CONCURRENCY: Final = {"serve": 64, "work": 1}
 _TIMEOUT_S: Final = {"serve": 30.0, "work": 3600.0}
 _RETRIES: Final = 3  # the default retries of a task; a program's death counts as a failed run
@@ -49,9 +53,22 @@ async def serve_repliers(socket: BridgeSocket, client: Client) -> None:
     reading = start_task(repliers.read())
     try:
         await socket.run_until_stopped(repliers.offer)
+        await repliers.finish_backlog()
     finally:
         reading.cancel()
         repliers.close()
+
+
+def _is_cast() -> bool:
+    """Return whether the running handler has a cast that never expires. Each call has a deadline."""
+    scope = get_scope()
+    return scope is None or not (scope.deadline_at or scope.inherited_expiry_at)
+
+
+async def _wait_idle(service: ClientService, earlier: "asyncio.Task[None] | None") -> None:
+    """Wait until a withdrawn service has run its casts, and the `earlier` such wait has ended."""
+    while service.running or (earlier and not earlier.done()):  # noqa: ASYNC110
+        await asyncio.sleep(_POLL_S)
 
 
 @dataclasses.dataclass(slots=True)
@@ -92,6 +109,8 @@ class _Repliers:
         # Whether the bridge dials, and a reply has shown the program to be a ROUTER. See `_send`.
         self._is_router = False
         self._number = b""  # the id of the last request on the socket's own connection
+        self._backlog: asyncio.Task[None] | None = None  # ends when the withdrawn services have no cast left
+        self._absent_until: float | None = None  # the end of the backlog's wait for the next program
         socket.connections.on_disconnect.append(self._on_disconnect)
         if options.binds and self._envelope != "id":
             socket.warn("a ROUTER that connects can answer a wrong caller without envelope=id; use that, or a --tunnel")
@@ -102,6 +121,7 @@ class _Repliers:
         await socket.until(lambda: socket.is_writable)
         if socket.is_stopping:
             return
+        self._absent_until = None
         async with await self._register() as service:
             _log.info("%s offers %s", socket, self._options.name)
             try:
@@ -112,6 +132,13 @@ class _Repliers:
                 socket.received += service.dropped
                 socket.drops.count += service.dropped  # the client has logged them
         _log.info("%s has withdrawn %s", socket, self._options.name)
+        if self._options.use == "serve" and service.running:
+            self._backlog = socket.spawn(_wait_idle(service, self._backlog))
+
+    async def finish_backlog(self) -> None:
+        """Wait until the withdrawn services have no cast left."""
+        if self._backlog:
+            await asyncio.wait([self._backlog])
 
     async def read(self) -> None:
         """Hand each reply to its request."""
@@ -148,7 +175,15 @@ class _Repliers:
         """Offer the name as a service, or as a worker for the task of that name."""
         options = self._options
         if options.use == "serve":
-            return await self._client.serve(options.name, self._send_request, concurrency=self._concurrency)
+            backlog = self._backlog
+
+            async def send_after_backlog(payload: Any = None) -> Any:
+                if backlog and not backlog.done() and _is_cast():
+                    await asyncio.wait([backlog])
+                return await self._send_request(payload)
+
+            handler = send_after_backlog if backlog else self._send_request
+            return await self._client.serve(options.name, handler, concurrency=self._concurrency)
 
         from fdn.app import App  # only a worker needs the code of tasks
 
@@ -180,6 +215,8 @@ class _Repliers:
                 self._admit()
             number = b"%d" % next(self._numbers)
             body = socket.body.write(payload)
+            if not socket.is_writable and self._options.use == "serve" and _is_cast():
+                await self._wait_for_program()
             await self._slots.acquire()
             deadline_at = scope.deadline_at if not self._options.timeout and (scope := get_scope()) else 0.0
             request = self._open[number] = _OpenRequest(socket.loop.create_future(), socket.loop.time(), deadline_at)
@@ -195,6 +232,15 @@ class _Repliers:
             raise
         socket.sent += 1
         return result
+
+    async def _wait_for_program(self) -> None:
+        """Wait until a program can accept a request. All casts of one absence share one timeout."""
+        socket = self._socket
+        now = socket.loop.time()
+        if self._absent_until is None:
+            self._absent_until = now + self._timeout_s
+        if now < self._absent_until:
+            await done_within(self._absent_until - now, socket.until(lambda: socket.is_writable))
 
     def _send(self, number: bytes, body: MessageParts) -> bool:
         """Send a request to the program. Return False if ZeroMQ has not taken it.

@@ -1,5 +1,10 @@
 """Messages wait for a program that restarts."""
 
+import zmq
+
+from fdn.testing import eventually
+from tests.integration.bridge.linking import PATIENCE_S
+
 
 def test_a_push_waits_for_its_workers_beside_a_subscriber(link, logged):
     observer = link("sub").program(subscribe=b"")
@@ -34,3 +39,23 @@ def test_a_group_that_stays_absent_does_not_stop_the_other_receivers(link, logge
     link("push publish=retired timeout=inf", "pull subscribe=retired queue=q").program().send(b"job")
     assert observer.recv() == b"job"
     logged("the group q misses the messages of retired")
+
+
+def test_casts_wait_for_a_rep_that_restarts(link, logged, client, context, tmp_path):
+    bridge = link(f"rep connect=ipc://{tmp_path}/s serve=restarted concurrency=1 body=json timeout=1h")
+    with context.socket(zmq.REP) as replier:
+        replier.bind(f"ipc://{tmp_path}/s")
+        logged("offers restarted")
+        for number in range(20):
+            client.cast("restarted", number)
+        client.ping("data")
+        assert replier.recv_json() == 0
+    eventually("the open cast has failed", lambda: bridge.socket.refused, PATIENCE_S)
+    with context.socket(zmq.REP) as replier:
+        replier.bind(f"ipc://{tmp_path}/s")
+        logged("offers restarted", 2)
+        client.cast("restarted", 20)
+        for number in range(1, 21):
+            assert replier.recv_json() == number
+            replier.send_json(None)
+        assert bridge.counts() == {"received": 21, "sent": 20, "refused": 1}
