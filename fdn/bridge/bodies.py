@@ -10,6 +10,7 @@ import urllib.parse
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeAlias
 
+import msgpack
 import msgspec
 
 from fdn.errors import BadRequest, Error, from_wire
@@ -47,6 +48,8 @@ _BINARY: Final = (bytes, bytearray, memoryview)
 _ESCAPED: Final = re.compile(r"[\s%*>\x00-\x1f\x7f-\x9f\udc80-\udcff]")
 # Stands for an empty token between two dots of a topic.
 _EMPTY_TOKEN: Final = "%"
+# How msgspec writes the client's `msgpack.ExtType`, which is a tuple: as an array of a code and bytes.
+_LISTED_EXTENSION: Final = re.compile(rb"\x92[\x00-\x7f][\xc4-\xc6]")
 _BODY_BYTES_MAX: Final = 16 * 1024 * 1024  # for raw and text bodies; the bridge's queues count only messages
 _TOPIC_BYTES_MAX: Final = 1024  # no subject is longer, and the caches stay small
 _SUBJECT_CHARACTERS_MAX: Final = 256
@@ -130,8 +133,23 @@ def _from_json(frame: bytes) -> Any:
     return msgspec.json.decode(frame.removesuffix(b"\0")) if frame else None
 
 
+def _with_extensions(value: Any) -> Any:
+    """Return a value with each extension type in msgspec's class."""
+    if isinstance(value, msgpack.ExtType):
+        return msgspec.msgpack.Ext(value.code, value.data)
+    if isinstance(value, dict):
+        return {key: _with_extensions(it) for key, it in value.items()}
+    return [*map(_with_extensions, value)] if isinstance(value, list | tuple) else value
+
+
+def _to_msgpack(payload: Any) -> bytes:
+    frame = _encode_msgpack(payload)
+    # The search spares most payloads the walk.
+    return _encode_msgpack(_with_extensions(payload)) if _LISTED_EXTENSION.search(frame) else frame
+
+
 _to_json: Final = msgspec.json.Encoder(enc_hook=_listed).encode
-_to_msgpack: Final = msgspec.msgpack.Encoder(enc_hook=_listed).encode
+_encode_msgpack: Final = msgspec.msgpack.Encoder(enc_hook=_listed).encode
 BODIES: Final[Mapping[str, BodyFormat]] = {
     "raw": BodyFormat("raw frames", bytes, _to_bytes),
     "text": BodyFormat("UTF-8 text", lambda frame: frame.removesuffix(b"\0").decode(), _to_bytes),

@@ -42,3 +42,11 @@ def test_a_proxy_that_is_linked_both_ways_is_warned_of(link, logged, context, ca
             front.send(b"\1")
         eventually("the bridge has the subscriptions", is_judged, PATIENCE_S)
     assert ("circles" in caplog.text) == is_one_proxy
+
+
+def test_an_extension_type_of_messagepack_arrives_unchanged(link, logged):
+    subscriber = link("sub subscribe=prices body=msgpack").program(subscribe=b"")
+    logged("has subscribed")
+    message = b"\x81\xa5price\xd6\x2a1.10"
+    link("pub publish=prices body=msgpack").program("XPUB").send(message)
+    assert subscriber.recv() == message
