@@ -233,8 +233,8 @@ def pattern_of(prefix: bytes, scope: str) -> str:
     # the messages of a single subject may lack a topic, and so begin with any bytes
     if not has_wildcard(scope):
         return scope
-    # The prefix's complete tokens. The last one may be cut short, so it is dropped.
-    whole = subject_of(prefix[:_TOPIC_BYTES_MAX].partition(b" ")[0]).split(".")[:-1]
+    # The prefix's complete tokens that a truncated subject keeps. The last token may be cut short, so it is dropped.
+    whole = truncated_subject(prefix.partition(b" ")[0])[0][: _SUBJECT_CHARACTERS_MAX - 1].split(".")[:-1]
     allowed = scope.split(".")
     for token, limit in zip(whole, allowed, strict=False):
         if limit == ">":
@@ -242,4 +242,5 @@ def pattern_of(prefix: bytes, scope: str) -> str:
         if limit not in ("*", token):
             return ""
     # The scope supplies the remaining tokens. If it has none left, the prefix is longer than its subjects.
-    return ".".join(whole + allowed[len(whole) :]) if len(allowed) > len(whole) else ""
+    pattern = ".".join(whole + allowed[len(whole) :]) if len(allowed) > len(whole) else ""
+    return pattern if len(pattern) <= _SUBJECT_CHARACTERS_MAX else scope

@@ -8,13 +8,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from zmq.utils import z85
 
-from fdn.bridge.bodies import BODIES, pattern_of, subject_of, topic_of
+from fdn.bridge.bodies import BODIES, pattern_of, subject_of, topic_of, truncated_subject
 from fdn.bridge.curve import ProgramKeys, read_keys
 from fdn.bridge.options import KINDS, parse_socket, read_sockets
 from fdn.bridge.state_requests import REQUESTS
 from fdn.cli.root import run
 from fdn.errors import ConfigError, Conflict
-from fdn.messages.subject_matching import PatternTrie, valid_subject
+from fdn.messages.subject_matching import PatternTrie, valid_pattern, valid_subject
 
 KEY = "rq:rM>}U?@Lns47E1%kR.o@n%Fc=msL/@{H8]y#7"
 
@@ -137,3 +137,15 @@ def test_the_reference_lists_each_option_and_request():
     page = (Path(__file__).parents[4] / "docs/reference/bridge.md").read_text()
     options = {word for uses in KINDS.values() for pair in uses.items() for word in " ".join(pair).split()}
     assert [it for it in (*options, *map(" ".join, REQUESTS.items())) if f"`{it}`" not in page] == []
+
+
+@pytest.mark.parametrize("scope", [">", "*.*." + "c" * 200 + ".>"], ids=["all", "long"])
+@pytest.mark.parametrize("token", [b"a.", b"a" * 100 + b".", b"\xff."])
+@pytest.mark.parametrize("length", [254, 255, 256, 257, 300, 2000])
+def test_a_long_prefix_has_a_valid_pattern_that_covers_its_topics(scope, token, length):
+    topic = token * 2000
+    if pattern := pattern_of(topic[:length], scope):
+        valid_pattern(pattern)
+    patterns = PatternTrie()
+    patterns.add(pattern_of(topic[:length], ">"), True)
+    assert patterns.matching(truncated_subject(topic)[0])
