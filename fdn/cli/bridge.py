@@ -109,9 +109,15 @@ async def _run(invocation: Invocation, socket_options: list[BridgeOptions], key_
             signal.raise_signal(number)
         stopped.set_result(None)
 
+    def on_hangup() -> None:
+        if not stopped.done():  # a closing terminal may send the signal twice
+            stopped.set_result(None)
+
     def on_ready(sockets: list[BridgeEnd]) -> None:
         for number in _STOP_SIGNALS:
             loop.add_signal_handler(number, on_signal, number)
+        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # respect `nohup`
+            loop.add_signal_handler(signal.SIGHUP, on_hangup)
         for socket in sockets:
             key = socket.public_key and f" with the public key {socket.public_key}"
             verb = "runs at" if socket.options.binds else "connects to"

@@ -236,6 +236,19 @@ def test_a_second_signal_ends_a_stopping_bridge_at_once(client, context):
         assert bridge.wait(PATIENCE_S) == -signal.SIGINT
 
 
+def test_sighup_stops_a_bridge_in_order(client):
+    inherited = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # the tests may run under `nohup`
+    try:
+        with ProcessCluster() as cluster:
+            words = "bridge", "--json", "--join", client.endpoint, "--req", "bind=0"
+            bridge = cluster.spawn(*words, environment={"FDN_CLUSTER": client.cluster})
+            first_line(bridge, PATIENCE_S)
+            bridge.send_signal(signal.SIGHUP)
+            assert bridge.wait(PATIENCE_S) == 0
+    finally:
+        signal.signal(signal.SIGHUP, inherited)
+
+
 def test_a_stop_gives_a_rep_its_waiting_casts(link, logged, client):
     bridge = link("rep serve=winding concurrency=1", grace_s=PATIENCE_S)
     replier = bridge.program()
