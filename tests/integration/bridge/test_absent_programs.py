@@ -2,6 +2,7 @@
 
 import zmq
 
+from fdn.client.streams import ClientService
 from fdn.testing import eventually
 from tests.integration.bridge.linking import PATIENCE_S
 
@@ -41,14 +42,17 @@ def test_a_group_that_stays_absent_does_not_stop_the_other_receivers(link, logge
     logged("the group q misses the messages of retired")
 
 
-def test_casts_wait_for_a_rep_that_restarts(link, logged, client, context, tmp_path):
+def test_casts_wait_for_a_rep_that_restarts(link, logged, client, context, tmp_path, monkeypatch):
+    offers = []
+    on_offer = ClientService.__aenter__
+    monkeypatch.setattr(ClientService, "__aenter__", lambda it: offers.append(it._service) or on_offer(it))
     bridge = link(f"rep connect=ipc://{tmp_path}/s serve=restarted concurrency=1 body=json timeout=1h")
     with context.socket(zmq.REP) as replier:
         replier.bind(f"ipc://{tmp_path}/s")
         logged("offers restarted")
         for number in range(20):
             client.cast("restarted", number)
-        client.ping("data")
+        eventually("the casts wait at the bridge", lambda: offers[0].queued == 19, PATIENCE_S)
         assert replier.recv_json() == 0
     eventually("the open cast has failed", lambda: bridge.socket.refused, PATIENCE_S)
     with context.socket(zmq.REP) as replier:
@@ -58,4 +62,5 @@ def test_casts_wait_for_a_rep_that_restarts(link, logged, client, context, tmp_p
         for number in range(1, 21):
             assert replier.recv_json() == number
             replier.send_json(None)
+        eventually("all replies have arrived", lambda: bridge.socket.sent == 20, PATIENCE_S)
         assert bridge.counts() == {"received": 21, "sent": 20, "refused": 1}
