@@ -31,6 +31,7 @@ __all__ = (
     "SIGNAL_LOST_IN_RACE",
     "STEP_IGNORES_LIMITS",
     "STEP_KEY_IN_DOUBT",
+    "STEP_NOT_REPEATED",
     "STEP_REPLACED",
     "STEP_SKIPPED",
     "TASK_ID_REUSED",
@@ -168,6 +169,11 @@ STEP_KEY_IN_DOUBT: Final = WarningKind(
     id="step_key_in_doubt",
     harm="Changed code resumes at two functions with one name and equal arguments. One may get the other's stable key.",
     remedy="give one of the two steps a name=",
+)
+STEP_NOT_REPEATED: Final = WarningKind(
+    id="step_not_repeated",
+    harm="A retry repeats a step, and keeps a later step whose undo has not run. That step's effect may be stale.",
+    remedy="cancel the workflow before the retry, which runs its undos; give a child undo= to repeat all of it",
 )
 STEP_REPLACED: Final = WarningKind(
     id="step_replaced",

@@ -15,6 +15,7 @@ from tools.sim.program_scenario import PROGRAMS
 from tools.sim.raft_deaths import RAFT_DEATHS
 from tools.sim.replay_scenario import REPLAY
 from tools.sim.report import Scenario
+from tools.sim.retry_scenario import RETRIES
 from tools.sim.signature_scenario import SIGNATURES
 from tools.sim.sites_study import SITES
 from tools.sim.study import Study
@@ -31,6 +32,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         *register_scenarios.SCENARIOS,
         *eventual_scenarios.SCENARIOS,
         PROGRAMS,
+        RETRIES,
         REPLAY,
         SIGNATURES,
         CANCELS,

@@ -457,6 +457,7 @@ class AddChild(_Message, tag="adopt"):
     task: NewTask
     link: ParentLink
     is_constrained: bool = False
+    repeated: list[tuple[int, int]] = []  # the child runs from its start if its former link is in one of these ranges
 
 
 class CancelChild(_Message, tag="orphan"):

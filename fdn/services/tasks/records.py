@@ -395,7 +395,7 @@ class WorkflowRow(msgspec.Struct, omit_defaults=True):
         is_woken: Whether a signal or a child's outcome has arrived since the run last polled.
         is_cancelling: Whether the workflow must run its undos, and then end as cancelled.
         key: The `per` key that the task owns between its runs.
-        causes: The keys of the entries whose errors failed the workflow.
+        causes: The keys of the entries that belong to the workflow's failure; see `fdn.services.workflows.failed_path`.
         poll: The fencing token and the number of the last poll for awaited entries, which identify a duplicate.
         rounds: The values that replace `round` for single entries, by key.
         has_bare_keys: Whether the digests in the entries' keys leave out the arguments' fields that have their default.
@@ -418,6 +418,9 @@ class WorkflowRow(msgspec.Struct, omit_defaults=True):
         warnings: The first warnings about the workflow's code.
         cleanup: The step that the code would call if it were cancelled at its current wait, as in a `finally` block.
         unsettled: The names of the steps with an undo that may have an effect without a stored result, by entry key.
+        repeated: The children that retries have taken back. Each item has an entry's key, or an empty string for all
+            entries, and the first and last sequence number of the children's links.
+        next_run: How a child goes on when its present run has ended, because its parent has submitted it again.
     """
 
     submitted_at: float = 0.0
@@ -459,6 +462,8 @@ class WorkflowRow(msgspec.Struct, omit_defaults=True):
     warnings: tuple[str, ...] = ()
     cleanup: str = ""
     unsettled: dict[str, str] = {}
+    repeated: list[tuple[str, int, int]] = []
+    next_run: Literal["", "retry", "repeat"] = ""
 
     def add_warning(self, text: str) -> bool:
         """Add a warning. Return False if it is already listed, or if the list is full."""

@@ -59,6 +59,8 @@ class Call:
         returns_nothing: Whether a rehearsal knows the outcome without running the operation.
         is_attempting: Whether the call is inside a step's loop of attempts.
         site: In a rehearsal, the call site: the calling task, and the line in each frame of its stack.
+        handled: The error whose `except` or `finally` block has made the call.
+        failed_after: The number of the pass's calls when the code received this call's error; 0 until then.
     """
 
     row: StepRow
@@ -71,6 +73,8 @@ class Call:
     returns_nothing: bool = False
     is_attempting: bool = False
     site: object = None
+    handled: BaseException | None = None
+    failed_after: int = 0
 
 
 def digests_of(name: str, arguments: Any) -> tuple[str, str]:

@@ -47,6 +47,7 @@ class _NumberedTask(asyncio.Task[_T]):
     """A task with a deterministic hash, so that sets such as those of `asyncio.wait` keep their order in a replay."""
 
     starter: dict[str, Any]  # the globals of the code that has started the task
+    handled: BaseException | None = None  # the error that the code was handling when it started the task
 
     def __init__(self, coroutine: Coroutine[Any, Any, _T], number: int, **options: Any) -> None:
         self._number = number
@@ -65,6 +66,7 @@ class Scheduler:
         on_idle: Called when no callback is ready. It delivers one outcome to the code, or returns False.
 
     Attributes:
+        outer_error: The error that the program handles around the event loop, which all code sees.
         is_busy: Whether the code has not become idle since the last `wake`.
         is_in_turn: Whether the running code was woken by an outcome of the history, and not by a timer or external
             work.
@@ -89,6 +91,7 @@ class Scheduler:
         self._callbacks = 0
         self.timers = ReplayedTimers(history, self.wake)
         self.tasks: weakref.WeakSet[asyncio.Task[Any]] | tuple[()] = ()  # most workflows start none
+        self.outer_error = sys.exception()
         self.is_busy = False
         self.is_in_turn = False
         self.stepped: dict[asyncio.Task[Any], None] | None = None
@@ -111,6 +114,12 @@ class Scheduler:
         context = contextvars.copy_context()
         context.run(owner_var.set, self)
         return self._loop.create_task(work, context=context)
+
+    def handled_error(self) -> BaseException | None:
+        """Return the error whose `except` or `finally` block runs the calling code, or has started its task."""
+        if (error := sys.exception()) is not None and error is not self.outer_error:
+            return error
+        return getattr(asyncio.current_task(self._loop), "handled", None) if self.tasks else None
 
     def wake(self) -> None:
         """Run the ready callbacks soon, and then call `on_idle`."""
@@ -172,6 +181,7 @@ class Scheduler:
             self.tasks = self.tasks or weakref.WeakSet()
             self.tasks.add(task)
             task.starter = _starter()
+            task.handled = self.handled_error()
         if self._running is not None and (rank := rank_in_as_completed(coroutine)) is not None:
             # Creating the task has just queued its first callback.
             self._unordered.append((rank, self._ready.pop()))

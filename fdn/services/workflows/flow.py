@@ -410,6 +410,7 @@ class Flow:
         branch = _branch.get()
         row.races = f"{branch.races}/{race}".strip("/") if race else branch.races
         call = Call(row, f"{branch.prefix}{kind}:{name}:", digest, arguments, function)
+        call.handled = self._replay._scheduler.handled_error()
         self._history.enter(call)
         return call
 
@@ -641,6 +642,7 @@ class Flow:
         self._history.deliver(call, row)
         if row.state == "failed":
             self._replay.raised[row.key] = error = unpack_error(row.packed, raises)
+            call.failed_after = len(self._history.calls)
             raise error
         return await self._result(row, read)
 

@@ -205,7 +205,11 @@ class FlowCursor:
         # In a branch that has lost its race, only the call of a background task can still start.
         if not is_admitted and self._has_lost(call.row):
             return ""
+        # A step that a retry has removed comes again unchanged, so it replaces no entry that has followed its failure.
+        is_repeated = call.row.kind == "step" and call.row.identity in self.head.origins.values()
         for it in self.with_same_name(call):
+            if is_repeated and self.head.intact < it.sequence <= self.head.rewound:
+                continue
             # The entry is in the same branch as the call, and the call runs even if that branch has lost.
             is_same_branch = it.key.startswith(call.stem)
             # A losing branch stops at an added step, and so leaves its later entries unmatched.

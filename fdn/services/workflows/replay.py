@@ -52,6 +52,7 @@ from fdn.services.workflows.call_identity import Call
 from fdn.services.workflows.change_review import RESTORE_HINT, ChangeReview
 from fdn.services.workflows.compensations import open_children, plan_undos, run_undos
 from fdn.services.workflows.deterministic_scheduler import owner_var
+from fdn.services.workflows.failed_path import failed_path
 from fdn.services.workflows.hazards import swallowed_signals
 from fdn.services.workflows.history_cursor import FlowCursor
 from fdn.services.workflows.pending_timers import has_timer
@@ -313,9 +314,12 @@ class Replay(WorkflowPass):
                 hint = "retry it, which repeats the undone steps"
                 hint = hint if error is None else f"mend the code's {error!r:.200}, and {hint}"
                 error = Error("the workflow had begun its undos before its code changed", hint=hint)
-            if causes := self._causes(error):
-                self._unsettled.on_workflow_failure(map(self.history.steps.get, causes))
-                await self._record(causes=causes)
+            causes = self._causes(error)
+            self._unsettled.on_workflow_failure(map(self.history.steps.get, causes))
+            if error is not None and code.done() and error is _error_of(code):
+                causes += failed_path(self.history, self.raised, error, self._scheduler.outer_error)
+            if causes:
+                await self._record(causes=[*dict.fromkeys(causes)])
             self._is_undoing = True
             self._park_reason = ""
             self._turns.clear()  # the workflow's own branches get no more outcomes

@@ -25,7 +25,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 def notify_parent(store: TaskStore, record: TaskRecord, head: WorkflowRow, *, was_held: bool = False) -> None:
     """Send a child's outcome to its parent workflow, if it has one. `was_held` means that a run has just stopped."""
-    if head.parent is None:
+    if head.parent is None or head.next_run:
         return
     what, file = f"the child {store.name} {record.id}", record.result_file
     end = messages.EndChild(head.parent.name, head.parent, "failed", record.error)

@@ -191,6 +191,11 @@ class TaskQueue:
             return False
         # The default request names no step, and does not force changed code.
         self.lifecycle.rewind(record, request or messages.RewindFlow(self.store.name, task_id, "", False), now)
+        self.requeue(record, now)
+        return True
+
+    def requeue(self, record: TaskRecord, now: float) -> None:
+        """Make an ended or scheduled task ready to run, with all its retries."""
         self.store.unindex(record)
         record.errors = 0
         if record.state != "scheduled":
@@ -199,7 +204,6 @@ class TaskQueue:
             reset_crashes(record)
             self.unique.refresh_key(record)
         self.transition(record, "waiting", now)
-        return True
 
     # -- nodes that run tasks
 

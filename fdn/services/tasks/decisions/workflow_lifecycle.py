@@ -20,11 +20,12 @@ from fdn.services.tasks.decisions.task_store import TaskStore
 from fdn.services.tasks.messages import RunReport
 from fdn.services.tasks.records import NEVER, TaskRecord, WorkflowRow
 from fdn.services.tasks.requests import ENDED, TaskState
-from fdn.warnings.work import STEP_SKIPPED
+from fdn.warnings.work import STEP_NOT_REPEATED, STEP_SKIPPED
 
 __all__ = ("WorkflowLifecycle",)
 
 _CLEANUP_CHARACTERS_MAX: Final = 200
+_NAMES_MAX: Final = 5  # steps in one warning
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -38,6 +39,7 @@ class _Queue(Protocol):
     def transition(self, record: TaskRecord, state: TaskState, now: float) -> None: ...
     def release(self, record: TaskRecord, state: TaskState, now: float, due_at: float = 0.0) -> None: ...
     def retry(self, task_id: str, now: float) -> bool: ...
+    def requeue(self, record: TaskRecord, now: float) -> None: ...
 
 
 class WorkflowLifecycle:
@@ -47,7 +49,7 @@ class WorkflowLifecycle:
         is_upgraded: Returns whether the upgrade to version 0.3.0 is confirmed.
 
     Attributes:
-        reopening: The ids of the ended workflows whose unread signals may start a new run.
+        reopening: The ids of the ended workflows whose unread signals or whose parent may start a new run.
     """
 
     def __init__(self, queue: _Queue, is_upgraded: Callable[[], bool]) -> None:
@@ -103,21 +105,23 @@ class WorkflowLifecycle:
     def add_child(self, message: messages.AddChild, now: float) -> None:
         """Store a workflow's child task with the link to its parent. A duplicate or older link changes nothing.
 
-        If the child exists under an earlier link, its success is reported again, and a failed or cancelled child is
-        retried.
+        A child that exists under an earlier link runs from its start if the parent's retry has taken that link back.
+        Otherwise its success is reported again, and a failed or cancelled child is retried.
         """
         task_id = message.task.id
         head = self._store.workflows.head(task_id)
         if head.parent is not None and head.parent.sequence >= message.link.sequence:
             return
+        if head.parent is not None and any(first <= head.parent.sequence <= last for first, last in message.repeated):
+            head.next_run = "repeat"
+        elif head.is_cancelling:
+            head.next_run = head.next_run or "retry"
         head.parent = message.link
         self._store.workflows.save(task_id, head)
         if (record := self._store.get(task_id)) is None:
             self._admission.add([message.task], now, None, is_promised=True, is_constrained=message.is_constrained)
-        elif record.state == "succeeded":
-            notify_parent(self._store, record, head)
         elif record.state in ENDED:
-            self._queue.retry(task_id, now)
+            self._continue_child(record, now)
 
     def end_child(self, message: messages.EndChild, now: float) -> None:
         """Pass a child's outcome to its parent, which may have ended or restarted meanwhile."""
@@ -219,6 +223,9 @@ class WorkflowLifecycle:
         workflows = self._store.workflows
         if (head := workflows.find(record.id)) is None:
             return False
+        if head.next_run:  # the parent's cancellation also ends its new submission
+            head.next_run = ""
+            workflows.save(record.id, head)
         is_parked, pulls = workflows.is_parked(record.id), self._granter.pulls()
         # Changed code may have given an undo to a stored step.
         is_changed = head.steps and not is_parked and any(it.build not in ("", head.build) for it in pulls)
@@ -249,11 +256,15 @@ class WorkflowLifecycle:
         if workflows.find(record.id) is None and not step:
             return
         head = workflows.head(record.id)
-        if head.is_suspended and not step and not request.undo:  # a plain retry only makes the workflow poll its waits
+        if head.is_suspended and not step and not request.undo:  # its sleeps and its waits for signals go on
+            workflows.end_backoffs(record.id, now)
             return
-        if not workflows.rewind(record.id, head, step, now, is_upgraded=self._is_upgraded()):
+        if (kept := workflows.rewind(record.id, head, step, now, is_upgraded=self._is_upgraded())) is None:
             hint = f"`fdn task show {record.id}` lists the steps"
             raise NotFound(f"{self._store.name} {record.id} has no step named {step!r}", hint=hint)
+        self._warn_of_kept(head, kept)
+        if record.state == "failed":
+            workflows.end_backoffs(record.id, now)
         # Up to these sequence numbers, changed code parks nothing (`accepted`), and may reuse results (`kept`).
         head.accepted = head.sequence if request.force else head.accepted
         head.kept = head.sequence if request.keep else head.kept
@@ -263,10 +274,15 @@ class WorkflowLifecycle:
         self._parked.forget(record.id)
 
     def reopen(self, now: float) -> None:
-        """Start a new run of each ended workflow that has unread `reopen` signals, once its old run has stopped."""
+        """Start a new run of each ended workflow that has unread `reopen` signals, once its old run has stopped.
+
+        Also continue each ended child that its parent has submitted again.
+        """
         for task_id in [*self.reopening]:
             record = self._store.get(task_id)
-            if record is not None and record.state in ENDED:
+            if record is not None and record.state in ENDED and self._store.workflows.head(task_id).next_run:
+                self._continue_child(record, now)
+            elif record is not None and record.state in ENDED:
                 if record.holder:
                     continue
                 if (start := self._store.workflows.reopen(task_id, now)) is not None:
@@ -290,13 +306,38 @@ class WorkflowLifecycle:
         self._warn_of_cleanup(record, head)
         workflows.end(record.id, head)
         self._granter.suspended.discard(record.id)
-        if head.unread:
+        if head.unread or head.next_run:
             self.reopening[record.id] = None
         workflows.save(record.id, head)
         self._parked.forget(record.id)
         if not record.holder:  # otherwise `release` notifies the parent when the run has stopped
             notify_parent(self._store, record, head)
         self._keys.unblock(key)
+
+    def _continue_child(self, record: TaskRecord, now: float) -> None:
+        """Repeat or retry an ended child that its parent has submitted again, or report its success."""
+        workflows = self._store.workflows
+        head = workflows.head(record.id)
+        is_repeated, head.next_run = head.next_run == "repeat", ""
+        if is_repeated and head.is_workflow:
+            kept = workflows.rewind(record.id, head, "", now, is_upgraded=self._is_upgraded(), from_start=True) or []
+            self._warn_of_kept(head, kept + ["the steps before flow.restart"] * bool(head.restarted))
+            head.causes = []
+        workflows.save(record.id, head)
+        if record.state != "succeeded":
+            self._queue.retry(record.id, now)
+        elif is_repeated:
+            self._store.files.delete(record.result_file)
+            record.result, record.result_file, record.lapsed = b"", None, ()
+            self._queue.requeue(record, now)
+        else:
+            notify_parent(self._store, record, head)
+
+    def _warn_of_kept(self, head: WorkflowRow, names: list[str]) -> None:
+        if names:
+            detail = f"the retry repeats an earlier step, but not {', '.join(names[:_NAMES_MAX])}"
+            self._store.warnings[STEP_NOT_REPEATED] = detail
+            head.add_warning(STEP_NOT_REPEATED.line(detail))
 
     def _record_mismatch(self, record: TaskRecord) -> bool:
         """Record that a task does not fit its holder's code, and return whether another running node may fit it."""

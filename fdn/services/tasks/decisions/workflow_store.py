@@ -56,6 +56,7 @@ _ALL: Final = 2**31
 _PAGE_ROWS_MAX: Final = 500
 _PAGE_BYTES_MAX: Final = 256 * 1024
 _ORIGINS_MAX: Final = 100  # bounded, because they are in the head, which each step rewrites
+_REPEATED_MAX: Final = 100  # items of `WorkflowRow.repeated`, which is in the head too
 # The most waits that a head describes for users.
 _AWAITED_MAX: Final = 5
 # `retrying` lists a step from this many failed attempts on, and at most `_RETRYING_MAX` steps.
@@ -215,7 +216,8 @@ class WorkflowStore:
                 self._put(task_id, head, step, now, known)
                 if (child := message.children.get(step.key)) is not None:
                     link = ParentLink(self._name, task_id, step.key, step.sequence, step.name if step.has_undo else "")
-                    self.outbox.append(messages.AddChild(step.name, child, link, is_constrained))
+                    repeated = [(first, last) for key, first, last in head.repeated if key in ("", step.key)]
+                    self.outbox.append(messages.AddChild(step.name, child, link, is_constrained, repeated))
                 if step.kind == "race":
                     self._drop_losers(task_id, head, step.key)
                 if step.update_id and step.state != "waiting":
@@ -351,10 +353,12 @@ class WorkflowStore:
         for mark in "pltm":
             self.mark(mark, task_id, False)
 
-    def rewind(self, task_id: str, head: WorkflowRow, name: str, now: float, *, is_upgraded: bool) -> bool:
+    def rewind(
+        self, task_id: str, head: WorkflowRow, name: str, now: float, *, is_upgraded: bool, from_start: bool = False
+    ) -> list[str] | None:
         """Remove the history entries that a retry must run again, and renew the stable keys of undone steps.
 
-        It removes the entries that failed the workflow, the failed undos, and all entries from the named or the first
+        It removes the entries of the workflow's failure, the failed undos, and all entries from the named or the first
         undone step on. A step whose undo is still owed stays; if it is the named step, it moves to a `FORMER` key.
 
         A parked workflow keeps its undone steps, unless a step is named. It also keeps the entries that failed it,
@@ -363,22 +367,25 @@ class WorkflowStore:
         Args:
             name: The step that an operator wants to run again, or empty.
             is_upgraded: Whether no node has version 0.2.0, which can only renew all stable keys at once.
+            from_start: Whether the workflow is a child that its parent's retry repeats.
 
         Returns:
-            False if no step has that name. Nothing is changed then.
+            The names of the later steps that stay because of their undos. None if no step has the name `name`.
         """
         steps = self._steps(task_id)
         named = [it for it in steps if it.name == name and not it.key.startswith(FORMER)][:1]
         if name and not named:
-            return False
+            return None
+        causes = {*head.causes}
         is_parked, undone = self.is_parked(task_id), set[str]()
         if name or not is_parked:
             # The entry of an undo has the key `undo/KEY`, where `KEY` is the entry that it compensates.
             undone = {it.key.removeprefix("undo/") for it in steps if it.kind == "undo" and it.state == "succeeded"}
-            undone |= {it.key for it in steps if it.is_undone and it.key in head.causes}
+            undone |= {it.key for it in steps if it.is_undone and it.key in causes}
             head.is_cancelling, head.undoing_from = False, 0
             head.timers = {}
         start = min((it.sequence for it in steps if it in named or it.key in undone), default=math.inf)
+        start = 0 if from_start else start
         has_undos = any(it.kind == "undo" for it in steps)
         owed = {it.key for it in owed_undos(steps)}
         # An abandoned step that was undone loses both its entries, but no later step depends on it.
@@ -387,16 +394,18 @@ class WorkflowStore:
         head.unsettled = _without_succeeded(head.unsettled, steps)
         removed, kept = list[StepRow](), list[StepRow]()
         for step in steps:
-            # `head.causes` has the keys of the entries whose errors failed the workflow.
-            is_cause = step.key in head.causes and (not is_parked or (step.place == "inserted" and not has_undos))
+            is_cause = step.key in causes and (not is_parked or (step.place == "inserted" and not has_undos))
+            # The workflow has ended before it could receive this child's error.
+            is_cause |= step.is_read is False and step.state == "failed" and not (step.has_effect or is_parked)
             is_stuck = step.kind == "undo" and step.state == "failed"
             is_repeated = step.sequence >= start and (step.key not in owed or step in named)
             is_repeated |= step.key.removeprefix(UNDO) in abandoned
             (removed if is_cause or is_stuck or is_repeated else kept).append(step)
+        _note_repeated_children(head, start, [it for it in removed if it.key in causes])
         for step in removed:
             self._remove(task_id, head, step)
-            # A received signal becomes unread again, unless it has failed the workflow.
-            if step.kind == "signal" and step.state == "succeeded" and step.key not in head.causes:
+            # A received signal becomes unread again, unless it is named or belongs to the failure.
+            if step.kind == "signal" and step.state == "succeeded" and step.key not in causes and step not in named:
                 self.inbox.post(task_id, head, step.name, StoredSignal(step.attempts, now, step.packed))
             # The step's effect remains. Its copy under a `FORMER` key keeps the undo owed, and frees the key for the
             # new run.
@@ -417,7 +426,15 @@ class WorkflowStore:
         _renew_stable_keys(head, renewed, [it.key for it in steps if it.title[0] != "undo"], is_upgraded=is_upgraded)
         for mark in "px":
             self.mark(mark, task_id, False)
-        return True
+        later = (it for it in kept if it.sequence >= start and (name or from_start))
+        return [*dict.fromkeys(it.name for it in later if not it.key.startswith((BEFORE, FORMER)))]
+
+    def end_backoffs(self, task_id: str, now: float) -> None:
+        """Make each step and undo that waits for its next attempt due."""
+        for step in self._steps(task_id):
+            if step.kind in ("step", "undo") and step.state == "waiting" and step.due_at > now:
+                step.due_at = now
+                self._rows.put(self._key("s", task_id, step.key), _encode(step))
 
     def restart(self, task_id: str, head: WorkflowRow, now: float) -> None:
         """Empty a workflow's history, as `flow.restart` requests. Unread signals and the `per` key stay."""
@@ -431,6 +448,7 @@ class WorkflowStore:
         head.restarted = head.sequence
         head.round += 1
         head.rounds, head.origins, head.timers = {}, {}, {}
+        head.repeated = []
         self.mark("l", task_id, False)
 
     def has_skipped_undos(self, task_id: str) -> bool:
@@ -584,6 +602,18 @@ def _describe_wait(step: StepRow) -> str:
     """Describe an awaited entry for users, such as `signal picked_up`."""
     kind, name = step.title
     return kind if kind == "sleep" else f"retry of {name}" if kind in ("step", "undo") else f"{kind} {name}"
+
+
+def _note_repeated_children(head: WorkflowRow, start: float, failure: list[StepRow]) -> None:
+    """Note the children that must run from their start when the code submits them again.
+
+    These are the children that were submitted after the sequence number `start`, and those that have succeeded among
+    the entries of the `failure`. Any other child keeps its finished work.
+    """
+    if head.has_children:
+        added = [(it.key, 0, head.sequence) for it in failure if it.kind == "child" and it.state == "succeeded"]
+        added += [("", int(start), head.sequence)] if start < math.inf else []
+        head.repeated = [*head.repeated, *added][-_REPEATED_MAX:]
 
 
 def _keep_origins(head: WorkflowRow, steps: list[StepRow], removed: list[StepRow], renewed: set[str]) -> set[str]:

@@ -1,0 +1,63 @@
+"""The entries that belong to a workflow's failure, and that a manual retry therefore runs again. Pure.
+
+A retry takes back the failure, and keeps all work that does not depend on it. The failure consists of:
+
+- the *causes*: the entries whose errors have ended the workflow;
+- the calls of the `except` and `finally` blocks through which the workflow's error has passed;
+- the other failed steps and children, unless the code has gone on after their errors.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterator, Mapping
+
+from fdn.services.tasks.records import StepRow
+from fdn.services.workflows.history_cursor import FlowCursor
+
+__all__ = ("failed_path",)
+
+
+def failed_path(
+    history: FlowCursor, raised: Mapping[str, BaseException], error: BaseException, outer_error: BaseException | None
+) -> list[str]:
+    """Return the keys of the entries that belong to the failure with `error`. Some causes may be missing.
+
+    `raised` has the errors that stored outcomes have raised into the code, by key. `outer_error` is the error that the
+    program handles around the event loop.
+    """
+    stored = {id(it) for it in raised.values()}
+    # Only `raise ... from` passes an error on. Any other new error interrupts a fallback, whose steps must stay.
+    escaped = {id(it) for it in _linked(error, lambda it: it.__suppress_context__ and id(it) not in stored)}
+    escaped.discard(id(outer_error))
+    calls = [it for it in history.calls.values() if it.row.key in history.steps]
+    causes = (it.failed_after for it in calls if it.failed_after and id(raised.get(it.row.key)) in escaped)
+    failed_after = min(causes, default=len(history.calls))
+    handlers: list[str] = []
+    last_kept = 0
+    for call in calls:
+        is_handler = any(id(it) in escaped for it in _linked(call.handled, lambda _: True))
+        # A task group cancels the siblings of the failed branch.
+        is_handler |= isinstance(call.handled, asyncio.CancelledError) and call.number > failed_after
+        if not is_handler:
+            last_kept = call.number
+        elif not history.steps[call.row.key].has_undo:  # its undo decides whether such a step runs again
+            handlers.append(call.row.key)
+    # Earlier code may have gone on to an entry that this pass has not reached.
+    unmatched_until = max((it.sequence for it in history.unmatched.values()), default=0)
+    unused = (history.steps[it.row.key] for it in calls if not 0 < it.failed_after < last_kept)
+    return handlers + [it.key for it in unused if _is_failed_work(it) and it.sequence > unmatched_until]
+
+
+def _is_failed_work(step: StepRow) -> bool:
+    has_run = step.has_effect or step.is_undone or step.update_id
+    return step.kind in ("step", "child") and step.state == "failed" and not has_run
+
+
+def _linked(error: BaseException | None, follows: Callable[[BaseException], bool]) -> Iterator[BaseException]:
+    """Yield an error, the members of its groups, and the context of each error that `follows` accepts."""
+    pending, seen = [error], set[int]()
+    while pending:
+        if (found := pending.pop()) is not None and id(found) not in seen:
+            seen.add(id(found))
+            yield found
+            pending += found.exceptions if isinstance(found, BaseExceptionGroup) else ()
+            pending += [found.__context__] if follows(found) else ()
