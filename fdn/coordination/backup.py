@@ -13,11 +13,13 @@ A restore calls these hooks of `PartBackup`:
 - `prepare` skips the revisions ahead, and lists the existing keys that the restore selects.
 - `restore` writes one record. It leaves out expired keys, and only remembers the authorised keys.
 - `prune` deletes the listed keys that no record has replaced. So a running program never misses a key of the backup.
+  It spares the keys that were created after `BackupRun.keeps_after`, as `restore` spares such queue items.
 - `verify` reads the restored keys back.
 - `commit` applies the authorised keys.
 """
 
 import asyncio
+import contextlib
 import itertools
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Iterator
@@ -56,6 +58,7 @@ _TIMEOUT_S: Final = 20.0
 _CUT_TIMEOUT_S: Final = 2.0
 _CLOCK_SKEW_S: Final = 5.0  # a key may expire early by this much
 _NAMES_SHOWN: Final = 5
+_REVERTED_SHOWN: Final = 50
 _encode = msgspec.msgpack.Encoder().encode
 _decode_item = msgspec.msgpack.Decoder(Item).decode
 _decode_record = msgspec.msgpack.Decoder(BackupRecord).decode
@@ -130,6 +133,13 @@ def _deleted_keys(machine: Machine, floor: int) -> list[str]:
     return [key for key, modified in machine.history.deletions() if modified >= floor]
 
 
+def _items_after(machine: Machine, name: str, after: int) -> list[bytes | None]:
+    """Return the first page of a job queue's encoded waiting items above the number `after`."""
+    queues = (it for it in machine.wait_queues if it.kind is ClaimKind.QUEUE and it.name == name)
+    rows = (("", _encode(item)) for queue in queues for item in queue.items if item.number > after)
+    return [item for _, item in next(paged(rows), [])]
+
+
 def _queue_records(part: str, queue: ClaimQueue) -> Iterator[BackupRecord]:
     if queue.kind is not ClaimKind.QUEUE:
         yield BackupRecord(part, f"semaphores/{queue.name}", str(queue.size), [], 1)
@@ -193,6 +203,10 @@ class ConsensusBackup(_StoreWriter):
         # The text of the saved authorised keys, which `commit` applies.
         self._authorized = ""
         self._outdated: set[str] = set()  # the selected keys of this cluster that no record has replaced yet
+        self._spared: set[str] = set()  # the outdated keys that stay if the backup lacks them
+        # the hash of each value that was written since the restore's first attempt began; None for a deleted key
+        self._recent: dict[str, int | None] = {}
+        self._reverted: list[str] = []  # the keys whose recent change the backup has undone
         # restored keys that are not verified yet, with their expiry; every voter holds these keys too
         self._unverified: dict[str, float] = {}
 
@@ -231,6 +245,8 @@ class ConsensusBackup(_StoreWriter):
             return await self.kernel.host.run(self._read(lambda it: [ln.name for ln in it.wait_queues if ln.items]))
         if verb == "deleted":
             return await self.kernel.host.run(self._read(lambda it: _deleted_keys(it, payload)))
+        if verb == "items":
+            return await self.kernel.host.run(self._read(lambda it: _items_after(it, *payload)))
         if verb == "keep":  # any request renews the run
             return None
         if verb != "page":
@@ -268,8 +284,8 @@ class ConsensusBackup(_StoreWriter):
     async def conflicts(self, names: Collection[str]) -> list[str]:
         found = []
         if KEYS in names:
-            async for keys in self._existing_keys():
-                if used := [key for key in keys if not key.startswith(_TIMER_KEYS)]:
+            async for entries in self._existing_entries():
+                if used := [it["key"] for it in entries if not it["key"].startswith(_TIMER_KEYS)]:
                     found.append(f"{KEYS}/{used[0]}")
                     break
         if any(name.startswith("queues/") for name in names):
@@ -277,12 +293,22 @@ class ConsensusBackup(_StoreWriter):
             found += [f"queues/{name}" for name in filled if f"queues/{name}" in names]
         return found
 
+    async def endangered(self, used: list[str]) -> list[str]:
+        return []  # `restore` keeps or names each newer write
+
     async def prepare(self, names: Collection[str]) -> None:
         if KEYS in names or not self.run.is_same_cluster:
             await self._execute([SkipRevisions(self.run.floor)])
-        if KEYS in names:
-            async for keys in self._existing_keys():
-                self._outdated.update(keys)
+        if KEYS not in names:
+            return
+        after = self.run.keeps_after
+        if self.run.is_repeated:
+            with contextlib.suppress(NotFound):  # the leader runs a version before 0.5.0
+                self._recent = dict.fromkeys(await self.send_request(await self._leader(), "deleted", after + 1))
+        async for entries in self._existing_entries():
+            self._outdated.update(it["key"] for it in entries)
+            self._spared.update(it["key"] for it in entries if it["created"] > after)
+            self._recent.update((it["key"], hash(bytes(it["value"]))) for it in entries if it["modified"] > after)
 
     async def restore(self, record: BackupRecord) -> None:
         kind, _, name = record.name.partition("/")
@@ -295,21 +321,45 @@ class ConsensusBackup(_StoreWriter):
             try:
                 await self._replace(entries, float(record.kind or math.inf))
             except BadRequest as error:
-                if reason_of(error) != "store_full" or not self._outdated:
+                if reason_of(error) != "store_full" or self._outdated <= self._spared:
                     raise
                 self.run.notes.append("the store had no room for both states, so its keys were missing for a moment")
                 await self.prune()
                 await self._replace(entries, float(record.kind or math.inf))
         elif kind == "queues":
-            if items := tuple(_decode_item(item or b"") for _, item in record.rows):
-                await self._execute([RefillQueue(name, self._refilled.get(name, 0), items)])
-                self._refilled[name] = items[-1].number
+            if record.rows:
+                await self._refill(name, record.rows)
         elif kind == "semaphores":
             await self._execute([ResizeSemaphore(name, int(record.kind))])
         elif kind == _PERMISSIONS:
             self._authorized = b"".join(text or b"" for _, text in record.rows).decode()
         else:
             await super().restore(record)
+
+    async def _refill(self, name: str, rows: list[BackupRow]) -> None:
+        """Write a page of a queue's items. `RefillQueue` drops all later items, so the newer ones are written again."""
+        after = self._refilled.get(name, 0)
+        self._refilled[name] = _decode_item(rows[-1][1] or b"").number
+        for page in paged([*rows, *await self._newer_items(name)]):
+            items = tuple(_decode_item(item or b"") for _, item in page)
+            await self._execute([RefillQueue(name, after, items)])
+            after = items[-1].number
+
+    async def _newer_items(self, name: str) -> list[BackupRow]:
+        """Return a queue's waiting items that outlive the restore."""
+        rows: list[BackupRow] = []
+        if math.isinf(after := max(self.run.keeps_after, self.run.backup_revision)):
+            return rows
+        await store_of(self.run).read(_TIMER_KEYS)  # any read waits for a leader
+        try:
+            while page := await self.send_request(await self._leader(), "items", (name, after)):
+                rows += [("", item) for item in page]
+                after = _decode_item(page[-1]).number
+        except NotFound:
+            note = "queue items that were put since the interruption are lost, because the leader runs an older version"
+            if self.run.is_repeated and note not in self.run.notes:
+                self.run.notes.append(note)
+        return rows
 
     async def _replace(self, entries: list[BackupRow], expires_at: float) -> None:
         """Write keys, unless they have expired. An existing key is deleted and created in one transaction."""
@@ -326,11 +376,16 @@ class ConsensusBackup(_StoreWriter):
         else:
             await self._execute(with_expiry(txn([entry]), left_s, now) for entry in entries)
         self._outdated.difference_update(key for key, _ in entries)
+        for key, value in entries:
+            if key in self._recent and self._recent.pop(key) != hash(value or b""):
+                self._reverted.append(key)
 
     async def prune(self) -> None:
-        groups = paged(((key, None) for key in sorted(self._outdated)), _OPERATIONS_MAX)
+        keys = sorted(self._outdated - self._spared)
+        groups = paged(((key, None) for key in keys), _OPERATIONS_MAX)
         await self._execute(Txn(then=tuple(Delete(key) for key, _ in group)) for group in groups)
-        self._outdated.clear()
+        self._reverted += [key for key in keys if key in self._recent]
+        self._outdated &= self._spared
 
     async def verify(self) -> AsyncGenerator[None, None]:
         async for page in pages(self._get, "", min(self._unverified, default="")):
@@ -353,6 +408,9 @@ class ConsensusBackup(_StoreWriter):
         self.run.notes.append(f"a program has deleted the restored keys {first_names(missing, _NAMES_SHOWN)}")
 
     async def commit(self) -> None:
+        if reverted := sorted(key for key in self._reverted if not key.startswith(_TIMER_KEYS)):
+            shown = first_names(reverted, _REVERTED_SHOWN)
+            self.run.notes.append(f"the backup has undone programs' changes since the restore began, in keys: {shown}")
         if self._authorized and (why := await self._restore_permissions(Authorized.parse(self._authorized))):
             self.run.notes.append(f"the permissions were not restored, because {why}")
 
@@ -386,11 +444,11 @@ class ConsensusBackup(_StoreWriter):
         # A new cluster's own pushes can reach the same revision with another set.
         return (await store_of(self.run).read(AUTHORIZED_KEY)).value in (None, str(saved).encode())
 
-    async def _existing_keys(self) -> AsyncIterator[list[str]]:
-        """Yield pages of this cluster's keys that the restore selects, without ephemeral keys."""
+    async def _existing_entries(self) -> AsyncIterator[list[Any]]:
+        """Yield pages of this cluster's entries that the restore selects, without ephemeral entries."""
         async for page in pages(self._get, ""):
-            keys = (entry["key"] for entry in page["rows"] if not entry["session"])
-            yield [key for key in keys if _is_user_key(key) and self.run.wants(f"{KEYS}/{key}")]
+            entries = (it for it in page["rows"] if not it["session"] and _is_user_key(it["key"]))
+            yield [it for it in entries if self.run.wants(f"{KEYS}/{it['key']}")]
 
     async def _get(self, fields: dict[str, Any]) -> Any:
         request = self.kernel.consensus.request_store("fdn.kv.get", fields | {"timeout_s": _TIMEOUT_S})

@@ -7,6 +7,7 @@ A restore calls `conflicts` and `prepare`, passes each record to `restore`, and 
 """
 
 import fnmatch
+import math
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -103,6 +104,9 @@ class BackupRun:
         only: The patterns that select what a restore writes; empty for everything.
         floor: A number above every token and sequence number that the backed-up cluster has issued until now.
         is_same_cluster: Whether a restore writes a backup of this same cluster.
+        is_repeated: Whether a restore repeats an unfinished one, without `--replace`.
+        keeps_after: The revision after which new keys and queue items outlive a restore. With `--replace`, none does.
+        backup_revision: The revision at the cut of the backup that a restore writes.
         requester: The public key that has requested the run; None without keys.
     """
 
@@ -113,6 +117,9 @@ class BackupRun:
         self.only: Collection[str] = ()
         self.floor = 0
         self.is_same_cluster = False
+        self.is_repeated = False
+        self.keeps_after: float = math.inf
+        self.backup_revision = 0
         self.requester: bytes | None = None
         self._hooks: dict[str, PartBackup] = {}
 
@@ -186,6 +193,10 @@ class PartBackup:
     async def conflicts(self, names: Collection[str]) -> list[str]:
         """Return the items among `names` that hold data in this cluster. Change nothing."""
         return []
+
+    async def endangered(self, used: list[str]) -> list[str]:
+        """Return the items among `used`, the result of `conflicts`, that accept writes which a restore discards."""
+        return used
 
     async def prepare(self, names: Collection[str]) -> None:
         """Remove the present data of these items."""

@@ -73,6 +73,7 @@ class BackupRestore:
         # the metadata record's revision as last read or written, and the bytes received so far
         self._revision = self.offset = 0
         self._written_at = 0.0
+        self._began = 0  # as in `UnfinishedRestore`
 
     async def check(self) -> None:
         """Raise if the restore must not start. This changes nothing.
@@ -98,12 +99,33 @@ class BackupRestore:
                 f"the restore of {former.file} is unfinished",
                 hint=f"repeat `fdn restore {former.file}{options}`, or restore another backup wholly with --replace",
             )
-        used = [it for part, names in self._names.items() for it in await self.run.hook(part).conflicts(names)]
+        self.run.is_repeated = is_repeated and not request.replace
+        self.run.backup_revision = manifest.revision
+        if self.run.is_repeated and former is not None and former.began is not None:
+            self._began = former.began
+        else:
+            _, self._began = await self._store.read_prefix(RESTORE_KEY)
+        if not request.replace:
+            self.run.keeps_after = self._began
+        used: list[str] = []
+        endangered: list[str] = []
+        for part, names in self._names.items():
+            used += (found := await self.run.hook(part).conflicts(names))
+            endangered += await self.run.hook(part).endangered(found) if self.run.is_repeated else []
+        if endangered:
+            shown = first_names(sorted(endangered), _NAMES_SHOWN)
+            self.run.notes.append(f"the backup replaces data that programs could write since the interruption: {shown}")
         if used and not (request.replace or is_repeated):
             raise Conflict(
                 f"this cluster already holds {first_names(sorted(used), _NAMES_SHOWN)}",
                 hint="restore into a new cluster, select other items with --only, or pass --replace",
             )
+
+    def forecast(self) -> list[str]:
+        """Return the notes of a dry run, which cannot compare the backup's keys with the cluster's."""
+        if self.run.is_repeated and any(KEYS in names for names in self._names.values()):
+            return [*self.run.notes, "keys that programs have changed since the interruption get the backup's values"]
+        return self.run.notes
 
     async def mark(self) -> None:
         """Mark the cluster as being restored."""
@@ -174,7 +196,13 @@ class BackupRestore:
         """
         request = self._request
         record = UnfinishedRestore(
-            self.run.id, request.manifest.id, request.file, request.only, self._kernel.wall(), error
+            id=self.run.id,
+            backup=request.manifest.id,
+            file=request.file,
+            only=request.only,
+            at=self._kernel.wall(),
+            error=error,
+            began=self._began,
         )
         await self._replace(msgspec.json.encode(record))
         self._written_at = self._kernel.loop.time()

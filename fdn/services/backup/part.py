@@ -153,7 +153,7 @@ class BackupPart(Part):
         await self._check_members(restore.run.id)
         await restore.check()
         if request.dry_run:
-            return ""
+            return "\n".join(restore.forecast())
         for id in [id for id, run in self._runs.items() if isinstance(run, BackupRestore)]:
             self._forget(id)
         async with self._using(self._add(restore), BackupRestore):

@@ -123,6 +123,7 @@ class UnfinishedRestore(msgspec.Struct, frozen=True):
         only: The patterns of `--only`.
         at: The time of the last progress, in seconds since 1970.
         error: Why the restore has stopped, if that is known.
+        began: The revision before the first attempt, or before the last one with `--replace`; None if unknown.
     """
 
     id: str
@@ -131,6 +132,7 @@ class UnfinishedRestore(msgspec.Struct, frozen=True):
     only: list[str]
     at: float
     error: str = ""
+    began: int | None = None
 
 
 class ScheduleInfo(msgspec.Struct, frozen=True):
@@ -188,7 +190,7 @@ class ReadBackupStatus(Request[BackupStatus]):
 class BeginRestore(Request[str]):
     """Checks that a backup can be restored. Unless `dry_run` is set, it also removes the data to be replaced.
 
-    The reply is the run's id.
+    The reply is the run's id. For a dry run, it holds the notes for the operator, one in each line.
     """
 
     manifest: BackupManifest

@@ -255,6 +255,9 @@ class PartitionsBackup(LogsBackup):
 
         return sorted({name for found in await gather_bounded(await self.read_metadata(), used) for name in found})
 
+    async def endangered(self, used: list[str]) -> list[str]:
+        return [] if all(it.restoring for it in await self.read_metadata()) else used
+
     async def prepare(self, names: Collection[str]) -> None:
         async def clear(metadata: LogMetadata) -> None:
             async for keys in self._existing_keys(metadata, names):

@@ -263,6 +263,9 @@ class StreamsBackup(LogsBackup):
             _PREFIX + row.name for row, used in zip(rows, await gather_bounded(rows, has_events), strict=True) if used
         ]
 
+    async def endangered(self, used: list[str]) -> list[str]:
+        return [name for name in used if not self.logs.catalog.metadata(name.removeprefix(_PREFIX)).restoring]
+
     async def restore(self, record: BackupRecord) -> None:
         name, values = record.name.removeprefix(_PREFIX), [value or b"" for _, value in record.rows]
         row = self.logs.catalog.metadata(name)

@@ -70,7 +70,7 @@ def command(
                 confirm(f"Replace data with its state of {at}? Only a backup of the present state undoes that.", yes)
             request = BeginRestore(manifest, name, patterns, replace, dry_run)
             if dry_run:
-                send_request(client, request, timeout=backup_io.REQUEST_TIMEOUT_S)
+                manifest.notes += send_request(client, request, timeout=backup_io.REQUEST_TIMEOUT_S).splitlines()
             else:
                 stream.seek(0)
                 manifest.notes += _transfer(client, request, BackupReader(stream, shown), passphrase, reader.size)
