@@ -107,6 +107,7 @@ class BackupRun:
         is_repeated: Whether a restore repeats an unfinished one, without `--replace`.
         keeps_after: The revision after which new keys and queue items outlive a restore. With `--replace`, none does.
         backup_revision: The revision at the cut of the backup that a restore writes.
+        partition_items: The items of the partitions that this restore and its unfinished predecessors select.
         requester: The public key that has requested the run; None without keys.
     """
 
@@ -120,6 +121,7 @@ class BackupRun:
         self.is_repeated = False
         self.keeps_after: float = math.inf
         self.backup_revision = 0
+        self.partition_items: list[str] = []
         self.requester: bytes | None = None
         self._hooks: dict[str, PartBackup] = {}
 
@@ -197,6 +199,14 @@ class PartBackup:
     async def endangered(self, used: list[str]) -> list[str]:
         """Return the items among `used`, the result of `conflicts`, that accept writes which a restore discards."""
         return used
+
+    async def leftovers(self, names: Collection[str]) -> list[str]:
+        """Return the items that an unfinished restore has left closed, and that `prepare` must remove. Change nothing.
+
+        Args:
+            names: This restore's items of the part.
+        """
+        return []
 
     async def prepare(self, names: Collection[str]) -> None:
         """Remove the present data of these items."""

@@ -120,6 +120,21 @@ class BackupRestore:
                 f"this cluster already holds {first_names(sorted(used), _NAMES_SHOWN)}",
                 hint="restore into a new cluster, select other items with --only, or pass --replace",
             )
+        if former is not None:
+            await self._adopt_leftovers(former)
+        self.run.partition_items = sorted(self._names.get("partitions", ()))
+
+    async def _adopt_leftovers(self, former: UnfinishedRestore) -> None:
+        """Select the half-restored items that this backup lacks, so that the restore removes them."""
+        self.run.partition_items = former.partition_items
+        removed: list[str] = []
+        for hook in self.run.hooks():
+            if leftovers := await hook.leftovers(self._names.get(hook.part, ())):
+                self._names[hook.part].update(leftovers)
+                removed += [name for name in leftovers if name != SHARED]
+        if removed:
+            shown = first_names(sorted(removed), _NAMES_SHOWN)
+            self.run.notes.append(f"this restore removes what an unfinished one has left of {shown}")
 
     def forecast(self) -> list[str]:
         """Return the notes of a dry run, which cannot compare the backup's keys with the cluster's."""
@@ -203,6 +218,7 @@ class BackupRestore:
             at=self._kernel.wall(),
             error=error,
             began=self._began,
+            partition_items=self.run.partition_items,
         )
         await self._replace(msgspec.json.encode(record))
         self._written_at = self._kernel.loop.time()

@@ -124,6 +124,7 @@ class UnfinishedRestore(msgspec.Struct, frozen=True):
         at: The time of the last progress, in seconds since 1970.
         error: Why the restore has stopped, if that is known.
         began: The revision before the first attempt, or before the last one with `--replace`; None if unknown.
+        partition_items: The items that the restore has begun to replace in the partitions, such as `tasks/mail`.
     """
 
     id: str
@@ -133,6 +134,7 @@ class UnfinishedRestore(msgspec.Struct, frozen=True):
     at: float
     error: str = ""
     began: int | None = None
+    partition_items: list[str] = []
 
 
 class ScheduleInfo(msgspec.Struct, frozen=True):

@@ -258,6 +258,12 @@ class PartitionsBackup(LogsBackup):
     async def endangered(self, used: list[str]) -> list[str]:
         return [] if all(it.restoring for it in await self.read_metadata()) else used
 
+    async def leftovers(self, names: Collection[str]) -> list[str]:
+        if not any(it.restoring for it in await self.read_metadata()):
+            return []
+        # `SHARED` reopens the partitions even if an earlier release has recorded no items.
+        return sorted({SHARED, *self.run.partition_items}.difference(names))
+
     async def prepare(self, names: Collection[str]) -> None:
         async def clear(metadata: LogMetadata) -> None:
             async for keys in self._existing_keys(metadata, names):

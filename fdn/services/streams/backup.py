@@ -180,6 +180,7 @@ class StreamsBackup(LogsBackup):
         self._removed: dict[str, int] = {}
         # the stores that can take a replica; `conflicts` finds them at the start of a restore
         self._stores: list[str] = []
+        self._leftovers: list[str] = []  # the items of an unfinished restore that this one removes
         self._ends: dict[str, _StreamAtCut] = {}
         self._written: dict[str, _Checksums] = {}  # the checksums of the restored data, by stream name
 
@@ -265,6 +266,17 @@ class StreamsBackup(LogsBackup):
 
     async def endangered(self, used: list[str]) -> list[str]:
         return [name for name in used if not self.logs.catalog.metadata(name.removeprefix(_PREFIX)).restoring]
+
+    async def leftovers(self, names: Collection[str]) -> list[str]:
+        closed = (_PREFIX + row.name for row in await self.read_metadata() if row.restoring)
+        self._leftovers = [name for name in closed if name not in names and self.run.wants(name)]
+        return self._leftovers
+
+    async def prepare(self, names: Collection[str]) -> None:
+        def deleted(row: LogMetadata) -> LogMetadata:
+            return LogMetadata(row.name, version=row.version + 1) if row.restoring else row
+
+        await self.declare([name.removeprefix(_PREFIX) for name in self._leftovers], deleted)
 
     async def restore(self, record: BackupRecord) -> None:
         name, values = record.name.removeprefix(_PREFIX), [value or b"" for _, value in record.rows]

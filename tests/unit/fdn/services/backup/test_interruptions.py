@@ -85,3 +85,23 @@ async def test_a_repeated_restore_names_a_stream_that_took_events_meanwhile():
         assert "streams/orders" in await dry_run(node, blocks)
         (note,) = await restored(node, blocks)
         assert "streams/orders" in note
+
+
+@pytest.mark.parametrize("subjects", ["", "orders.new"])
+@virtual
+async def test_a_restore_removes_the_closed_leftovers_of_the_restore_that_it_replaces(subjects):
+    wrong, _ = await filled()
+    async with Cluster(1, expect=1) as old:
+        await old[0].kv.put("limit", "10")
+        if subjects:
+            await old[0].streams.create("sales", subjects)
+        right = await backed_up(old[0])
+    async with Cluster(1, expect=1, seed=1) as new:
+        await (node := new[0]).streams.create("audit", "audit.>")
+        await node.submit("mail", id="mine")
+        await written(node, wrong)
+        await restored(node, right, stop_after=0, replace=True)
+        await restored(node, right)
+        assert {it.name for it in await node.streams.list()} - {"sales"} == {"audit"}
+        assert [it.name for it in await node.tasks.counts()] == ["mail"]
+        assert await backed_up(node)
