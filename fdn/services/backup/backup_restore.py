@@ -73,6 +73,7 @@ class BackupRestore:
         # the metadata record's revision as last read or written, and the bytes received so far
         self._revision = self.offset = 0
         self._written_at = 0.0
+        self._is_fenced = False
         self._began = 0  # as in `UnfinishedRestore`
 
     async def check(self) -> None:
@@ -153,6 +154,7 @@ class BackupRestore:
 
     async def begin(self) -> None:
         """Remove the data that the backup replaces."""
+        await self._note_progress()
         for hook in self.run.hooks():
             # fencing tokens must skip ahead, whatever is restored
             if hook.part in self._names or hook.part == "consensus":
@@ -185,6 +187,10 @@ class BackupRestore:
         # None deletes the mark
         await self._replace(None)
 
+    def fence(self) -> None:
+        """Make the restore check, before its next record, that no other restore has taken over."""
+        self._is_fenced = True
+
     async def stop(self, error: str) -> None:
         """Record why the restore has stopped."""
         await self._write_record(error[:500] or "it has stopped")
@@ -201,7 +207,8 @@ class BackupRestore:
                     await self._note_progress()
 
     async def _note_progress(self) -> None:
-        if self._kernel.loop.time() >= self._written_at + _PROGRESS_S:
+        if self._is_fenced or self._kernel.loop.time() >= self._written_at + _PROGRESS_S:
+            self._is_fenced = False
             await self._write_record("")
 
     async def _write_record(self, error: str) -> None:

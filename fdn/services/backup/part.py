@@ -44,6 +44,8 @@ __all__ = ("BackupPart",)
 _FLAG_FILE: Final = "backup.restoring"  # a file in the data directory, which makes the part load again after a restart
 _TIMEOUT_S: Final = 10.0
 _SCHEDULES_S: Final = 2.0
+_FENCE_S: Final = 5.0  # how long a restore waits for the last write of the one that it takes over
+_POLL_S: Final = 0.01
 _SILENT_S: Final = 30.0  # a restore without progress for this time counts as interrupted
 _SERVED_MAX: Final = 64  # runs that other members coordinate
 _Coordinated = TypeVar("_Coordinated", BackupExport, BackupRestore)
@@ -154,13 +156,15 @@ class BackupPart(Part):
         await restore.check()
         if request.dry_run:
             return "\n".join(restore.forecast())
-        for id in [id for id, run in self._runs.items() if isinstance(run, BackupRestore)]:
-            self._forget(id)
+        # They end only after the takeover, which fails if one of them writes its record first.
+        outdated = [run for run in self._runs.values() if isinstance(run, BackupRestore)]
         async with self._using(self._add(restore), BackupRestore):
-            self.kernel.journal.write("backup", "restore", f"the restore of {request.file} has begun")
             await restore.mark()
+            self.kernel.journal.write("backup", "restore", f"the restore of {request.file} has begun")
             await self.ask_all(requests.BackupMemberRequest(restore.run.id, verb="watch"), timeout_s=_TIMEOUT_S)
             await restore.begin()
+        for id in [id for id, run in self._runs.items() if run in outdated]:
+            self._forget(id)
         return restore.run.id
 
     @responds_to(requests.WriteRestore)
@@ -202,6 +206,24 @@ class BackupPart(Part):
         await self._restore_record.read(_TIMEOUT_S)  # starts consensus, which confirms a new cluster's version
         if self.kernel.identity.confirmed and not self.kernel.identity.may_write("0.2.0"):
             raise VersionMismatch("the cluster's upgrade is not confirmed", hint="run `fdn upgrade confirm` first")
+
+    async def _fence_restores(self, id: str) -> None:
+        """Stop this node's restores that the run `id` has taken over, and wait until they have stopped writing."""
+        others = [it for it in self._runs.values() if isinstance(it, BackupRestore) and it.run.id != id]
+        if not others:
+            return
+        for restore in others:
+            restore.fence()
+        requester_var.set("")
+        record, _ = await self._restore_record.read(_TIMEOUT_S)
+        if record is not None and record.id == id:
+            await self._await_idle({it.run.id for it in others}, _FENCE_S)
+
+    async def _await_idle(self, ids: set[str], timeout_s: float) -> None:
+        """Wait until no request uses these runs, or for `timeout_s`."""
+        ends_at = self.kernel.loop.time() + timeout_s
+        while ids & self._busy and self.kernel.loop.time() < ends_at:  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
 
     def _watch_restore(self) -> None:
         if self._watching is None:
@@ -248,6 +270,7 @@ class BackupPart(Part):
             if request.verb == "watch":
                 await self._store_flag(is_set=True)
                 self._watch_restore()
+                await self._fence_restores(request.id)
             return msgspec.to_builtins(self._schedule.info()) if request.verb == "schedule" else None
         id = f"served/{request.id[:100]}"
         if not isinstance(run := self._runs.get(id), BackupRun):
@@ -269,7 +292,10 @@ class BackupPart(Part):
 
         At `backup.runs_max`, the run displaces one whose client has gone silent, or is refused.
         """
-        others, now = [id for id, it in self._runs.items() if not isinstance(it, BackupRun)], self.kernel.loop.time()
+        # A restore takes over from every other restore, so only backups count against it.
+        counted = BackupExport if isinstance(active, BackupRestore) else (BackupExport, BackupRestore)
+        others = [id for id, it in self._runs.items() if isinstance(it, counted)]
+        now = self.kernel.loop.time()
         if len(others) >= self._settings.runs_max:
             # `others[0]` is the least recently used run, and its timer was set at its last use
             used_at = self._timers[others[0]].when() - self._settings.stall_max_s

@@ -105,3 +105,33 @@ async def test_a_restore_removes_the_closed_leftovers_of_the_restore_that_it_rep
         assert {it.name for it in await node.streams.list()} - {"sales"} == {"audit"}
         assert [it.name for it in await node.tasks.counts()] == ["mail"]
         assert await backed_up(node)
+
+
+@pytest.mark.parametrize("second", [0, 1])
+@pytest.mark.parametrize("delay_s", [0, 0.02])
+@virtual
+async def test_one_of_two_simultaneous_restores_succeeds(second, delay_s):
+    blocks, events = await filled()
+    async with Cluster(2, expect=2, seed=1) as new:
+        await new[0].kv.list("")
+
+        async def later():
+            await asyncio.sleep(delay_s)
+            return await restored(new[second], blocks)
+
+        assert [] in await asyncio.gather(restored(new[0], blocks), later(), return_exceptions=True)
+        assert await events_of(new[0]) == events
+        assert (await ask(new[0], requests.ReadBackupStatus())).restore is None
+
+
+@virtual
+async def test_a_restore_that_another_has_taken_over_writes_nothing_more():
+    blocks, events = await filled()
+    (parser := RecordParser()).feed(data := b"".join(blocks))
+    async with Cluster(2, expect=2, seed=1) as new:
+        first = await ask(new[0], requests.BeginRestore(parser.manifest(), "a.fdn"))
+        second = await written(new[1], blocks)
+        with pytest.raises(fdn.Conflict, match="taken over"):
+            await ask(new[0], requests.WriteRestore(first, 0, data))
+        assert await ask(new[1], requests.FinishRestore(second)) == []
+        assert await events_of(new[0]) == events
