@@ -18,8 +18,9 @@ from fdn.coordination.key_value.counter import RESTORED_MIN
 from fdn.coordination.key_value.metadata_store import MetadataRecord, StoredEntry
 from fdn.errors import BadRequest, Conflict, Corrupt, NotFound
 from fdn.runtime.parts.backup_hooks import KEYS, SHARED, VOID, BackupRun, PartBackup, is_named
+from fdn.services.backup.backup_schedule import LAST_KEY
 from fdn.services.backup.file_format import RecordParser, manifest_of
-from fdn.services.backup.requests import BackupItem, BeginRestore, UnfinishedRestore
+from fdn.services.backup.requests import BackupItem, BeginRestore, LastBackup, UnfinishedRestore
 from fdn.values.text import first_names
 
 __all__ = ("RESTORE_KEY", "BackupRestore", "selected")
@@ -74,6 +75,8 @@ class BackupRestore:
         self._revision = self.offset = 0
         self._written_at = 0.0
         self._is_fenced = False
+        self.is_finishing = False
+        self.selection = (request.manifest.id, *request.only)  # as in `LastBackup.restored`
         self._began = 0  # as in `UnfinishedRestore`
 
     async def check(self) -> None:
@@ -117,8 +120,15 @@ class BackupRestore:
             shown = first_names(sorted(endangered), _NAMES_SHOWN)
             self.run.notes.append(f"the backup replaces data that programs could write since the interruption: {shown}")
         if used and not (request.replace or is_repeated):
+            shown = first_names(sorted(used), _NAMES_SHOWN)
+            last, _ = await MetadataRecord(self._store, LAST_KEY, LastBackup).read(_TIMEOUT_S)
+            if last is not None and last.restored == self.selection:
+                raise Conflict(
+                    f"this backup is already restored, and this cluster already holds {shown}",
+                    hint="the restore needs no repetition; --replace would discard every write since then",
+                )
             raise Conflict(
-                f"this cluster already holds {first_names(sorted(used), _NAMES_SHOWN)}",
+                f"this cluster already holds {shown}",
                 hint="restore into a new cluster, select other items with --only, or pass --replace",
             )
         if former is not None:
@@ -175,6 +185,7 @@ class BackupRestore:
 
     async def finish(self) -> None:
         """Read the data back, put it into service, and remove the mark."""
+        self.is_finishing = True
         if self._parser.manifest().id != self._request.manifest.id:
             raise Corrupt("the file has changed during the restore", hint="run the restore again")
         await self._write_record("")

@@ -179,7 +179,7 @@ class BackupPart(Part):
         self._forget(request.id)
         self.kernel.journal.write("backup", "restore", "the restore is complete", key=request.id)
         # Reset the last backup, because it holds the data from before the restore.
-        fresh = LastBackup(due=self.kernel.wall(), is_due=True)
+        fresh = LastBackup(due=self.kernel.wall(), is_due=True, restored=restore.selection)
         try:
             await update_last(self._last_record, lambda _: fresh)
         except Error as error:
@@ -189,6 +189,9 @@ class BackupPart(Part):
     @responds_to(requests.AbortRestore)
     async def _abort(self, request: requests.AbortRestore) -> None:
         if isinstance(restore := self._runs.get(request.id), BackupRestore):
+            if restore.is_finishing:  # the reply waits for the outcome, so that the command can report it
+                await self._await_idle({request.id}, _TIMEOUT_S)
+                return
             self._forget(request.id)
             await restore.stop(request.error)
 

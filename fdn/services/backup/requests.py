@@ -97,6 +97,7 @@ class LastBackup(msgspec.Struct, frozen=True):
         was_empty: Whether the last scheduled attempt has found no data, and has written no file.
         is_due: Whether a restore has ended since the last scheduled attempt began, which makes a backup due.
         target: Where the last complete scheduled backup was written; None if unknown.
+        restored: The backup's id and the patterns of `--only`, of the last finished restore.
     """
 
     at: float = 0.0
@@ -112,6 +113,7 @@ class LastBackup(msgspec.Struct, frozen=True):
     was_empty: bool = False
     is_due: bool = False
     target: BackupTarget | None = None
+    restored: tuple[str, ...] = ()
 
 
 class UnfinishedRestore(msgspec.Struct, frozen=True):
@@ -220,7 +222,7 @@ class FinishRestore(Request[list[str]]):
 
 @request("fdn.backup.abort", _RESTORE, "never")
 class AbortRestore(Request[None]):
-    """Notes that a restore has stopped."""
+    """Notes that a restore has stopped. A restore that is already finishing goes on."""
 
     id: str
     error: str

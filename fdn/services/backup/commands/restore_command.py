@@ -19,7 +19,7 @@ from fdn.runtime.parts.backup_hooks import KEYS
 from fdn.services.backup.backup_restore import selected
 from fdn.services.backup.commands import backup_io
 from fdn.services.backup.file_format import BackupReader
-from fdn.services.backup.requests import AbortRestore, BeginRestore, FinishRestore, WriteRestore
+from fdn.services.backup.requests import AbortRestore, BeginRestore, FinishRestore, ReadBackupStatus, WriteRestore
 
 if TYPE_CHECKING:
     from fdn.sync import Client
@@ -131,17 +131,32 @@ class _SpooledPipe:
 def _transfer(client: "Client", request: BeginRestore, reader: BackupReader, passphrase: bytes, size: int) -> list[str]:
     """Send a backup's blocks to the node, and return the node's notes. Abort the restore on any error."""
     id, offset = send_request(client, request, timeout=backup_io.REQUEST_TIMEOUT_S), 0
+    is_sent = False
     try:
         with backup_io.TransferProgress("restoring", size) as progress:
             for block in reader.blocks(passphrase):
                 send_request(client, WriteRestore(id, offset, block), timeout=backup_io.REQUEST_TIMEOUT_S)
                 offset += len(block)
                 progress.show(reader.size)
+        is_sent = True
         return send_request(client, FinishRestore(id), timeout=backup_io.REQUEST_TIMEOUT_S)
     except BaseException as error:
         with contextlib.suppress(Error):
             send_request(
                 client, AbortRestore(id, error.message if isinstance(error, Error) else "the command was stopped")
             )
-        note("the restore is unfinished; repeat the command")
+        note(_advice(client, id, is_sent=is_sent))
         raise
+
+
+def _advice(client: "Client", id: str, *, is_sent: bool) -> str:
+    """Return what the operator must do after the run `id` was aborted. A node can finish once the file `is_sent`."""
+    with contextlib.suppress(Error):
+        restore = send_request(client, ReadBackupStatus()).restore
+        if restore is None:
+            return "the restore has finished; it needs no repetition" if is_sent else "another restore has finished"
+        if restore.id != id:
+            return "another restore has taken over; `fdn backup status` shows it"
+        if is_sent and not restore.error:
+            return "the restore may still finish; repeat the command if `fdn backup status` keeps showing it"
+    return "the restore is unfinished; repeat the command"

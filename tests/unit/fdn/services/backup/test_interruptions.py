@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import fdn
+from fdn.coordination.backup import ConsensusBackup
 from fdn.services.backup import requests
 from fdn.services.backup.file_format import RecordParser
 from fdn.testing import Cluster, virtual
@@ -135,3 +136,19 @@ async def test_a_restore_that_another_has_taken_over_writes_nothing_more():
             await ask(new[0], requests.WriteRestore(first, 0, data))
         assert await ask(new[1], requests.FinishRestore(second)) == []
         assert await events_of(new[0]) == events
+
+
+@virtual
+async def test_a_late_abort_lets_the_restore_finish_and_a_repetition_says_so(monkeypatch):
+    blocks, events = await filled()
+    monkeypatch.setattr(ConsensusBackup, "commit", lambda self: asyncio.sleep(2))
+    async with Cluster(1, expect=1, seed=1) as new:
+        id = await written(node := new[0], blocks)
+        finishing = asyncio.create_task(ask(node, requests.FinishRestore(id)))
+        await asyncio.sleep(1)
+        assert not finishing.done()
+        await ask(node, requests.AbortRestore(id, "the command was stopped"))
+        assert (await ask(node, requests.ReadBackupStatus())).restore is None
+        assert (await finishing, await events_of(node), await problem_ids(node)) == ([], events, {})
+        with pytest.raises(fdn.Conflict, match="already restored, and this cluster already holds"):
+            await restored(node, blocks)
