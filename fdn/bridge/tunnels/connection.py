@@ -80,6 +80,7 @@ class TunnelConnection:
         self._has_remote_end = self._is_remote_reset = False
         self._written = asyncio.Event()
         program.on_written = self._on_written
+        program.has_remote_bridge = bool(token)
         end.add(program, self.is_busy)
 
     @property

@@ -48,6 +48,16 @@ class Exchange:
         return self._now() >= self._one_way_from
 
     @property
+    def initiator(self) -> bool | None:
+        """The `is_local` of the requester or the one-way sender, or None while the roles are open."""
+        return self._requester
+
+    @property
+    def is_local_requester(self) -> bool:
+        """Whether the local program initiates the traffic, and may expect replies."""
+        return self._requester is True and not self.is_local_sender
+
+    @property
     def is_local_sender(self) -> bool:
         """Whether the local program sends, and gets no replies."""
         return self.local_type in _SENDERS or (self.seems_one_way and self._requester is True)
@@ -91,7 +101,7 @@ class Exchange:
         if found := _SOCKET_TYPE.search(start[:offset]):
             self._has_replies = found[1] in (b"REQ", b"REP")
             self._is_one_way = not self._has_replies
-            self._requester = is_local == (found[1] == b"REQ")
+            self._requester = is_local == (found[1] in (b"REQ", *_SENDERS))
             if is_local:
                 self.local_type = found[1]
         if offset < len(start) or len(start) >= _HANDSHAKE_BYTES_MAX:

@@ -22,6 +22,7 @@ _NO_SIGNAL: Final = int(socket.MSG_NOSIGNAL)
 _LIGHT_BYTES: Final = 64 * 1024  # between two checks of a stop; fewer bytes fill no kernel buffer
 _SILENCE_CHECK_S: Final = 5.0
 _PAUSE_S: Final = 0.1  # the silence after which a stop ends a connection; a cork lasts twice as long
+_NEXT_REQUEST_S: Final = 1.0  # how long a stop waits for an idle requester's next request
 
 
 class ProgramSocket:
@@ -32,6 +33,7 @@ class ProgramSocket:
         has_ended: Whether the program has sent its last byte.
         was_reset: Whether the program has reset the connection.
         is_flushed: Whether the program has everything up to `write_end`.
+        has_remote_bridge: Whether the remote program's bridge learns of a stop, and can end the connection there.
         on_written: Called when waiting bytes, or the end, have been written.
     """
 
@@ -39,6 +41,7 @@ class ProgramSocket:
         self.exchange = Exchange(end.loop.time)
         self.unwritten = bytearray()
         self.has_ended = self.was_reset = self.is_flushed = self.is_closed = False
+        self.has_remote_bridge = False
         self.on_written: Callable[[], None] = lambda: None
         self._end = end
         self._socket = connection
@@ -106,15 +109,23 @@ class ProgramSocket:
         return start[:1] in (b"", SIGNATURE) and len(start) <= GREETING_BYTES
 
     async def wind_down(self, replies_until: float, is_busy: Callable[[], object]) -> None:
-        """Send an end of file at the next pause. Until the time `replies_until`, an unanswered request is no pause."""
-        if self.exchange.local_type == b"REQ":  # it must get its reply and the end together, or it would send again
-            cork(self._socket)
+        """Send an end of file at the next pause. Until the time `replies_until`, wait for a pause that risks no loss."""
         now = self._end.loop.time
-        carried = self._carried_bytes
-        active_at = now()
-        while now() < active_at + _PAUSE_S or (self.exchange.may_await_reply and now() < replies_until):
+        carried = carried_at_start = self._carried_bytes
+        active_at = begun_at = now()
+
+        def is_risky() -> bool:
+            if self.exchange.initiator is False and self.has_remote_bridge:
+                return True  # a message may be on its way, until the remote bridge has ended its own program
+            # An idle requester's next request could cross the end of file. It sends none while it awaits a reply.
+            is_idle = carried == carried_at_start and now() < begun_at + _NEXT_REQUEST_S
+            return self.exchange.may_await_reply or (self.exchange.is_local_requester and is_idle)
+
+        while now() < active_at + _PAUSE_S or (is_risky() and now() < replies_until):
+            if self.exchange.is_local_requester:  # it must get its reply and the end together, or it would send again
+                cork(self._socket)
             await asyncio.sleep(_PAUSE_S / 4)
-            if self.is_closed or self._is_ending:
+            if self.is_closed or self._is_ending or self._has_hung_up:
                 return
             # A one-way sender needs no pause. Without a backlog, its ZeroMQ holds no half-written message.
             is_light = self._carried_bytes - carried < _LIGHT_BYTES and not is_busy()
@@ -124,7 +135,10 @@ class ProgramSocket:
                 carried = self._carried_bytes
                 active_at = now()
         if self.exchange.awaits_reply:
-            self._end.warn("the stop cuts a request that has no reply yet; raise --timeout")
+            self._end.warn(
+                "the stop cuts a request that has no reply yet, so its program must send it again. "
+                "For a slow reply, raise --timeout; restart an idle worker that has sent READY"
+            )
         elif self.exchange.seems_one_way or self.exchange.may_await_reply:
             self._end.log(logging.INFO, "the stop takes a connection without any reply as one-way")
         self._has_hung_up = True

@@ -50,6 +50,7 @@ class RemoteEnd:
         self.succeeded = asyncio.Event()
         self.verdict: asyncio.Task[None] | None = None
         self._end = end
+        self._ending: set[TunnelConnection] = set()  # the connections that the remote end's stop winds down
         self._steady_from = 0.0
         self._silent_s = 0.0
         self._positions = 0  # the sum over all connections at the last heartbeat
@@ -75,10 +76,11 @@ class RemoteEnd:
         self._on_heard()
         if greeting.location.epoch < self.greeting.location.epoch:
             return
-        if greeting.is_stopping and not self.greeting.is_stopping:
-            for each in self.connections:
+        if greeting.is_stopping:
+            for each in self.connections - self._ending:
                 # Only a program's own bridge can stop it between two messages.
-                if each.program.exchange.local_type == b"REQ" or each.program.exchange.is_local_sender:
+                if each.program.exchange.initiator:
+                    self._ending.add(each)
                     self._end.in_background(each.program.wind_down(math.inf, each.is_busy))
         self.greeting = greeting
 
