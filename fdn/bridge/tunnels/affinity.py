@@ -54,7 +54,7 @@ class Affinity:
         return max(servers, key=lambda it: it.heard_at).greeting if servers else None
 
     def move(self, former: Greeting, server: Greeting) -> bool:
-        """Move a group to another bridge, and break its connections at the former one. ZeroMQ dials them again.
+        """Move a group to another bridge, and end its connections at the former one. ZeroMQ dials them again.
 
         Return False, without effect, if the new bridge cannot take all of those connections.
         """
@@ -66,7 +66,7 @@ class Affinity:
         self.adopt(server)
         for each in left:
             if not each.greeting.is_stopping:  # a stopping bridge ends its connections without a loss
-                each.break_all("the client's other sockets have moved to another bridge")
+                each.end_all("the client's other sockets have moved to another bridge")
         return True
 
     def _servers_at(self, home: Greeting) -> "list[RemoteEnd]":

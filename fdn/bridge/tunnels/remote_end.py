@@ -24,6 +24,7 @@ _SILENT_MAX_S: Final = 20.0  # as for TCP keep-alive; it runs only while this en
 _GRACE_S: Final = 1.0  # in which a living bridge replaces a leg between two serving nodes
 _REDIAL_S: Final = 0.1  # in which a living bridge reaches its node again; the program's messages are at risk meanwhile
 _GRACE_ROUND_TRIPS: Final = 8
+_MOVE_S: Final = 10.0  # in which a connection must pause, after its group has moved
 _UNSTEADY_S: Final = 5.0  # after a silence, heartbeats may be old ones that a thawed node delivers
 
 
@@ -50,7 +51,7 @@ class RemoteEnd:
         self.succeeded = asyncio.Event()
         self.verdict: asyncio.Task[None] | None = None
         self._end = end
-        self._ending: set[TunnelConnection] = set()  # the connections that the remote end's stop winds down
+        self._ending: set[TunnelConnection] = set()  # those that a remote stop or a move winds down
         self._steady_from = 0.0
         self._silent_s = 0.0
         self._positions = 0  # the sum over all connections at the last heartbeat
@@ -70,6 +71,7 @@ class RemoteEnd:
         self.connections.add(connection)
         connection.on_greeting = self._on_heartbeat
         connection.closed.add_done_callback(lambda _: self.connections.discard(connection))
+        connection.closed.add_done_callback(lambda _: self._ending.discard(connection))
 
     def on_greeting(self, greeting: Greeting) -> None:
         """Note a heartbeat, or the greeting of a call."""
@@ -98,6 +100,17 @@ class RemoteEnd:
         """Close all connections."""
         while self.connections:
             self.connections.pop().close(reason)
+
+    def end_all(self, reason: object) -> None:
+        """End the connections of local requesters and senders between two messages, and close the others at once."""
+        for each in self.connections - self._ending:
+            exchange = each.program.exchange
+            # An idle DEALER must not send its next message to the former server.
+            if exchange.initiator and (exchange.local_type or exchange.awaits_reply) and each.leg is not None:
+                self._ending.add(each)
+                self._end.in_background(self._wind_down_or_close(each, reason))
+            else:
+                each.close(reason)
 
     async def watch(self, on_beat: Callable[[], None] = lambda: None) -> None:
         """Send heartbeats and acknowledgements until no connection is left."""
@@ -131,6 +144,13 @@ class RemoteEnd:
             await asyncio.sleep(_BEAT_S / 10)
         if self.is_silent:
             self.break_all("the other bridge has restarted")
+
+    async def _wind_down_or_close(self, connection: TunnelConnection, reason: object) -> None:
+        try:
+            async with asyncio.timeout(_MOVE_S):
+                await connection.program.wind_down(math.inf, connection.is_busy)
+        except TimeoutError:
+            connection.close(reason)
 
     def _on_heartbeat(self, greeting: Greeting) -> None:
         self.on_greeting(greeting)
