@@ -121,6 +121,8 @@ class CallingEnd(ListeningEnd):
         finally:
             connection.close(STOPPING)
             await call.aclose()
+        if connection.last_writes:
+            await asyncio.wait([connection.last_writes])
 
     # -- opening
 

@@ -1,6 +1,7 @@
 """One end of a tunnelled connection. It keeps each byte until the remote program has it, so that a new leg can resume.
 
 A sender keeps at most `_WINDOW_BYTES`. That also bounds the receiver's buffer, so the receiver always reads its leg.
+The window of a stopping sender is larger, so that the remote bridge takes over its program's backlog.
 A stalled program therefore delays neither the acknowledgements of the other direction nor the heartbeats.
 
 A bridge of 0.5.0 sends no `Ack`. Its connection keeps nothing, and the call's own window gives the back-pressure.
@@ -8,9 +9,11 @@ A bridge of 0.5.0 sends no `Ack`. Its connection keeps nothing, and the call's o
 
 import asyncio
 import collections
+import logging
 from collections.abc import AsyncIterable, AsyncIterator, Callable
 from typing import Final
 
+from fdn.bridge.bridge_end import STOPPING
 from fdn.bridge.tunnels.messages import MARK, Ack, Greeting, Item, Location, Reset, decode
 from fdn.bridge.tunnels.program_socket import ProgramSocket
 from fdn.bridge.tunnels.tunnel_end import TunnelEnd
@@ -19,6 +22,8 @@ from fdn.errors import BadRequest
 __all__ = ("TunnelConnection", "TunnelLeg")
 
 _WINDOW_BYTES: Final = 4 * 1024 * 1024
+_STOP_WINDOW_BYTES: Final = 16 * 1024 * 1024
+_LAST_WINDOW_BYTES: Final = 32 * 1024 * 1024  # after the end of file; the rest takes the kernel's buffers
 _ACK_BYTES: Final = _WINDOW_BYTES // 4
 _IN_FLIGHT_BYTES_MAX: Final = 8 * 1024 * 1024  # without `Ack`: more than the windows of all hops
 # Each chunk costs three processes a wake-up. So a stream's next bytes gather in the kernel for a moment.
@@ -60,6 +65,7 @@ class TunnelConnection:
         leg_number: The number of the newest leg.
         position: The position up to which the remote bytes have arrived.
         closed: Done after `close`.
+        last_writes: The task that writes a complete backlog after `close`, or None.
         on_greeting: Gets each heartbeat of the remote end.
     """
 
@@ -70,6 +76,7 @@ class TunnelConnection:
         self.leg_number = 0
         self.position = 0
         self.closed: asyncio.Future[None] = end.loop.create_future()
+        self.last_writes: asyncio.Task[None] | None = None
         self.on_greeting: Callable[[Greeting], None] = lambda _: None
         self._end = end
         self._kept = collections.deque[bytes]()  # from `_kept_from` to `_read_bytes`
@@ -80,6 +87,7 @@ class TunnelConnection:
         self._has_remote_end = self._is_remote_reset = False
         self._written = asyncio.Event()
         program.on_written = self._on_written
+        program.on_stop = self._wake
         program.has_remote_bridge = bool(token)
         end.add(program, self.is_busy)
 
@@ -149,7 +157,7 @@ class TunnelConnection:
                 self._on_message(decode(item), leg)
             elif item == MARK:
                 self._on_remote_end(is_reset=False)
-            elif len(program.unwritten) > 2 * _WINDOW_BYTES:
+            elif len(program.unwritten) > _LAST_WINDOW_BYTES + _WINDOW_BYTES:
                 raise BadRequest("the remote end has exceeded its window", hint="wait for its acknowledgements")
             else:
                 self.position += len(item)
@@ -185,15 +193,46 @@ class TunnelConnection:
             end.unknown += in_flight + unconfirmed
         self.detach(self.leg)
         self._kept.clear()
-        # A reset would discard the last bytes of a direction that is complete.
-        program.close(is_broken=not (program.is_flushed and program.has_ended))
-        end.remove(program)
         self.closed.set_result(None)
-        if not is_whole:
-            end.warn_of_break(reason)
+        has_all_messages = self._has_remote_end and not self._is_remote_reset and program.exchange.is_local_receiver
+        if has_all_messages and not (is_whole or program.has_ended or end.is_stopping):
+            end.log(logging.INFO, "a connection goes on writing its backlog, although %s", reason)
+            self.last_writes = end.in_background(self._write_backlog())
+        else:
+            self._close_program(None if is_whole else reason)
+
+    async def _write_backlog(self) -> None:
+        """Wait until the program has read up to the end of file, and has closed its connection."""
+        program = self.program
+        has_ended = asyncio.Event()
+
+        def discard() -> None:
+            program.read(self._end.buffer)
+            if program.has_ended:
+                has_ended.set()
+
+        program.unwatch()
+        program.watch(discard)
+        try:
+            if not program.has_ended:
+                await has_ended.wait()
+        finally:
+            self._close_program(None if program.has_ended else STOPPING)
+
+    def _close_program(self, break_reason: object) -> None:
+        program = self.program
+        # A reset would discard the last bytes of a direction that is complete, or a receiver's backlog in the kernel.
+        has_backlog = self._end.is_stopping and program.exchange.is_local_receiver
+        program.close(is_broken=not (has_backlog or (program.is_flushed and program.has_ended)))
+        self._end.remove(program)
+        if break_reason is not None:
+            self._end.warn_of_break(break_reason)
 
     def _has_window(self) -> bool:
-        return self._read_bytes - self._confirmed < _WINDOW_BYTES
+        window = _WINDOW_BYTES
+        if self._end.is_stopping and self.program.exchange.is_local_sender:
+            window = _LAST_WINDOW_BYTES if self.program.has_hung_up else _STOP_WINDOW_BYTES
+        return self._read_bytes - self._confirmed < window
 
     def _is_streaming(self, chunk: bytes) -> bool:
         return len(chunk) >= _BURST_BYTES and self._read_bytes - self._read_at_reply > _STREAM_BYTES
@@ -241,5 +280,9 @@ class TunnelConnection:
     def _on_written(self) -> None:
         self._written.set()
         self.acknowledge(1 if self.program.is_flushed else _ACK_BYTES)
-        if self.program.is_flushed and self.leg is not None:
+        if self.program.is_flushed:
+            self._wake()
+
+    def _wake(self) -> None:
+        if self.leg is not None:
             self.leg.wake.set()

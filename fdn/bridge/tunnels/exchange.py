@@ -63,6 +63,11 @@ class Exchange:
         return self.local_type in _SENDERS or (self.seems_one_way and self._requester is True)
 
     @property
+    def is_local_receiver(self) -> bool:
+        """Whether the local program is a PULL or SUB."""
+        return self._is_one_way and self._requester is False
+
+    @property
     def may_await_reply(self) -> bool:
         """Whether the requester has sent the last message."""
         is_one_way = self._is_one_way or self.seems_one_way

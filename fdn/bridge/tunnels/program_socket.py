@@ -33,6 +33,8 @@ class ProgramSocket:
         has_ended: Whether the program has sent its last byte.
         was_reset: Whether the program has reset the connection.
         is_flushed: Whether the program has everything up to `write_end`.
+        has_hung_up: Whether `wind_down` has sent the end of file.
+        on_stop: Called when `wind_down` begins, and when it has sent the end of file.
         has_remote_bridge: Whether the remote program's bridge learns of a stop, and can end the connection there.
         on_written: Called when waiting bytes, or the end, have been written.
     """
@@ -41,11 +43,12 @@ class ProgramSocket:
         self.exchange = Exchange(end.loop.time)
         self.unwritten = bytearray()
         self.has_ended = self.was_reset = self.is_flushed = self.is_closed = False
-        self.has_remote_bridge = False
+        self.has_hung_up = self.has_remote_bridge = False
+        self.on_stop: Callable[[], None] = lambda: None
         self.on_written: Callable[[], None] = lambda: None
         self._end = end
         self._socket = connection
-        self._is_watched = self._is_ending = self._resets = self._has_hung_up = False
+        self._is_watched = self._is_ending = self._resets = False
         self._carried_bytes = 0  # of both directions
         self._silence_check: asyncio.TimerHandle | None = None
         with contextlib.suppress(OSError):  # a connection over ipc has no TCP options
@@ -121,15 +124,20 @@ class ProgramSocket:
             is_idle = carried == carried_at_start and now() < begun_at + _NEXT_REQUEST_S
             return self.exchange.may_await_reply or (self.exchange.is_local_requester and is_idle)
 
+        self.on_stop()
         while now() < active_at + _PAUSE_S or (is_risky() and now() < replies_until):
             if self.exchange.is_local_requester:  # it must get its reply and the end together, or it would send again
                 cork(self._socket)
             await asyncio.sleep(_PAUSE_S / 4)
-            if self.is_closed or self._is_ending or self._has_hung_up:
+            if self.is_closed or self._is_ending or self.has_hung_up:
                 return
             # A one-way sender needs no pause. Without a backlog, its ZeroMQ holds no half-written message.
             is_light = self._carried_bytes - carried < _LIGHT_BYTES and not is_busy()
             if self.exchange.is_local_sender and is_light and not self._polls(select.POLLIN):
+                break
+            if self.exchange.is_local_sender and self.has_remote_bridge and now() >= replies_until:
+                # A reset would also lose the kernel's buffers.
+                self._end.warn("the stop cuts a sender that does not pause, which may lose the messages of one write")
                 break
             if carried != self._carried_bytes or self.unwritten or is_busy():
                 carried = self._carried_bytes
@@ -141,8 +149,9 @@ class ProgramSocket:
             )
         elif self.exchange.seems_one_way or self.exchange.may_await_reply:
             self._end.log(logging.INFO, "the stop takes a connection without any reply as one-way")
-        self._has_hung_up = True
+        self.has_hung_up = True
         self._shut_down_writing()
+        self.on_stop()
 
     def close(self, *, is_broken: bool = False) -> None:
         """Close the connection. Reset a broken one, so that the program does not mistake that for an end of file."""
@@ -175,7 +184,7 @@ class ProgramSocket:
             return 0
         except OSError as error:
             self._on_error(error)
-            if self._has_hung_up:
+            if self.has_hung_up:
                 self._end.warn("bytes that arrived during the stop are lost")
             else:  # a SUB may leave at any time
                 self._end.log(logging.INFO, "the bytes for a closed connection count as dropped")
