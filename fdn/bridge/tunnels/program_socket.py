@@ -112,7 +112,7 @@ class ProgramSocket:
         return start[:1] in (b"", SIGNATURE) and len(start) <= GREETING_BYTES
 
     async def wind_down(self, replies_until: float, is_busy: Callable[[], object]) -> None:
-        """Send an end of file at the next pause. Until the time `replies_until`, wait for a pause that risks no loss."""
+        """Send an end of file at the next pause. Until the time `replies_until`, skip a pause that risks a loss."""
         now = self._end.loop.time
         carried = carried_at_start = self._carried_bytes
         active_at = begun_at = now()

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from fdn.bridge.bridge_end import STOPPING
 from fdn.bridge.tunnels.connection import TunnelConnection, TunnelLeg
+from fdn.bridge.tunnels.feeds import find_different_feeds
 from fdn.bridge.tunnels.messages import MARK, RESUMABLE, UNOPENED, Ack, Greeting, Item, LegHello, expect
 from fdn.bridge.tunnels.program_socket import ProgramSocket
 from fdn.bridge.tunnels.remote_end import RemoteEnd
@@ -33,6 +34,7 @@ class ServingEnd(TunnelEnd):
         self._callers: dict[str, RemoteEnd] = {}  # by id
         self._turns = itertools.count(1)
         self._dialling = 0
+        self._has_compared_feeds = False
         self._probing: asyncio.Task[None] | None = None  # runs while the program refuses connections
         self.affinity.ends.setdefault(self.options.name, self.client.id)
         return [*map(str, self.options.endpoints)]
@@ -152,13 +154,26 @@ class ServingEnd(TunnelEnd):
         connection.closed.add_done_callback(lambda _: self._connections.pop(hello.token, None))
         if (caller := self._callers.get(hello.caller.end)) is None:
             caller = self._callers[hello.caller.end] = RemoteEnd(self, hello.caller)
-            self.in_background(self._watch(caller))
+            self.in_background(self._watch(caller, is_grouped=hello.is_grouped))
         caller.add(connection)
         return connection
 
-    async def _watch(self, caller: RemoteEnd) -> None:
-        await caller.watch()
+    async def _watch(self, caller: RemoteEnd, *, is_grouped: bool) -> None:
+        def check_feeds() -> None:
+            if self._has_compared_feeds or len(self.options.endpoints) == 1:
+                return
+            if any(it.program.exchange.local_type == b"PUB" for it in caller.connections):
+                self._has_compared_feeds = True
+                self.in_background(self._warn_of_different_feeds())
+
+        # The addresses of a group are alternative servers, each with a feed of its own.
+        await (caller.watch() if is_grouped else caller.watch(check_feeds))
         del self._callers[caller.greeting.end]
+
+    async def _warn_of_different_feeds(self) -> None:
+        if different := await find_different_feeds(self.options.endpoints):
+            template = "the PUBs at %s and %s publish different messages, but a SUB hears only one of them; "
+            self.warn(template + "give each PUB its own tunnel name, and connect the SUB to each", *different)
 
     async def _close_predecessors(self, newcomer: Greeting) -> None:
         """End the connections that a new calling end may replace. A ROUTER ignores a second peer with one identity."""

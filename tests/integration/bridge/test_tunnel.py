@@ -9,6 +9,7 @@ import pytest
 import zmq
 
 import fdn
+from fdn.testing import eventually
 from tests.integration.bridge.linking import PATIENCE_S
 
 
@@ -100,3 +101,18 @@ def test_a_tunnel_takes_no_path_that_is_in_use(link, tmp_path):
     link(f"req bind=ipc://{tmp_path}/live")
     with pytest.raises(fdn.ConfigError, match="in use"):
         link(f"tunnel bind=ipc://{tmp_path}/live call=a")
+
+
+def test_two_different_pubs_behind_one_name_get_a_warning(link, context, caplog, monkeypatch):
+    monkeypatch.setattr("fdn.bridge.tunnels.feeds._OVERLAP_S", 0)
+    with context.socket(zmq.PUB) as one, context.socket(zmq.PUB) as other:
+        ports = [str(it.bind_to_random_port("tcp://127.0.0.1")) for it in (one, other)]
+        link(f"tunnel connect={','.join(ports)} serve=feeds")
+        link("tunnel call=feeds").program("SUB")
+
+        def has_warned():
+            one.send(b"one")
+            other.send(b"other")
+            return "publish different messages" in caplog.text
+
+        eventually("the bridge warns", has_warned, PATIENCE_S)
