@@ -17,13 +17,18 @@ __all__ = ("failed_path",)
 
 
 def failed_path(
-    history: FlowCursor, raised: Mapping[str, BaseException], error: BaseException, outer_error: BaseException | None
+    history: FlowCursor,
+    raised: Mapping[str, BaseException],
+    error: BaseException | None,
+    outer_error: BaseException | None,
 ) -> list[str]:
     """Return the keys of the entries that belong to the failure with `error`. Some causes may be missing.
 
     `raised` has the errors that stored outcomes have raised into the code, by key. `outer_error` is the error that the
     program handles around the event loop.
     """
+    if error is None:
+        return []
     stored = {id(it) for it in raised.values()}
     # Only `raise ... from` passes an error on. Any other new error interrupts a fallback, whose steps must stay.
     escaped = {id(it) for it in _linked(error, lambda it: it.__suppress_context__ and id(it) not in stored)}

@@ -314,11 +314,8 @@ class Replay(WorkflowPass):
                 hint = "retry it, which repeats the undone steps"
                 hint = hint if error is None else f"mend the code's {error!r:.200}, and {hint}"
                 error = Error("the workflow had begun its undos before its code changed", hint=hint)
-            causes = self._causes(error)
-            self._unsettled.on_workflow_failure(map(self.history.steps.get, causes))
-            if error is not None and code.done() and error is _error_of(code):
-                causes += failed_path(self.history, self.raised, error, self._scheduler.outer_error)
-            if causes:
+            self._unsettled.on_workflow_failure(map(self.history.steps.get, causes := self._causes(error)))
+            if causes := causes + failed_path(self.history, self.raised, _error_of(code), self._scheduler.outer_error):
                 await self._record(causes=[*dict.fromkeys(causes)])
             self._is_undoing = True
             self._park_reason = ""
