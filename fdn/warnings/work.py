@@ -29,6 +29,7 @@ __all__ = (
     "SHARED_LIMIT_DIFFERS",
     "SIGNAL_ID_REUSED",
     "SIGNAL_LOST_IN_RACE",
+    "STEPS_CONFUSED",
     "STEP_IGNORES_LIMITS",
     "STEP_KEY_IN_DOUBT",
     "STEP_NOT_REPEATED",
@@ -185,6 +186,12 @@ STEP_SKIPPED: Final = WarningKind(
     harm="A workflow ends without a step that its code calls: "
     "in `finally` after a cancellation, or in an unawaited task.",
     remedy="clean up with undo=, and await each step before the workflow returns",
+)
+STEPS_CONFUSED: Final = WarningKind(
+    id="steps_confused",
+    harm="Steps differ only in the values inside a lambda or a partial, and a replay calls them in another order. "
+    "One step gets another's result without running, and the other may run twice.",
+    remedy="check this workflow's effects, and pass the values as arguments, as in flow.step(load, table)",
 )
 TASK_ID_REUSED: Final = WarningKind(
     id="task_id_reused",

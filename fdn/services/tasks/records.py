@@ -520,6 +520,7 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
         until: The end of a sleep as a time, which replaces the duration that a run sends as `due_at`; or 0.
         is_too_large: Whether a child has succeeded, and its entry has failed because the result is too large to store.
         is_last_run: Set only in the leader's reply to a run: the workflow is revoked, so no further call may start.
+        captured: A checksum of the plain values that a step's lambda, closure or partial holds; 0 for none.
     """
 
     key: str
@@ -548,6 +549,7 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
     until: float = 0.0
     is_too_large: bool = False
     is_last_run: bool = False
+    captured: int = 0
 
     @property
     def title(self) -> tuple[str, str]:

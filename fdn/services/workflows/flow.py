@@ -35,6 +35,7 @@ from fdn.services.tasks.value_encoding import pack_arguments, pack_value
 from fdn.services.tasks.worker.context_registry import register_context
 from fdn.services.workflows.call_identity import Call, digests_of, tag_of
 from fdn.services.workflows.call_types import typed_as_child, typed_as_race, typed_as_step
+from fdn.services.workflows.captured_values import captured_digest
 from fdn.services.workflows.rehearsal import Rehearsal
 from fdn.services.workflows.step_errors import ErrorClasses, pack_error, pop_classes, replaced_arguments, unpack_error
 from fdn.services.workflows.steps import StepWithheld, StepWorkers, define_step, step_signature, with_replaced
@@ -43,7 +44,7 @@ from fdn.services.workflows.workflow_pass import Undo, WorkflowPass, is_broken_c
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.units import format_size
 from fdn.warnings.kinds import Warn
-from fdn.warnings.work import STEP_IGNORES_LIMITS
+from fdn.warnings.work import STEP_IGNORES_LIMITS, STEPS_CONFUSED
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -160,6 +161,10 @@ class Flow:
         known = self._replay.find(call)
         if undo_before is not None:
             await self._register_undo_before(call, undo_before, policy)
+        call.row.captured = captured_digest(function)
+        if call.row.captured and self._history.captured.is_confused(call.row, known, self._history.calls):
+            detail = "calls with other captured values come in another order than in the history"
+            self._replay.warn(STEPS_CONFUSED, f"step {step.name}", detail)
         was_cancelled = self._replay.is_cancelled(call)
         try:
             if was_cancelled:

@@ -27,6 +27,7 @@ from fdn.services.workflows.call_identity import (
     is_other_function,
     is_same,
 )
+from fdn.services.workflows.captured_values import CapturedValues
 from fdn.services.workflows.race_tags import RaceOwners
 
 __all__ = ("FlowCursor",)
@@ -63,6 +64,7 @@ class FlowCursor:
         self.calls: dict[str, Call] = {}
         self.call_count = 0
         self.races = RaceOwners(self.steps.values())
+        self.captured = CapturedValues(self.steps.values())
         # An *origin* is the text from which a step's idempotency key, its stable key, is derived.
         self._unclaimed_origins = dict(head.origins)
         for key, step in self.unmatched.items() if head.origins else ():

@@ -323,3 +323,27 @@ async def test_a_step_cannot_change_the_workflows_objects():
     source = "items = [1]; await flow.step(spoil, items); return items"
     async with Cluster(1, app=app_of(source, spoil=spoil)) as cluster:
         assert await (await cluster[0].submit("order")).result(10) == [1]
+
+
+@pytest.mark.parametrize(
+    "step", ["lambda: add(it)", "lambda it=it: add(it)", "functools.partial(add, it)", "lambda: add((it, began))"]
+)
+@pytest.mark.parametrize(("tables", "is_confused"), [("abc", False), ("xabc", True), ("cab", True), ("bc", True)])
+@virtual
+async def test_steps_that_differ_only_in_captured_values_warn_when_a_replay_confuses_them(step, tables, is_confused):
+    source = f"""
+        add, began = effects.append, int(asyncio.get_running_loop().time())
+        for it in TABLES:
+            await flow.step({step})
+            if it == TABLES[1]: await flow.signal('go')
+    """
+    async with Cluster(1) as cluster:
+        await cluster.start("old", app_of(source, TABLES="abc"), stateless=True)
+        run = await cluster[0].submit("order")
+        await cluster.advance(4)
+        cluster.kill("old")
+        await cluster.start("new", app_of(source, TABLES=tables), stateless=True)
+        await run.signal("go")
+        await run.result(90)
+        # A captured value that differs in each replay is harmless, and hides a confusion.
+        assert await warned(run) == ["steps_confused"] * (is_confused and "began" not in step)
