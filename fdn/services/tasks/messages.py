@@ -195,6 +195,7 @@ class TaskGrant(msgspec.Struct, array_like=True, gc=False):
         has_bare_keys: With `is_fresh`, the value for the workflow's `WorkflowRow`.
         is_constrained: Whether pydantic's constraints outside a model apply to the arguments.
         is_unvalidated: Whether the arguments are new input, which no validator outside a model has seen.
+        has_history: Whether a workflow has stored entries for the task.
     """
 
     id: str
@@ -215,6 +216,7 @@ class TaskGrant(msgspec.Struct, array_like=True, gc=False):
     is_constrained: bool = False
     is_unvalidated: bool = False
     parameters: str = ""
+    has_history: bool = False
 
 
 class PullReply(msgspec.Struct, array_like=True):

@@ -11,7 +11,7 @@ one cause. The task fails at `tasks.crashes_max` strikes, or at that many deaths
 from typing import Final
 
 from fdn.services.tasks.messages import ISOLATED_FROM_CRASHES, TaskGrant
-from fdn.services.tasks.records import TaskRecord
+from fdn.services.tasks.records import TaskRecord, WorkflowRow
 from fdn.services.tasks.settings import TaskSettings
 
 __all__ = ("SUSPECT_FROM_STRIKES", "count_crash", "grant_of", "reset_crashes")
@@ -21,7 +21,7 @@ _PROBATION_GROWTH: Final = 4.0
 _GROWTHS_MAX: Final = 12
 
 
-def grant_of(record: TaskRecord, settings: TaskSettings) -> TaskGrant:
+def grant_of(record: TaskRecord, settings: TaskSettings, head: WorkflowRow | None = None) -> TaskGrant:
     """Build the grant that assigns a task to its holder, with the run's probation and isolation."""
     grant = TaskGrant(
         id=record.id,
@@ -39,6 +39,7 @@ def grant_of(record: TaskRecord, settings: TaskSettings) -> TaskGrant:
         is_constrained=record.is_constrained,
         is_unvalidated=record.is_unvalidated and not (record.is_checked or record.errors or record.crashes),
         parameters=record.parameters,
+        has_history=head is not None and head.steps > 0,
     )
     if record.crashes:
         # A task may kill its node only after the probation. So lengthen the probation until it covers the crash.

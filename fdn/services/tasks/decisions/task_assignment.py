@@ -416,8 +416,9 @@ class Granter:
         elif row.policy.rate_starts:
             row.next_start_at = row.policy.next_start_at(row.next_start_at, now)
         self._granted_at = now
-        grant = grant_of(record, self._settings)
-        grant.is_fresh = store.workflows.find(record.id) is None
+        head = store.workflows.find(record.id)
+        grant = grant_of(record, self._settings, head)
+        grant.is_fresh = head is None
         grant.has_bare_keys = record.has_bare_keys
         puller.reply.grants.append(grant)
         self.reply_ready[node] = None

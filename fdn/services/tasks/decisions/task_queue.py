@@ -226,7 +226,7 @@ class TaskQueue:
                 self._crash(record, now, f"node {record.node} restarted")
             elif record.pull == pull.number:  # a duplicate pull, whose reply was lost
                 if record.state == "running":
-                    reply.grants.append(grant_of(record, self._settings))
+                    reply.grants.append(grant_of(record, self._settings, self.store.workflows.find(record.id)))
                 else:  # the revocation ends this pull, and the next pull releases the task
                     reply.revoked.append(record.stamp)
             # A held task's `stamp` is its fencing token. The node does not list it, so it never received the grant.

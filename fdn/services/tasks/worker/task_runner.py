@@ -64,6 +64,7 @@ from fdn.services.tasks.value_encoding import chunks_of, file_of, join_file_chun
 from fdn.services.tasks.worker.context_registry import register_context
 from fdn.services.tasks.worker.deadlocks import DeadlockDetector
 from fdn.services.tasks.worker.execution import function_of, limits_of, reporter, slots_of
+from fdn.services.tasks.worker.former_workflows import check_history
 from fdn.services.tasks.worker.run_state import HeldRun, RunInterrupted, RunnerHost, upgrade_required
 from fdn.system_requests.retry import with_retries
 from fdn.transports.offload import offload
@@ -510,6 +511,8 @@ class TaskRunner:
         is_called = is_decoding = has_returned = False
         scope = Scope(grant.trace[:16] or new_trace(), new_span(), headers=grant.headers, parent_id=grant.trace[16:])
         try:
+            if grant.has_history and not self._definition.is_workflow:
+                await check_history(self._name, grant, lambda it: self._request_with_retry(it, NotFound))
             packed = grant.packed if grant.file is None else await self._download(grant.file)
             is_decoding = True
             values = self._read(packed, grant)
