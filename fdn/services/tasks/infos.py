@@ -201,7 +201,8 @@ class TaskCounts(msgspec.Struct, frozen=True, kw_only=True):
         failed: Stored tasks that have failed for good.
         cancelled: Stored tasks that were cancelled.
         totals: Events since the name's first use: `submitted`, `succeeded`, `failed`, `cancelled`, `retried`,
-            `crashed`, `expired`, and `merged` for a submission that has merged into an unfinished task.
+            `crashed`, `expired`, and `merged` for a submission that has merged into an unfinished task. `skipped`
+            counts the due runs of schedules that got no task of their own, for `cron` up to 1,000 per outage.
         oldest_waiting_s: The time for which the oldest waiting task has been ready.
         nodes: The names of the nodes that can run the tasks.
         slots: The number of tasks that those nodes can run at once.

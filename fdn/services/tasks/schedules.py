@@ -6,7 +6,7 @@ from typing import Final
 from fdn.runtime.clocks.schedule import Interval, Schedule
 from fdn.services.tasks.records import QueuePolicy
 
-__all__ = ("CLOCK_AHEAD_S", "clamp_due", "first_due", "last_due", "next_due", "run_id")
+__all__ = ("CLOCK_AHEAD_S", "clamp_due", "count_due", "first_due", "last_due", "next_due", "run_id", "time_text")
 
 # a stored time further ahead than this counts as wrong; a smaller step back of the clock is waited out
 CLOCK_AHEAD_S: Final = 5.0
@@ -24,6 +24,11 @@ def first_due(policy: QueuePolicy, now: float) -> float:
 def next_due(policy: QueuePolicy, due_at: float, now: float) -> float:
     """Return the first due time after both `due_at` and `now`."""
     return _schedule(policy).after(due_at, now)[0]
+
+
+def count_due(policy: QueuePolicy, due_at: float, now: float) -> int:
+    """Return the number of due times after `due_at`, up to `now`. A cron schedule counts at most 1,000."""
+    return _schedule(policy).after(due_at, now)[1]
 
 
 def last_due(policy: QueuePolicy, due_at: float, now: float) -> float:
@@ -49,8 +54,13 @@ def clamp_due(policy: QueuePolicy, due_at: float, now: float) -> float:
 
 def run_id(name: str, due_at: float) -> str:
     """Return the id of a schedule's task, such as `report@2030-01-31T04:30:00Z`."""
+    return f"{name}@{time_text(due_at)}"
+
+
+def time_text(due_at: float) -> str:
+    """Return a due time in UTC, such as `2030-01-31T04:30:00Z`."""
     moment = datetime.datetime.fromtimestamp(due_at, datetime.UTC).replace(tzinfo=None)
-    return f"{name}@{moment.isoformat(timespec='milliseconds' if due_at % 1 else 'seconds')}Z"
+    return f"{moment.isoformat(timespec='milliseconds' if due_at % 1 else 'seconds')}Z"
 
 
 def _schedule(policy: QueuePolicy) -> Schedule:

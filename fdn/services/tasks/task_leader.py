@@ -565,6 +565,9 @@ class TaskLeader:
                 while queue.store.warnings:
                     kind, detail = queue.store.warnings.popitem()
                     self._warnings.warn(kind, f"task {name}", detail)
+                while queue.store.log_lines:
+                    level, text = queue.store.log_lines.pop(0)
+                    _log.log(level, "task %s %s", name, text, extra={"task": name})
                 self._step_at[name] = queue.next_step_at()
                 self._backlogged.pop(name, None)
                 if self._step_at[name] <= now and not has_replies:

@@ -16,10 +16,11 @@ import msgspec
 
 from fdn.errors import Overloaded
 from fdn.services.tasks.decisions.parked_tasks import has_unfit_arguments
+from fdn.services.tasks.decisions.skipped_runs import SkippedRuns
 from fdn.services.tasks.decisions.task_store import SCHEDULE_TIMER, TaskStore
 from fdn.services.tasks.records import QueuePolicy, TaskRecord, stamp_of
 from fdn.services.tasks.requests import ENDED, NewSchedule, NewTask
-from fdn.services.tasks.schedules import CLOCK_AHEAD_S, clamp_due, first_due, last_due, next_due, run_id
+from fdn.services.tasks.schedules import CLOCK_AHEAD_S, clamp_due, count_due, first_due, last_due, next_due, run_id
 from fdn.services.tasks.settings import TaskSettings
 from fdn.warnings.work import DUE_RUN_DROPPED
 
@@ -56,12 +57,16 @@ class PeriodicScheduler:
 
     Args:
         submit: Stores a task. It takes the task, the current time, and the stored schedule's id or an empty string.
+
+    Attributes:
+        skipped: Reports the due runs that get no task of their own.
     """
 
     def __init__(self, store: TaskStore, settings: TaskSettings, submit: Callable[[NewTask, float, str], None]):
         self._store = store
         self._settings = settings
         self._submit = submit
+        self.skipped = SkippedRuns(store)
 
     # -- the declared schedule
 
@@ -77,11 +82,11 @@ class PeriodicScheduler:
         if self._is_busy(row.scheduled_id, row.schedule_at) or self._is_expiring(row.scheduled_id, now):
             return
         # Otherwise the last task still waits for its first run, and covers the due runs.
-        if self._has_ended(row.scheduled_id):
+        if is_new := self._has_ended(row.scheduled_id):
             task = self._task_for(NewSchedule(store.name), row.policy, row.schedule_at, now)
             row.scheduled_id = task.id
             self._submit(task, now, "")
-        row.schedule_at = next_due(row.policy, row.schedule_at, now)
+        row.schedule_at = self._advance(row.policy, row.schedule_at, row.scheduled_id, now, is_new=is_new)
         store.is_changed = True
 
     def clamp_declared(self, now: float) -> None:
@@ -149,11 +154,12 @@ class PeriodicScheduler:
             schedule.last_id, now
         )
         if not schedule.is_held_up:
-            if self._has_ended(schedule.last_id):
-                task = self._task_for(schedule.given, timing_of(schedule.given), schedule.due_at, now)
+            timing = timing_of(schedule.given)
+            if is_new := self._has_ended(schedule.last_id):
+                task = self._task_for(schedule.given, timing, schedule.due_at, now)
                 schedule.last_id = task.id
                 self._submit(task, now, schedule_id)
-            schedule.due_at = next_due(timing_of(schedule.given), schedule.due_at, now)
+            schedule.due_at = self._advance(timing, schedule.due_at, schedule.last_id, now, is_new=is_new)
         self._index(schedule, True)
 
     def outdated_run(self, schedule_id: str) -> TaskRecord | None:
@@ -189,6 +195,22 @@ class PeriodicScheduler:
             if schedule.due_at > now + CLOCK_AHEAD_S:  # it was already due, even if the clock was ahead then
                 schedule.due_at = now
             self._index(schedule, True)
+
+    def _advance(self, timing: QueuePolicy, due_at: float, task_id: str, now: float, *, is_new: bool) -> float:
+        """Return a schedule's next due time, and report the runs from `due_at` on that get no task of their own.
+
+        The task `task_id` stands for all of those runs. `is_new` means that it was submitted for one of them.
+        """
+        later = count_due(timing, due_at, now)
+        if later or not is_new:
+            latest_at = last_due(timing, due_at, now)
+            # The task's id holds the first due time, unless that run has expired.
+            is_first_run = is_new and task_id.endswith(run_id("", due_at))
+            first_at = next_due(timing, due_at, due_at) if is_first_run else due_at
+            waiting = None if is_new else self._store.get(task_id)
+            late_s = now - (due_at if waiting is None else waiting.submitted_at)
+            self.skipped.add(task_id, later + (not is_new), first_at, latest_at, late_s)
+        return next_due(timing, due_at, now)
 
     def _task_for(self, given: NewSchedule, timing: QueuePolicy, due_at: float, now: float) -> NewTask:
         """Return one task for all runs from `due_at` up to `now`. Its expiry counts from the latest of those runs.

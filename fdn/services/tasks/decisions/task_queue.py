@@ -351,6 +351,7 @@ class TaskQueue:
             store.files.sweep(now)
         if store.timers.earliest <= now:
             self._run_timers(now, budget)
+        self.scheduler.skipped.step(now)
         if not self._awaits_ties:
             self.granter.step(now)
 
@@ -367,6 +368,7 @@ class TaskQueue:
             store.files.sweep_at,
             store.timers.earliest,
             self.scheduler.declared_due_at(),
+            self.scheduler.skipped.step_at,
         )
 
     def _run_timers(self, now: float, limit: int) -> None:

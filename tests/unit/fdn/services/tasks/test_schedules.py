@@ -1,0 +1,51 @@
+"""Schedules through outages, pauses and edits."""
+
+import pytest
+
+import fdn
+from fdn.testing import Cluster, virtual
+
+runs: list[str] = []
+
+
+@pytest.fixture(autouse=True)
+def _no_runs():
+    runs.clear()
+
+
+def version(**options):
+    app = fdn.App()
+
+    @app.task(**options)
+    async def job(task: fdn.TaskContext, target: str = "") -> None:
+        runs.append(f"{task.id} {target}".strip())
+        if target == "down":
+            raise OSError("down")
+
+    return app
+
+
+def warnings_of(caplog):
+    return [it.getMessage() for it in caplog.records if it.levelname == "WARNING" and it.name.endswith("tasks.leader")]
+
+
+@pytest.mark.parametrize("cause", ["outage", "pause", "none"])
+@pytest.mark.parametrize("is_stored", [False, True])
+@virtual
+async def test_skipped_runs_are_counted_and_logged(is_stored, cause, caplog):
+    async with Cluster(1, app=version() if is_stored else version(cron="0 2 * * *")) as cluster:
+        if is_stored:
+            await cluster[0].tasks.schedule("job", id="job", cron="0 2 * * *")
+        await cluster.advance(5)
+        if cause == "outage":
+            await cluster.stop(0)
+        elif cause == "pause":
+            await cluster[0].tasks.pause("job")
+        for _ in range(3):
+            await cluster.skip("1d")
+        node = await cluster.start(0) if cause == "outage" else cluster[0]
+        await node.tasks.resume("job")
+        await cluster.advance(5)
+        assert len(runs) + (await node.tasks.counts("job"))[0].totals.get("skipped", 0) == 3
+    text = " ".join(warnings_of(caplog))
+    assert [f"01-0{day}T02:00:00Z" in text for day in (1, 2, 3)] == [cause != "none"] * 3
