@@ -6,7 +6,17 @@ from typing import Final
 from fdn.runtime.clocks.schedule import Interval, Schedule
 from fdn.services.tasks.records import QueuePolicy
 
-__all__ = ("CLOCK_AHEAD_S", "clamp_due", "count_due", "first_due", "last_due", "next_due", "run_id", "time_text")
+__all__ = (
+    "CLOCK_AHEAD_S",
+    "clamp_due",
+    "count_due",
+    "first_due",
+    "last_due",
+    "misses_run",
+    "next_due",
+    "run_id",
+    "time_text",
+)
 
 # a stored time further ahead than this counts as wrong; a smaller step back of the clock is waited out
 CLOCK_AHEAD_S: Final = 5.0
@@ -44,6 +54,16 @@ def last_due(policy: QueuePolicy, due_at: float, now: float) -> float:
         else:
             due_at, end = following, middle
     return due_at
+
+
+def misses_run(old: QueuePolicy, due_at: float, new: QueuePolicy, now: float) -> bool:
+    """Return whether a change of schedule would leave the overdue run at `due_at` without a substitute.
+
+    The new schedule's first run is a substitute if it lies nearer to the overdue run than to the one after it.
+    """
+    if (old.cron, old.timezone, old.every_s) == (new.cron, new.timezone, new.every_s):
+        return False
+    return first_due(new, now) > (last_due(old, due_at, now) + next_due(old, due_at, now)) / 2
 
 
 def clamp_due(policy: QueuePolicy, due_at: float, now: float) -> float:

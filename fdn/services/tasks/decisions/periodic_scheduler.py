@@ -20,7 +20,16 @@ from fdn.services.tasks.decisions.skipped_runs import SkippedRuns
 from fdn.services.tasks.decisions.task_store import SCHEDULE_TIMER, TaskStore
 from fdn.services.tasks.records import QueuePolicy, TaskRecord, stamp_of
 from fdn.services.tasks.requests import ENDED, NewSchedule, NewTask
-from fdn.services.tasks.schedules import CLOCK_AHEAD_S, clamp_due, count_due, first_due, last_due, next_due, run_id
+from fdn.services.tasks.schedules import (
+    CLOCK_AHEAD_S,
+    clamp_due,
+    count_due,
+    first_due,
+    last_due,
+    misses_run,
+    next_due,
+    run_id,
+)
 from fdn.services.tasks.settings import TaskSettings
 from fdn.warnings.work import DUE_RUN_DROPPED
 
@@ -88,6 +97,12 @@ class PeriodicScheduler:
             self._submit(task, now, "")
         row.schedule_at = self._advance(row.policy, row.schedule_at, row.scheduled_id, now, is_new=is_new)
         store.is_changed = True
+
+    def run_before_change(self, new: QueuePolicy, now: float) -> None:
+        """Submit the declared schedule's overdue run before `new` applies, unless a run of `new` takes its place."""
+        row = self._store.row
+        if 0 < row.schedule_at <= now and new.has_schedule and misses_run(row.policy, row.schedule_at, new, now):
+            self.run_declared(now)
 
     def clamp_declared(self, now: float) -> None:
         """Reschedule the declared schedule if a clock that was ahead has put its next run too far in the future."""

@@ -233,6 +233,8 @@ class TaskQueue:
             elif record.stamp not in listed:
                 self.release(record, "waiting", now)
         reply.revoked += [token for token in pull.running if not self._is_valid(node, token)]
+        if pull.slots and pull.started_at >= self.store.row.policy_at:
+            self.scheduler.run_before_change(pull.policy, now)
         is_undeclared = not self.store.row.policy_at
         self.granter.open(node, Puller(pull, reply, now), now)
         if is_undeclared and self.store.row.policy_at:

@@ -49,3 +49,17 @@ async def test_skipped_runs_are_counted_and_logged(is_stored, cause, caplog):
         assert len(runs) + (await node.tasks.counts("job"))[0].totals.get("skipped", 0) == 3
     text = " ".join(warnings_of(caplog))
     assert [f"01-0{day}T02:00:00Z" in text for day in (1, 2, 3)] == [cause != "none"] * 3
+
+
+@pytest.mark.parametrize(("hour", "expected"), [(1, ["01T02", "02T01"]), (3, ["01T03"])])
+@virtual
+async def test_a_deployment_that_moves_an_overdue_run_loses_and_doubles_no_night(hour, expected):
+    async with Cluster(1, app=version(cron="0 2 * * *")) as cluster:
+        await cluster.advance(5)
+        await cluster.stop(0)
+        await cluster.skip(to="02:10")
+        await cluster.start(0, version(cron=f"0 {hour} * * *"))
+        await cluster.advance(10)
+        await cluster.skip("23h")
+        await cluster.advance(5)
+    assert [it[12:17] for it in runs] == expected
