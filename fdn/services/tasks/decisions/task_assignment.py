@@ -13,6 +13,7 @@ of credits.
 
 import dataclasses
 import heapq
+import logging
 import math
 from collections.abc import Callable
 from typing import Final
@@ -26,7 +27,7 @@ from fdn.services.tasks.decisions.task_store import TaskStore
 from fdn.services.tasks.messages import PullReply, PullTasks
 from fdn.services.tasks.records import QueuePolicy, TaskRecord
 from fdn.services.tasks.requests import ENDED, STATES
-from fdn.services.tasks.schedules import first_due
+from fdn.services.tasks.schedules import first_due, time_text
 from fdn.services.tasks.settings import TaskSettings
 from fdn.warnings.work import DUE_RUN_DROPPED, SCHEDULE_STOPPED, UNIQUE_KEY_CHANGED, WORKFLOW_CONCURRENCY
 
@@ -236,7 +237,12 @@ class Granter:
             return
         if (new.cron, new.timezone, new.every_s) != (old.cron, old.timezone, old.every_s):
             self._warn_of_schedule(pull, now)
-            row.schedule_at = first_due(new, now)
+            former_at, row.schedule_at = row.schedule_at, first_due(new, now)
+            if former_at and row.schedule_at:
+                # The return to an older node's schedule is no deployment, so the operator may not expect it.
+                level = logging.WARNING if pull.started_at < row.policy_at else logging.INFO
+                move = f"its next run moves from {time_text(former_at)} to {time_text(row.schedule_at)}"
+                self._store.log_lines.append((level, f"takes the schedule of node {pull.node_name}, so {move}"))
         is_rekeyed = old.unique is not None and new.unique is not None and _has_other_key(old, new)
         if is_rekeyed and any(self._store.count(it) for it in STATES if it not in ENDED):
             detail = f"node {pull.node_name} changes the key of unique=, so new tasks miss the unfinished ones"

@@ -63,3 +63,16 @@ async def test_a_deployment_that_moves_an_overdue_run_loses_and_doubles_no_night
         await cluster.skip("23h")
         await cluster.advance(5)
     assert [it[12:17] for it in runs] == expected
+
+
+@virtual
+async def test_the_return_to_an_older_nodes_schedule_is_logged(caplog):
+    async with Cluster(1, app=version(cron="0 2 * * *")) as cluster:
+        await cluster.skip(to="02:30")
+        await cluster.start("canary", version(cron="0 3 * * *"), stateless=True)
+        await cluster.advance(10)
+        assert warnings_of(caplog) == []
+        await cluster.stop("canary")
+        await cluster.advance(10)
+    (line,) = warnings_of(caplog)
+    assert "from 2026-01-01T03:00:00Z to 2026-01-02T02:00:00Z" in line
