@@ -358,8 +358,10 @@ class TaskLeader:
                     raise refusal
                 queue = self._queue(name)
                 queue.admission.name_arguments([message.schedule])
+                former = queue.scheduler.get(message.schedule.id)
                 queue.scheduler.put(message.schedule, now)
                 queue.replace_outdated_run(message.schedule.id, now)
+                queue.scheduler.warn_of_waiting_run(former)
             case messages.ChangeSchedule():
                 self._authorize(sender, "write", f"fdn.task/{name}")
                 return queue is not None and queue.scheduler.remove(message.id)

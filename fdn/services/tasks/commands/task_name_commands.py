@@ -1,5 +1,6 @@
 """The subcommands of `fdn task` that act on a whole task name: pausing, stored schedules and groups."""
 
+import contextlib
 import itertools
 import json
 import sys
@@ -65,6 +66,10 @@ def schedule(invocation: Invocation, /, name: str, words: Sequence[str], schedul
         # `times` holds the options `--cron`, `--timezone` and `--every`.
         args, kwargs = parse_arguments(client, name, words)
         client.tasks.schedule(name, args, kwargs, id=schedule_id, **times)
+        with contextlib.suppress(Error):  # the schedule is stored, and the key may lack the right to read
+            for task in client.tasks.list(name, state="waiting"):
+                if task.id.rpartition("@")[0] == schedule_id:
+                    note(f"note: the waiting task {task.id} keeps its arguments; `fdn task cancel` drops it")
     invocation.report(f"{name} has the schedule {schedule_id}", name=name, id=schedule_id)
 
 

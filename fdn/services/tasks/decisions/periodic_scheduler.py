@@ -8,6 +8,7 @@ runs are coalesced into one task. A task of the schedule that still waits for it
 fall due meanwhile.
 """
 
+import logging
 import math
 from collections.abc import Callable
 from typing import Final
@@ -184,6 +185,17 @@ class PeriodicScheduler:
         if not self._store.workflows.is_parked(last.id) or not has_unfit_arguments(last.error):
             return None
         return None if (last.packed, last.parameters) == (schedule.given.packed, schedule.given.parameters) else last
+
+    def warn_of_waiting_run(self, former: StoredSchedule | None) -> None:
+        """Warn if a replaced schedule has got other arguments, and its last task has yet to start with the old ones."""
+        if former is None or (schedule := self.get(former.given.id)) is None:
+            return
+        last = self._store.get(schedule.last_id)
+        if last is None or last.state in ENDED or last.started_at:
+            return
+        if schedule.given.packed not in (former.given.packed, last.packed):
+            text = f"{last.id} keeps the former arguments of its schedule; cancel it if it must not run with them"
+            self._store.log_lines.append((logging.WARNING, text))
 
     def make_up(self, schedule_id: str, now: float) -> None:
         """Submit a task in place of a stored schedule's cancelled one, unless the next run is due."""

@@ -76,3 +76,16 @@ async def test_the_return_to_an_older_nodes_schedule_is_logged(caplog):
         await cluster.advance(10)
     (line,) = warnings_of(caplog)
     assert "from 2026-01-01T03:00:00Z to 2026-01-02T02:00:00Z" in line
+
+
+@pytest.mark.parametrize(("target", "is_logged"), [("old", False), ("new", True)])
+@virtual
+async def test_a_waiting_run_with_replaced_arguments_is_logged(target, is_logged, caplog):
+    async with Cluster(1, app=version()) as cluster:
+        tasks = cluster[0].tasks
+        await tasks.pause("job")
+        await tasks.schedule("job", ["old"], id="a", cron="@hourly")
+        await cluster.skip("61m")
+        for _ in range(2):
+            await tasks.schedule("job", [target], id="a", cron="@hourly")
+    assert ["a@2026-01-01T01:00:00Z keeps" in it for it in warnings_of(caplog)] == [True] * is_logged
