@@ -404,7 +404,7 @@ def submit(
         task = client.tasks.submit(name, args, kwargs, id=task_id, **options)
         if task.is_merged:
             note(f"note: the unfinished task {task.id} stands for this submission")
-        note_if_no_node(client, task.name)
+        note_if_no_node(client, task.name, may_overlap=not (args or kwargs))
         if wait:
             if sys.stderr.isatty():
                 note(f"waiting for the task {task.id}; Ctrl-C ends only the wait")
@@ -461,10 +461,16 @@ def parse_argument(word: str, on_note: Callable[[str], None] = note) -> Any:
     return value
 
 
-def note_if_no_node(client: "Client", name: str) -> None:
-    """Print a note if no node runs the task name, so that its tasks will wait."""
+def note_if_no_node(client: "Client", name: str, *, may_overlap: bool = False) -> None:
+    """Print a note if no node runs the task name, so that its tasks will wait.
+
+    With `may_overlap`, also print a note if the task may run beside a run of the name's declared schedule.
+    """
     with contextlib.suppress(Error):  # the task is stored, so a failed read must not invite a second submission
-        if not any(row.nodes for row in client.tasks.counts(name)):
+        counts = client.tasks.counts(name)
+        if may_overlap and any(row.schedule and row.concurrency != 1 for row in counts):
+            note(f"note: this task may overlap a scheduled run of {name}; concurrency=1 prevents that")
+        if not any(row.nodes for row in counts):
             near = difflib.get_close_matches(name, [row.name for row in client.tasks.counts() if row.nodes], n=1)
             guess = f'; did you mean "{near[0]}"?' if near else ""
             note(f"note: no node runs {name} now, so the task waits{guess}")
