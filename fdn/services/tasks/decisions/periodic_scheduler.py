@@ -232,7 +232,7 @@ class PeriodicScheduler:
         if later or not is_new:
             latest_at = last_due(timing, due_at, now)
             # The task's id holds the first due time, unless that run has expired.
-            is_first_run = is_new and task_id.endswith(run_id("", due_at))
+            is_first_run = is_new and task_id.rstrip("+").endswith(run_id("", due_at))
             first_at = next_due(timing, due_at, due_at) if is_first_run else due_at
             waiting = None if is_new else self._store.get(task_id)
             late_s = now - (due_at if waiting is None else waiting.submitted_at)
@@ -254,6 +254,10 @@ class PeriodicScheduler:
             task.expires_at = latest_at + lifetime_s
             due_at = latest_at if due_at + lifetime_s <= now else due_at
         task.id = run_id(given.id, due_at)
+        # A stored schedule with the name as its id shares the ids of the declared schedule.
+        twin = self._store.get(task.id) if given.id == self._store.name and policy.has_schedule else None
+        if twin is not None and twin.packed != task.packed:
+            task.id += "+"
         return task
 
     def _index(self, schedule: StoredSchedule, is_set: bool) -> None:

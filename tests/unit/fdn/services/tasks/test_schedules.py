@@ -89,3 +89,12 @@ async def test_a_waiting_run_with_replaced_arguments_is_logged(target, is_logged
         for _ in range(2):
             await tasks.schedule("job", [target], id="a", cron="@hourly")
     assert ["a@2026-01-01T01:00:00Z keeps" in it for it in warnings_of(caplog)] == [True] * is_logged
+
+
+@pytest.mark.parametrize(("args", "expected"), [(["eu"], ["", "eu"]), ([], [""])])
+@virtual
+async def test_a_stored_schedule_may_have_its_tasks_name(args, expected):
+    async with Cluster(1, app=version(cron="* * * * *")) as cluster:
+        await cluster[0].tasks.schedule("job", args, id="job", cron="* * * * *")
+        await cluster.advance(130)
+    assert sorted(it.partition(" ")[2] for it in runs) == sorted(expected * 2)
