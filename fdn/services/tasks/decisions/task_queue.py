@@ -151,12 +151,14 @@ class TaskQueue:
         return True
 
     def cancel_scheduled_runs(self, now: float) -> None:
-        """Cancel the unfinished tasks if schedules have submitted them all, and none has a history."""
+        """Cancel the unfinished tasks if schedules have submitted them all, and none has an undo or a child."""
         store = self.store
         if store.held or not 0 < self.unfinished <= store.row.schedules + 1:
             return
         records = [*store.oldest("scheduled", self.unfinished), *store.oldest("waiting", self.unfinished)]
-        if all(self.scheduler.has_submitted(it) and not store.workflows.head(it.id).is_workflow for it in records):
+        heads = (store.workflows.head(it.id) for it in records)
+        has_obligations = any(it.has_undo or it.has_children or it.unsettled for it in heads)
+        if not has_obligations and all(map(self.scheduler.has_submitted, records)):
             for record in records:
                 self.cancel(record.id, now)
                 self._checkpoint()

@@ -375,7 +375,8 @@ class Tasks(TaskNameMethods):
         """Delete the schedule, the counters and the finished tasks of a name that no app declares any more.
 
         Raises:
-            Conflict: A node runs the task, or a task is unfinished that no schedule has submitted.
+            Conflict: A node runs the task, or a task is unfinished that no schedule has submitted. A schedule's
+                unfinished workflow also conflicts if it has an undo or a child.
         """
         for each in await self._queue_names(name):
             await self._sender.send_request(ForgetTaskName(each))

@@ -1,5 +1,7 @@
 """Schedules through outages, pauses and edits."""
 
+import contextlib
+
 import pytest
 
 import fdn
@@ -98,3 +100,27 @@ async def test_a_stored_schedule_may_have_its_tasks_name(args, expected):
         await cluster[0].tasks.schedule("job", args, id="job", cron="* * * * *")
         await cluster.advance(130)
     assert sorted(it.partition(" ")[2] for it in runs) == sorted(expected * 2)
+
+
+@pytest.mark.parametrize("has_undo", [False, True])
+@virtual
+async def test_forget_cancels_a_schedules_waiting_workflow_unless_it_owes_an_undo(has_undo):
+    app = fdn.App()
+
+    async def stage() -> None: ...
+
+    async def drop(result: None) -> None: ...
+
+    @app.workflow(every="1s")
+    async def job(flow: fdn.Flow) -> None:
+        await flow.step(stage, undo=drop if has_undo else None)
+        await flow.signal("approved")
+
+    async with Cluster(1, app=app) as cluster:
+        await cluster.advance(3)
+        await cluster.stop(0)
+        node = await cluster.start(0, fdn.App())
+        await cluster.advance(3)
+        with pytest.raises(fdn.Conflict) if has_undo else contextlib.nullcontext():
+            await node.tasks.forget("job")
+        assert len(await node.tasks.counts()) == has_undo
