@@ -99,6 +99,7 @@ def queue_problems(queue: TaskQueue, settings: TaskSettings, now: float, leading
         )
     if failures := _failures(queue, settings.failure_window_s, now) or _expiries(queue, settings.backlog_s, now):
         yield failures
+    yield from _failed_schedules(queue, settings.failure_window_s, now)
     yield from _late_schedule(queue, settings, now)
     yield from _run_problems(queue, settings, now)
     yield from _declaration_conflicts(queue)
@@ -112,6 +113,24 @@ def _removal_advice(counts: TaskCounts) -> str:
     if counts.schedule or counts.schedules:
         return f"cancel the tasks and delete their schedule with `fdn task forget {counts.name}`"
     return "cancel the tasks if the name is misspelt"
+
+
+def _failed_schedules(queue: TaskQueue, window_s: float, now: float) -> Iterator[Problem]:
+    """Report the schedules whose last run has failed too long ago for `task_failures`."""
+    name = queue.store.name
+    if failed := [(task_id, at) for task_id, at in queue.scheduler.failed_runs() if now - at > window_s]:
+        task_id, failed_at = failed[-1]
+        record = queue.store.get(task_id)
+        cause = "has passed keep=" if record is None else f"has the error {error_text(record.error)}"
+        yield Problem(
+            kind="task_schedule_failed",
+            subject=name,
+            level="notice",
+            sentence=f"the last run of a schedule of task {name} failed {rough_duration(now - failed_at)} ago",
+            reason=f"{task_id} {cause}",
+            look=f"fdn task stats {name}" if record is None else f"fdn task show {task_id} --name {name}",
+            numbers={"failed_schedules": len(failed)},
+        )
 
 
 def _late_schedule(queue: TaskQueue, settings: TaskSettings, now: float) -> Iterator[Problem]:

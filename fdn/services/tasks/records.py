@@ -233,6 +233,8 @@ class QueueRow(msgspec.Struct, omit_defaults=True):
         usual_s: The longest time of a successful run. It decays a little with each further success.
         is_lined_up: Whether all stored tasks are indexed according to the per-key limits in `policy`.
         is_listed: Whether each scheduled task has its `entered/` row.
+        failed_runs: The id and the end of a schedule's last task if that has failed, by the stored schedule's id or an
+            empty string.
     """
 
     policy: QueuePolicy = QueuePolicy()
@@ -250,6 +252,7 @@ class QueueRow(msgspec.Struct, omit_defaults=True):
     is_lined_up: bool = False
     is_listed: bool = False
     policy_by: str = ""
+    failed_runs: dict[str, tuple[str, float]] = {}
 
 
 class LapsedRun(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -39,6 +39,7 @@ __all__ = ("PeriodicScheduler", "StoredSchedule", "timing_of")
 # Kinds of rows, by schedule id: a `StoredSchedule`, and the id of a deleted schedule's unfinished task.
 _ROWS: Final = "schedule"
 _LAST: Final = "last"
+_FAILED_RUNS_MAX: Final = 8  # bounded, because they are in the name's row, which each change rewrites
 
 
 class StoredSchedule(msgspec.Struct):
@@ -211,6 +212,21 @@ class PeriodicScheduler:
     def has_submitted(self, record: TaskRecord) -> bool:
         """Return whether a task is a run of a stored schedule, or the last run of the declared one."""
         return bool(record.schedule) or record.id == self._store.row.scheduled_id
+
+    def record_outcome(self, record: TaskRecord) -> None:
+        """Remember that a schedule's task has failed, beyond `keep`. The schedule's next success clears that."""
+        failed = self._store.row.failed_runs
+        if record.state != "cancelled":
+            failed.pop(record.schedule, None)
+        if record.state == "failed":
+            failed[record.schedule] = record.id, record.finished_at
+            if len(failed) > _FAILED_RUNS_MAX:
+                del failed[next(iter(failed))]
+
+    def failed_runs(self) -> list[tuple[str, float]]:
+        """Return the id and the end of the failed last tasks of the existing schedules, the oldest first."""
+        row = self._store.row
+        return [run for key, run in row.failed_runs.items() if (self.get(key) if key else row.schedule_at)]
 
     def on_end(self, record: TaskRecord, now: float) -> None:
         """Resume the stored schedule that an ended task has held up, if there is one."""

@@ -424,6 +424,8 @@ class TaskQueue:
             record.lapsed = record.lapsed if state == "succeeded" else ()
             self.store.tally(state)
             self.ended.append(record)
+            if self.scheduler.has_submitted(record):
+                self.scheduler.record_outcome(record)
             if (head := self.store.workflows.find(record.id)) is not None:
                 self.lifecycle.on_end(record, head)
         self._index(record)

@@ -124,3 +124,40 @@ async def test_forget_cancels_a_schedules_waiting_workflow_unless_it_owes_an_und
         with pytest.raises(fdn.Conflict) if has_undo else contextlib.nullcontext():
             await node.tasks.forget("job")
         assert len(await node.tasks.counts()) == has_undo
+
+
+@pytest.mark.parametrize("end", ["next run", "unschedule"])
+@virtual
+async def test_a_failed_run_stays_visible_until_its_schedule_succeeds(end):
+    async with Cluster(1, app=version()) as cluster:
+        await cluster[0].tasks.schedule("job", ["down"], id="a", cron="0 2 * * fri")
+        await cluster[0].tasks.schedule("job", ["up"], id="b", cron="@daily")
+        for _ in range(4):
+            await cluster.skip("1d")
+        await cluster.stop(0)
+        node = await cluster.start(0)
+        await cluster.advance(5)
+        (problem,) = await node.problems.ls()
+        assert problem.id == "task_schedule_failed:job"
+        assert "a@2026-01-02T02:00:00Z" in problem.reason
+        if end == "unschedule":
+            await node.tasks.unschedule("job", "a")
+        else:
+            await node.tasks.schedule("job", ["up"], id="a", cron="0 2 * * fri")
+            await cluster.skip("5d")
+        await cluster.advance(5)
+        assert not await node.problems.ls()
+
+
+@virtual
+async def test_the_failed_run_of_a_declared_schedule_outlives_keep():
+    app = fdn.App()
+
+    @app.task(cron="0 2 * * fri")
+    async def weekly() -> None:
+        raise OSError("down")
+
+    async with Cluster(1, app=app) as cluster:
+        for _ in range(4):
+            await cluster.skip("1d")
+        assert [it.id for it in await cluster[0].problems.ls()] == ["task_schedule_failed:weekly"]
