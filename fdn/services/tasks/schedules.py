@@ -9,12 +9,12 @@ from fdn.services.tasks.records import QueuePolicy
 __all__ = (
     "CLOCK_AHEAD_S",
     "clamp_due",
-    "count_due",
     "first_due",
     "last_due",
     "misses_run",
     "next_due",
     "run_id",
+    "skip_due",
     "time_text",
 )
 
@@ -36,9 +36,9 @@ def next_due(policy: QueuePolicy, due_at: float, now: float) -> float:
     return _schedule(policy).after(due_at, now)[0]
 
 
-def count_due(policy: QueuePolicy, due_at: float, now: float) -> int:
-    """Return the number of due times after `due_at`, up to `now`. A cron schedule counts at most 1,000."""
-    return _schedule(policy).after(due_at, now)[1]
+def skip_due(policy: QueuePolicy, due_at: float, now: float) -> tuple[float, int]:
+    """Return `next_due`, and the number of due times between `due_at` and it. A cron schedule counts at most 1,000."""
+    return _schedule(policy).after(due_at, now)
 
 
 def last_due(policy: QueuePolicy, due_at: float, now: float) -> float:

@@ -24,12 +24,12 @@ from fdn.services.tasks.requests import ENDED, NewSchedule, NewTask
 from fdn.services.tasks.schedules import (
     CLOCK_AHEAD_S,
     clamp_due,
-    count_due,
     first_due,
     last_due,
     misses_run,
     next_due,
     run_id,
+    skip_due,
 )
 from fdn.services.tasks.settings import TaskSettings
 from fdn.warnings.work import DUE_RUN_DROPPED
@@ -244,7 +244,7 @@ class PeriodicScheduler:
 
         The task `task_id` stands for all of those runs. `is_new` means that it was submitted for one of them.
         """
-        later = count_due(timing, due_at, now)
+        next_at, later = skip_due(timing, due_at, now)
         if later or not is_new:
             latest_at = last_due(timing, due_at, now)
             # The task's id holds the first due time, unless that run has expired.
@@ -253,7 +253,7 @@ class PeriodicScheduler:
             waiting = None if is_new else self._store.get(task_id)
             late_s = now - (due_at if waiting is None else waiting.submitted_at)
             self.skipped.add(task_id, later + (not is_new), first_at, latest_at, late_s)
-        return next_due(timing, due_at, now)
+        return next_at
 
     def _task_for(self, given: NewSchedule, timing: QueuePolicy, due_at: float, now: float) -> NewTask:
         """Return one task for all runs from `due_at` up to `now`. Its expiry counts from the latest of those runs.
