@@ -568,7 +568,8 @@ class TaskLeader:
                     kind, detail = queue.store.warnings.popitem()
                     self._warnings.warn(kind, f"task {name}", detail)
                 while queue.store.log_lines:
-                    level, text = queue.store.log_lines.pop(0)
+                    is_warning, text = queue.store.log_lines.pop(0)
+                    level = logging.WARNING if is_warning else logging.INFO
                     _log.log(level, "task %s %s", name, text, extra={"task": name})
                 self._step_at[name] = queue.next_step_at()
                 self._backlogged.pop(name, None)

@@ -8,7 +8,6 @@ runs are coalesced into one task. A task of the schedule that still waits for it
 fall due meanwhile.
 """
 
-import logging
 import math
 from collections.abc import Callable
 from typing import Final
@@ -103,7 +102,7 @@ class PeriodicScheduler:
     def run_before_change(self, new: QueuePolicy, now: float) -> None:
         """Submit the declared schedule's overdue run before `new` applies, unless a run of `new` takes its place."""
         row = self._store.row
-        if 0 < row.schedule_at <= now and new.has_schedule and misses_run(row.policy, row.schedule_at, new, now):
+        if new.has_schedule and misses_run(row.policy, row.schedule_at, new, now):
             self.run_declared(now)
 
     def clamp_declared(self, now: float) -> None:
@@ -196,7 +195,7 @@ class PeriodicScheduler:
             return
         if schedule.given.packed not in (former.given.packed, last.packed):
             text = f"{last.id} keeps the former arguments of its schedule; cancel it if it must not run with them"
-            self._store.log_lines.append((logging.WARNING, text))
+            self._store.log_lines.append((True, text))
 
     def make_up(self, schedule_id: str, now: float) -> None:
         """Submit a task in place of a stored schedule's cancelled one, unless the next run is due."""
@@ -251,8 +250,8 @@ class PeriodicScheduler:
             is_first_run = is_new and task_id.rstrip("+").endswith(run_id("", due_at))
             first_at = next_due(timing, due_at, due_at) if is_first_run else due_at
             waiting = None if is_new else self._store.get(task_id)
-            late_s = now - (due_at if waiting is None else waiting.submitted_at)
-            self.skipped.add(task_id, later + (not is_new), first_at, latest_at, late_s)
+            task_due_at = due_at if waiting is None else waiting.submitted_at
+            self.skipped.add(task_id, later + (not is_new), first_at, latest_at, task_due_at, now)
         return next_at
 
     def _task_for(self, given: NewSchedule, timing: QueuePolicy, due_at: float, now: float) -> NewTask:

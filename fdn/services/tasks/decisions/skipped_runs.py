@@ -1,7 +1,6 @@
 """The count and the log lines for the due runs of a name's schedules that get no task of their own. Pure."""
 
 import dataclasses
-import logging
 import math
 from typing import Final
 
@@ -28,20 +27,20 @@ class _Batch:
 
 
 class SkippedRuns:
-    """Counts skipped runs, and sums them up in at most one log line a minute."""
+    """Counts skipped runs, and sums them up in at most one log line a minute.
+
+    Attributes:
+        step_at: When `step` has a line to log.
+    """
 
     def __init__(self, store: TaskStore) -> None:
         self._store = store
         self._batch: _Batch | None = None
         self._logged_at = -math.inf
+        self.step_at = math.inf
 
-    @property
-    def step_at(self) -> float:
-        """When `step` has a line to log."""
-        return math.inf if self._batch is None else self._logged_at + _LINE_GAP_S
-
-    def add(self, task_id: str, count: int, first_at: float, last_at: float, late_s: float) -> None:
-        """Record the runs from `first_at` to `last_at`, for which a task stands that is `late_s` overdue."""
+    def add(self, task_id: str, count: int, first_at: float, last_at: float, due_at: float, now: float) -> None:
+        """Record the runs from `first_at` to `last_at`, for which a task stands that was due at `due_at`."""
         totals = self._store.row.totals
         totals["skipped"] = totals.get("skipped", 0) + count
         batch = self._batch = self._batch or _Batch(task_id, first_at)
@@ -49,15 +48,17 @@ class SkippedRuns:
         batch.last_at = max(batch.last_at, last_at)
         batch.count += count
         batch.has_other_tasks |= task_id != batch.task_id
-        batch.is_late |= late_s >= _LATE_S
+        batch.is_late |= now - due_at >= _LATE_S
+        self.step_at = min(self._logged_at, now) + _LINE_GAP_S  # the clock may have been set back
 
     def step(self, now: float) -> None:
-        """Log the recorded runs, unless the previous line is recent."""
-        if (batch := self._batch) is None or self._logged_at <= now < self.step_at:
+        """Log the recorded runs. Call it from `step_at` on."""
+        if (batch := self._batch) is None:
             return
         self._batch = None
+        self.step_at = math.inf
         self._logged_at = now
         times = " to ".join(dict.fromkeys(map(time_text, (batch.first_at, batch.last_at))))
         tasks = f"{batch.task_id} and other tasks make" if batch.has_other_tasks else f"{batch.task_id} makes"
         text = f"skips {counted(batch.count, 'scheduled run')}, due {times}; {tasks} up for that"
-        self._store.log_lines.append((logging.WARNING if batch.is_late else logging.INFO, text))
+        self._store.log_lines.append((batch.is_late, text))

@@ -13,7 +13,6 @@ of credits.
 
 import dataclasses
 import heapq
-import logging
 import math
 from collections.abc import Callable
 from typing import Final
@@ -240,9 +239,9 @@ class Granter:
             former_at, row.schedule_at = row.schedule_at, first_due(new, now)
             if former_at and row.schedule_at:
                 # The return to an older node's schedule is no deployment, so the operator may not expect it.
-                level = logging.WARNING if pull.started_at < row.policy_at else logging.INFO
+                is_older = pull.started_at < row.policy_at
                 move = f"its next run moves from {time_text(former_at)} to {time_text(row.schedule_at)}"
-                self._store.log_lines.append((level, f"takes the schedule of node {pull.node_name}, so {move}"))
+                self._store.log_lines.append((is_older, f"takes the schedule of node {pull.node_name}, so {move}"))
         is_rekeyed = old.unique is not None and new.unique is not None and _has_other_key(old, new)
         if is_rekeyed and any(self._store.count(it) for it in STATES if it not in ENDED):
             detail = f"node {pull.node_name} changes the key of unique=, so new tasks miss the unfinished ones"

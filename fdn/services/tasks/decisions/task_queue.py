@@ -235,7 +235,7 @@ class TaskQueue:
             elif record.stamp not in listed:
                 self.release(record, "waiting", now)
         reply.revoked += [token for token in pull.running if not self._is_valid(node, token)]
-        if pull.slots and pull.started_at >= self.store.row.policy_at:
+        if 0 < self.store.row.schedule_at <= now and pull.slots and pull.started_at >= self.store.row.policy_at:
             self.scheduler.run_before_change(pull.policy, now)
         is_undeclared = not self.store.row.policy_at
         self.granter.open(node, Puller(pull, reply, now), now)
@@ -355,7 +355,8 @@ class TaskQueue:
             store.files.sweep(now)
         if store.timers.earliest <= now:
             self._run_timers(now, budget)
-        self.scheduler.skipped.step(now)
+        if self.scheduler.skipped.step_at <= now:
+            self.scheduler.skipped.step(now)
         if not self._awaits_ties:
             self.granter.step(now)
 
@@ -424,7 +425,7 @@ class TaskQueue:
             record.lapsed = record.lapsed if state == "succeeded" else ()
             self.store.tally(state)
             self.ended.append(record)
-            if self.scheduler.has_submitted(record):
+            if record.schedule or record.id == self.store.row.scheduled_id:
                 self.scheduler.record_outcome(record)
             if (head := self.store.workflows.find(record.id)) is not None:
                 self.lifecycle.on_end(record, head)

@@ -68,7 +68,7 @@ class TaskStore:
         runners: The boot generation of each node that runs the tasks, by node id. It is stored, so that a new leader
             knows the nodes before they pull.
         warnings: The detail of each pending warning about this name. The driver empties this map.
-        log_lines: The level and the text of each pending log line, which follows the name. The driver empties the list.
+        log_lines: For each pending log line, whether it is a warning, and its text. The driver empties this list.
     """
 
     def __init__(self, name: str, rows: PendingRows, settings: TaskSettings) -> None:
@@ -92,7 +92,7 @@ class TaskStore:
         self.row = QueueRow() if stored is None else _decode_row(stored)
         self.is_changed = False
         self.warnings: dict[WarningKind, str] = {}
-        self.log_lines: list[tuple[int, str]] = []
+        self.log_lines: list[tuple[bool, str]] = []
         # Empty at first, because `get` reads it while the held records are loaded below.
         self.held: dict[int, TaskRecord] = {}
         self._dirty: dict[str, TaskRecord] = {}  # the records that have changed since the last `save`

@@ -1,10 +1,12 @@
 """Schedules through outages, pauses and edits."""
 
 import contextlib
+from unittest import mock
 
 import pytest
 
 import fdn
+from fdn.services.tasks.commands import note_if_no_node
 from fdn.testing import Cluster, virtual
 
 runs: list[str] = []
@@ -161,3 +163,15 @@ async def test_the_failed_run_of_a_declared_schedule_outlives_keep():
         for _ in range(4):
             await cluster.skip("1d")
         assert [it.id for it in await cluster[0].problems.ls()] == ["task_schedule_failed:weekly"]
+
+
+@pytest.mark.parametrize(
+    ("schedule", "concurrency", "is_noted"), [("@daily", 0, True), ("@daily", 1, False), ("", 0, False)]
+)
+def test_a_manual_run_of_a_scheduled_task_gets_a_note(schedule, concurrency, is_noted, capsys):
+    client = mock.Mock()
+    client.tasks.counts.return_value = [
+        fdn.TaskCounts(name="job", nodes=["n1"], schedule=schedule, concurrency=concurrency)
+    ]
+    note_if_no_node(client, "job", may_overlap=True)
+    assert ("may overlap" in capsys.readouterr().err) == is_noted
