@@ -239,7 +239,7 @@ def test_the_page_shows_and_steers_tasks(cluster, client):
 
 def test_a_replaced_schedule_names_its_waiting_task(task, client, capfd):
     task("schedule", "export", "old", "--id", "a", "--every", "0.1s")
-    eventually(lambda: client.tasks.list("export", state="waiting"))
+    eventually("a run waits", lambda: client.tasks.list("export", state="waiting"))
     assert run(("task", "schedule", "export", "new", "--id", "a", "--every", "1h")) == 0
     assert "note: the waiting task a@" in capfd.readouterr().err
     task("forget", "export", "--yes")

@@ -346,8 +346,9 @@ class TaskQueue:
             store.forget_ties(now, STEP_MAX)
         # deletions must keep up with the tasks that end
         budget = max(1, _MAINTENANCE_MAX // names_due, len(self.ended))
+        kept_from = now - store.row.policy.keep_s
         for state in ENDED:
-            for record in store.due(state, now - self.policy.keep_s, budget):
+            for record in store.due(state, kept_from, budget):
                 if not self._time_corrector.restore_stamp(record, now) and not retain_for_parent(store, record, now):
                     store.delete(record)
                 self._checkpoint()
@@ -369,7 +370,7 @@ class TaskQueue:
             self._grace_periods.step_at,
             self.granter.step_at,
             earliest["scheduled"],
-            ended_at + self.policy.keep_s + _EXPIRY_BATCH_S,
+            ended_at + store.row.policy.keep_s + _EXPIRY_BATCH_S,
             store.files.sweep_at,
             store.timers.earliest,
             self.scheduler.declared_due_at(),
