@@ -227,8 +227,11 @@ class Responder:
         return msgspec.structs.replace(found, nonces=(before, self._nonce_at(found.next - 1)))
 
     def _nonce_at(self, revision: int) -> int:
+        machine = self._group.machine
+        # The log counts without the revisions that a restore or a recovery has skipped.
+        index = revision - machine.skipped if revision > machine.skipped else revision
         # 0 means that the nonce is unknown.
-        return self._group.log.nonce_at(revision) if revision <= self._group.machine.index else 0
+        return self._group.log.nonce_at(index) if revision <= machine.index else 0
 
     async def _changes(self, wanted: KeyWatchRequest, since: int) -> KeyWatchReply:
         """Return the watched changes from revision `since` on. If there are none, wait for one up to `wait_s`."""
