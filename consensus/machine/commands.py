@@ -198,7 +198,7 @@ class Txn(msgspec.Struct, frozen=True, array_like=True, tag="Txn/1"):
 
 
 class SkipRevisions(msgspec.Struct, frozen=True, array_like=True, tag="SkipRevisions/1"):
-    """Make every later revision, and so every later fencing token, exceed `floor`. Only a restore sends this."""
+    """Make every later revision, and so every later fencing token, exceed `floor`, after a restore or recovery."""
 
     floor: int
 

@@ -1,7 +1,7 @@
 """The state machine. It applies committed commands in order, with the same result on every node.
 
 `Machine.index` is the *revision*, not the Raft index. It numbers new sessions, claims and key changes, and so gives the
-fencing tokens. The two are equal until a restore from a backup sends `SkipRevisions`, which raises the revision and
+fencing tokens. The two are equal until a restore or a recovery sends `SkipRevisions`, which raises the revision and
 `skipped` together. So `index - skipped` is always the Raft index of the last applied entry.
 
 A command that is malformed or refused still takes a revision, and its result is a `Failure`.

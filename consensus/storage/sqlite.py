@@ -279,11 +279,14 @@ class SqliteStorage:
         self._wal_bytes = 0
         database.execute("PRAGMA wal_checkpoint(RESTART)")
 
-    def force_new_group(self) -> Configuration:
+    def force_new_group(self, commands: Sequence[bytes] = ()) -> Configuration:
         """Make this the log of a new group, whose only member is this node. See `fdn.consensus.recovery`.
 
         Every entry in the log counts as committed from now on. Open the storage only for this call, and close it
         afterwards.
+
+        Args:
+            commands: The first commands of the new group. They are written in the same transaction.
 
         Returns:
             The configuration that was in force.
@@ -296,10 +299,11 @@ class SqliteStorage:
         before = Log(self._metadata.snapshot, entries).configuration
         term, index = Term(self._metadata.term + 1), LogIndex(last.last_index + 1)
         alone = Entry(index, term, EntryKind.CONFIGURATION, encode(Configuration((self._node,))))
+        first = (Entry(LogIndex(at), term, EntryKind.COMMAND, it) for at, it in enumerate(commands, index + 1))
         # No other member is left to restore what the disk has lost, so do not wait for it.
         self._metadata = msgspec.structs.replace(self._metadata, floor=_NO_FLOOR)
         # The storage ignores the token, 0. None means no vote in the new term.
-        self.write([Persist(0, term, None, (alone,))])
+        self.write([Persist(0, term, None, (alone, *first))])
         return before
 
     def clear(self, term: Term, voted_for: NodeId) -> None:

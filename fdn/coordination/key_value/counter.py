@@ -11,9 +11,10 @@ from fdn.system_requests.handle import Handle
 from fdn.values.durations import Duration
 from fdn.warnings.state import COUNTER_SHARES_SEQUENCE
 
-__all__ = ("RESTORED_MIN", "Counter", "Sequence")
+__all__ = ("COUNTER_PREFIX", "RESTORED_MIN", "Counter", "Sequence")
 
-RESTORED_MIN: Final = 2**50  # only a restore makes revisions this large
+COUNTER_PREFIX: Final = "fdn.counter/"
+RESTORED_MIN: Final = 2**50  # only a restore or a recovery makes revisions this large
 _SEQUENCES_MAX: Final = 4096  # the sequences whose last block one node or client remembers
 
 
@@ -27,7 +28,7 @@ class Counter(Handle):
     def __init__(self, kv: Kv, name: str) -> None:
         self._kv = kv
         self._name = name
-        self._key = f"fdn.counter/{name}"
+        self._key = f"{COUNTER_PREFIX}{name}"
         # The row after the last reservation of each sequence of this node or client, by key.
         self._reserved: dict[str, KeyValue] = kv._port.cached_handle(Sequence, lambda _: {})
 
@@ -54,7 +55,7 @@ class Counter(Handle):
 class Sequence(Handle):
     """A generator of unique numbers from 1. A stopped process leaves the rest of its block as a gap.
 
-    In a restored cluster, the numbers continue above all numbers that the backed-up cluster can have given out.
+    After a restore or a recovery, the numbers continue above all numbers that the former cluster can have given out.
     """
 
     _NEEDS_LOCK = True

@@ -2,15 +2,14 @@
 
 `fdn raft recover` chooses the best surviving log, and makes its node the only member of a new group. The other
 directories then join that group. `fdn.consensus.recovery` explains which writes can be lost, and which unacknowledged
-writes can take effect.
+writes can take effect. The lost voters may have issued numbers that no survivor knows, so the numbers skip ahead.
 """
 
 import re
 import shutil
-import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -18,9 +17,13 @@ from fdn._dataclass import dataclass
 from fdn.consensus.errors import RecoveryRefused
 from fdn.consensus.forks import fork_index, newest_log, refuses_candidate
 from fdn.consensus.identity import NodeId
+from fdn.consensus.machine import Delete, Machine, Operation, Put, SessionCommand, Txn
+from fdn.consensus.machine.commands import CloseSession, OpenSession, SkipRevisions, encode_command
 from fdn.consensus.recovery import Survivor, choose, survey
 from fdn.consensus.storage import StorageError
 from fdn.coordination.founding.split_brain import new_cluster_id
+from fdn.coordination.key_value.counter import COUNTER_PREFIX, RESTORED_MIN
+from fdn.coordination.key_value.kv_validation import EXPIRY_PREFIX
 from fdn.coordination.raft_group.rollback_evidence import LogProgress, evidence_against
 from fdn.coordination.raft_group.stored_log import StoredLog
 from fdn.errors import ConfigError
@@ -32,8 +35,11 @@ from fdn.runtime.membership.identity import (
     NodeIdentity,
     open_identity,
 )
+from fdn.values.entropy import wall_ms
 
 __all__ = ("SurvivingLog", "SurvivingLogs", "follow_recovery", "recover_from")
+
+_SESSION_TTL_S: Final = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,15 +163,33 @@ def recover_from(survivor: SurvivingLog) -> str:
     Raises:
         ConfigError: The directory cannot be written.
     """
-    cluster_id = new_cluster_id(time.time(), recovered=True)
+    cluster_id = new_cluster_id(wall_ms() / 1000, recovered=True)
     try:
+        commands = list(_skip_commands(survivor.stored.replay()))
         survivor.identity.set_cluster(cluster_id, has_log=True)
-        survivor.stored.storage.force_new_group()
+        survivor.stored.storage.force_new_group(commands)
         assert survivor.identity.folder is not None
         (survivor.identity.folder / ACKNOWLEDGED_FILE).unlink(missing_ok=True)  # it describes the former group
     except (OSError, StorageError) as error:
         raise ConfigError(f"{survivor.identity.folder} cannot be written: {error}") from error
     return cluster_id
+
+
+def _skip_commands(machine: Machine) -> Iterator[bytes]:
+    """Yield the commands that make revisions, fencing tokens and sequences skip ahead, as a restore does."""
+    # The time in microseconds is above any number that was issued.
+    operations: list[Operation] = [SkipRevisions(max(int(wall_ms() * 1000), RESTORED_MIN))]
+    rows = {row.key: row for row in machine.entries()}
+    for key, row in rows.items():
+        # A sequence continues from the revision that has created its key. A new key would lose its session or expiry.
+        if key.startswith(COUNTER_PREFIX) and not row.session and EXPIRY_PREFIX + key not in rows:
+            operations.append(Txn(then=(Delete(key), Put(key, row.value))))
+    # The session's handle is the revision that opens it. The new group's configuration takes the revision before.
+    session = machine.index + 2
+    yield encode_command(OpenSession("fdn raft recover", _SESSION_TTL_S))
+    for sequence, operation in enumerate(operations, 1):
+        yield encode_command(SessionCommand(session, sequence, acknowledged=sequence - 1, operation=operation))
+    yield encode_command(CloseSession(session))
 
 
 def follow_recovery(identity: NodeIdentity, cluster_id: str) -> None:

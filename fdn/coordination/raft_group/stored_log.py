@@ -64,14 +64,25 @@ class StoredLog:
         )
         write_incident(self._path.parent, name, LogIncident("diverged", text), keys)
 
+    def replay(self) -> Machine:
+        """Return the state after the last entry, as if all entries were committed."""
+        machine = self._machine_at_snapshot()
+        for entry in self.durable.entries:
+            machine.apply(entry)
+        return machine
+
+    def _machine_at_snapshot(self) -> Machine:
+        machine = Machine(MachineLimits())
+        if self.log.snapshot.size:
+            machine.install(read_snapshot_state(self.storage, self.log.snapshot, MachineLimits()))
+        return machine
+
     def _changed_keys(self, first: int) -> list[str]:
         """Replay the log, and return the keys changed from index `first` on, with the user's keys first.
 
         A key that was deleted before the snapshot is not found.
         """
-        machine = Machine(MachineLimits())
-        if self.log.snapshot.size:
-            machine.install(read_snapshot_state(self.storage, self.log.snapshot, MachineLimits()))
+        machine = self._machine_at_snapshot()
         # A revision is a log index plus `skipped`, the revisions that restores have left out.
         keys = {row.key for row in machine.entries() if row.modified >= first + machine.skipped}
         for entry in self.durable.entries:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from fdn import Node
 from fdn.cli.root import run
 from fdn.coordination.raft_group.recovery import SurvivingLogs, recover_from
 from fdn.errors import ConfigError, Conflict
@@ -113,3 +114,58 @@ async def test_a_machine_that_returns_after_a_recovery_reports_the_keys_that_it_
         await cluster.start("n1", join=("memory://n3",))
         await until(lambda: incidents(cluster["n1"]), "the loss shows")
         assert "were discarded" in incidents(cluster["n1"])[0].read_text()
+
+
+async def recover_alone(cluster: Cluster, name: str) -> Node:
+    """Kill all nodes, recover the directory of `name`, and start that node alone."""
+    for node in cluster._running():
+        cluster.kill(node)
+    await cluster.advance(1)
+    assert run(["raft", "recover", cluster[name].settings.data_dir, "--yes"]) == 0
+    return await cluster.start(name, join=())
+
+
+@virtual
+async def test_tokens_and_sequences_do_not_repeat_after_a_recovery_from_a_lagging_survivor() -> None:
+    async def draw(node: Node) -> list[int]:
+        async with node.lock("books") as hold:
+            return [hold.token, *[await node.sequence(it, block=1).next() for it in ("invoice", "order")]]
+
+    async with three_voters() as cluster:
+        await cluster[0].sequence("invoice", block=1).next()
+        await cluster[0].counter("visits").add(7)
+        await cluster.advance(1)
+        cluster.kill("n3")
+        for _ in range(6):
+            last = await draw(cluster[0])
+        survivor = await recover_alone(cluster, "n3")
+        assert [new > old for new, old in zip(await draw(survivor), last, strict=True)] == [True] * 3
+        assert await survivor.counter("visits").get() == 7
+
+
+@virtual
+async def test_a_watch_in_a_recovered_cluster_outlives_its_leader() -> None:
+    async with three_voters() as cluster:
+        await cluster[0].kv.put("k", "0")
+        await cluster.advance(1)
+        survivor = await recover_alone(cluster, "n3")
+        client = cluster.client(survivor)
+        watch = client.kv.watch("k", since=await survivor.kv.put("k", "1"))
+        assert (await anext(watch)).now.value == b"1"
+        await survivor.stop()
+        await (await cluster.start("n3", join=())).kv.put("k", "2")
+        assert (await anext(watch)).now.value == b"2"
+
+
+@virtual
+async def test_a_recovered_node_is_told_to_stop_the_empty_replacements() -> None:
+    async with three_voters() as cluster:
+        await cluster[0].kv.put("k", "0")
+        await cluster.advance(1)
+        await (await recover_alone(cluster, "n3")).stop()
+        empty = await cluster.start("n4", join=())
+        await empty.kv.get("k")
+        with pytest.raises(ConfigError, match="do not merge") as refused:
+            await cluster.start("n3", join=[empty.endpoint])
+        assert "keep its data_dir" in refused.value.hint
+        assert "stop n4" in refused.value.hint
