@@ -196,6 +196,7 @@ class ControlPlane:
             self.links.dial,
             self.record_version,
             self._load.is_seed_slow,
+            lambda: greeter.cluster_id,
         )
         self.routes = RouteDriver(self._claims, self._pump, self.send_core, self._on_route_changed)
         self._membership = membership = MembershipDriver(

@@ -37,14 +37,18 @@ class JoinAttempt:
         done: Resolved when a seed's member list has arrived, or with the error that prevents the join.
         now: The loop's time at the start of the attempt.
         has_key: Whether this node has a `key_file`.
+        cluster_id: The id of this node's cluster; empty while unknown.
 
     Attributes:
         names_us: Whether one of the seeds is this node itself.
         awaited_name_at: When a seed last replied that this node's name belongs to a silent member.
     """
 
-    def __init__(self, seeds: Sequence[str], done: asyncio.Future[None], now: float, has_key: bool = True) -> None:
+    def __init__(
+        self, seeds: Sequence[str], done: asyncio.Future[None], now: float, has_key: bool = True, cluster_id: str = ""
+    ) -> None:
         self.done = done
+        self._cluster_id = cluster_id
         self._has_key = has_key
         self._outcomes: dict[str, Identity | Refused | ConnectionEvent] = {}  # the latest, by seed
         # The latest outcome as text, by seed. Its keys are also the set of this attempt's seeds.
@@ -83,7 +87,7 @@ class JoinAttempt:
                     self.awaited_name_at = now if outcome.silent else self.awaited_name_at
                 # The seed's own `retry` flag does not extend the grace period of a transient refusal.
                 if not (may_retry or (retry and code not in _TRANSIENT_REFUSALS)):
-                    self.done.set_exception(_refusal(endpoint, outcome, self._has_key))
+                    self.done.set_exception(_refusal(endpoint, outcome, self._has_key, self._cluster_id))
             case ConnectionEvent(kind, _, detail):
                 self._outcome_texts[endpoint] = f"{kind.value}{f' ({detail})' if detail else ''}"
                 # `FAILED` means that something responded, but no compatible ZeroMQ peer. `REFUSED` means that nothing
@@ -144,10 +148,18 @@ class JoinAttempt:
         )
 
 
-def _refusal(endpoint: str, refused: Refused, has_key: bool) -> Error:
+def _refusal(endpoint: str, refused: Refused, has_key: bool, cluster_id: str) -> Error:
     """Translate a seed's refusal into an error with a hint for the operator."""
     message = f"the node at {endpoint} refused this node: {refused.reason}"
+    # The id of a recovered cluster begins with 00, and the latest recovery sorts first; see `new_cluster_id`.
+    is_recovered_last = cluster_id.startswith("00") and cluster_id < refused.cluster_id and not refused.restored_at
     match refused.code:
+        case RefusedCode.WRONG_CLUSTER if is_recovered_last:
+            hint = (
+                f"this node was recovered, so keep its data_dir; stop {refused.name} and every other node of cluster "
+                f"{refused.cluster_id}, move their directories aside, and start this node first; or correct `join`"
+            )
+            return ConfigError(message, hint=hint)
         case RefusedCode.WRONG_CLUSTER if refused.cluster_id:
             hint = "correct `join`; if that cluster replaces this node's, as after a restore, move the data_dir aside"
             return ConfigError(message, hint=f"{hint} and keep it; `fdn problems` there tells which cluster to keep")

@@ -54,6 +54,7 @@ class Joiner:
         dial: Dials an endpoint once.
         record_version: Returns None for a member whose record has not arrived.
         is_seed_slow: Returns whether this machine has lacked processors recently, or a join storm is in progress.
+        cluster_id: Returns the id of this node's cluster; empty while unknown.
 
     Attributes:
         driven: The healer with its driver, from `start` on.
@@ -69,7 +70,9 @@ class Joiner:
         record_version: Callable[[str], object],
         # The default `bool`, called without an argument, returns False.
         is_seed_slow: Callable[[], bool] = bool,
+        cluster_id: Callable[[], str] = str,
     ) -> None:
+        self._cluster_id = cluster_id
         self._is_seed_slow = is_seed_slow
         self._node = NodeId(node)
         self._settings = settings
@@ -182,7 +185,11 @@ class Joiner:
             self._feed(SeedsFound(seeds) if is_discovered else SeedsAdded(seeds))
             return
         attempt = JoinAttempt(
-            seeds, self._loop.create_future(), self._loop.time(), has_key=bool(self._settings.key_file)
+            seeds,
+            self._loop.create_future(),
+            self._loop.time(),
+            has_key=bool(self._settings.key_file),
+            cluster_id=self._cluster_id(),
         )
         self._attempts.append(attempt)
         self._feed(SeedsFound(seeds) if is_discovered else SeedsAdded(seeds))
