@@ -46,6 +46,7 @@ from fdn.client.handshake import (
     process_of,
     refusal_of,
 )
+from fdn.client.known_cluster import KnownCluster
 from fdn.client.signals import Signal
 from fdn.errors import ConfigError, Denied, Error, Unreachable
 
@@ -205,6 +206,7 @@ class ClientConnection:
         self.failed_rounds = 0
         self.changed = Signal()
         self.fallback_cluster = ""
+        self.known_cluster = KnownCluster(lambda text: emit(LogNotice(text, is_warning=True)))
         self.on_node_keys: Callable[[object], None] | None = None
         self._cluster = self._configured_cluster = cluster
         self._refusals: list[Error] = []  # the failures of the round before `fallback_cluster` was tried
@@ -637,6 +639,8 @@ class ClientConnection:
         elif (identity := identity_of(body)) is None:
             error = Unreachable(f"{where} sent a WELCOME without its endpoints", hint="is it an fdn node's base port?")
             self._attempt_failed(link, error, now)
+        elif (avoided := self.known_cluster.refusal(where, body.get("cluster_id"), now)) is not None:
+            self._attempt_failed(link, avoided, now)
         elif self.links["events"].is_dormant and where != self._last_endpoint and not self._is_same_process(identity):
             self._return(link, now)
         else:
@@ -646,6 +650,7 @@ class ClientConnection:
                 self._probe_dormant(now)
             self._is_returning = False
             self.node = identity
+            self.known_cluster.on_id(body.get("cluster_id"))
             self.phase = Phase.READY
             self.connected += 1
             if self.fallback_cluster and self._cluster != self._configured_cluster:

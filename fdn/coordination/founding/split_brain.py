@@ -11,7 +11,7 @@ from typing import Final
 from fdn.values.entropy import random_bytes
 from fdn.values.text import first_names
 
-__all__ = ("describe_groups", "new_cluster_id")
+__all__ = ("describe_groups", "is_recovered_after", "new_cluster_id")
 
 _SECONDS_MASK: Final = 0xFFFF_FFFF
 _NAMES_MAX: Final = 4  # per list: the report travels in the node record
@@ -49,6 +49,12 @@ def describe_groups(groups: Mapping[str, Collection[str]], restored_at: Mapping[
         f"first stop every node of {' and '.join(others)}, stateless ones too, and move its data_dir aside; "
         f"that group's data stays there, and returns if you start them apart; {why}"
     )
+
+
+def is_recovered_after(cluster_id: str, other: str) -> bool:
+    """Return whether a recovery has made the cluster `cluster_id` after the cluster `other` began."""
+    bootstrapped_at = int(other[2:10], 16) if re.fullmatch("ff[0-9a-f]{14}", other) else 0
+    return _recovered_at(cluster_id) > (bootstrapped_at or _recovered_at(other))
 
 
 def _recovered_at(cluster_id: str) -> int:
