@@ -216,7 +216,12 @@ class StreamLeader:
         self._refusal = reason
         if reason:
             # These events are already in a batch or in the sequencer, and may still be committed.
-            self._fail_publishers(may_have_run(self._full()))
+            error = Overloaded(
+                f"the outcome is unknown, and the event may still be delivered: {self._full().message}",
+                hint="free disk space; repeat the publish only if it has an id=, or the event may be stored twice",
+                disk_full=True,
+            )
+            self._fail_publishers(may_have_run(error))
 
     def on_progress(self) -> None:
         """Acknowledge the batch in flight if it is committed, and begin the next one."""
