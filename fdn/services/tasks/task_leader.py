@@ -154,7 +154,10 @@ class TaskLeader:
             elif (value := self._apply(sender, message, reply)) is not LATER:
                 self._commits.replies.append((reply, _encode(value)))
         except Error as error:
-            self._commits.replies.append((reply, error))
+            if error.facts.get("disk_full"):  # this refusal shows no state, and full disks may commit nothing
+                reply.set_exception(error)
+            else:
+                self._commits.replies.append((reply, error))
         self._commits.checkpoint()
         self._schedule_tick()
         return reply
