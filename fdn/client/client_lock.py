@@ -25,6 +25,7 @@ import contextvars
 import functools
 import math
 import weakref
+from collections.abc import AsyncGenerator, AsyncIterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
@@ -38,6 +39,7 @@ from fdn.coordination.locks.claims import Hold
 from fdn.coordination.locks.lease import LeaseState
 from fdn.coordination.locks.with_blocks import BlockPlace, OpenBlocks, block_place
 from fdn.errors import BadRequest, Conflict, Error
+from fdn.system_requests.watch_iterator import WatchIterator
 from fdn.values.durations import TTL_S_MAX, Duration, to_seconds
 
 if TYPE_CHECKING:
@@ -142,6 +144,13 @@ class Acquisition(ClientClaimService):
             yield from self.port.client._operations.sleep(min(left_s, change_s), self.changed)
         self.note_if_lost()
         return True
+
+    def next_state_steps(self, reported: LeaseState | None) -> Steps[LeaseState]:
+        """Wait until the state differs from `reported`, and return it."""
+        while self.ticket is not None and self.ticket.state is reported:
+            yield from self.port.client._operations.sleep(self.ticket.lease.next_change_s() or 0.0, self.changed)
+        self.note_if_lost()
+        return LeaseState.EXPIRED if self.ticket is None else self.ticket.state
 
     async def _new_ticket(self, spec: ClaimSpec, ttl: float | None, delay: float, ends_at: float) -> ClientTicket:
         self.ticket = await super()._new_ticket(spec, ttl, delay, ends_at)
@@ -327,6 +336,20 @@ class ClientClaim(BaseClaim):
     async def look(self) -> "LineShown | None":
         """Return the holders and waiters, or None if the lock is unused."""
         return await self._inspect()
+
+    def states(self) -> AsyncIterator[LeaseState]:
+        """Yield the current state and each change, up to `expired`."""
+        acquisition = self._acquisition
+        reported: LeaseState | None = None
+
+        async def changes() -> AsyncGenerator[LeaseState, None]:
+            nonlocal reported
+            while reported is not LeaseState.EXPIRED:
+                state: LeaseState = await acquisition.port.client._await_steps(acquisition.next_state_steps(reported))
+                reported = state
+                yield state
+
+        return WatchIterator(changes)
 
     async def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Return True as soon as the lock is lost or released, or False after `timeout`."""

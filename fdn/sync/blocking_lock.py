@@ -2,10 +2,12 @@
 
 import sys
 import threading
+from collections.abc import Iterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, cast
 
 from fdn.client.client_lock import Acquisition, BaseClaim
+from fdn.coordination.locks.lease import LeaseState
 from fdn.coordination.locks.with_blocks import block_place
 from fdn.scopes.interruptions import start_daemon
 from fdn.sync.blocking import at_once
@@ -52,6 +54,14 @@ class ClientClaim(BaseClaim):
     def look(self) -> "LineShown | None":
         """Return the holders and waiters, or None if the lock is unused."""
         return cast("LineShown | None", at_once(self._inspect()))
+
+    def states(self) -> Iterator[LeaseState]:
+        """Yield the current state and each change, up to `expired`."""
+        acquisition = self._acquisition
+        reported: LeaseState | None = None
+        while reported is not LeaseState.EXPIRED:
+            reported = cast("LeaseState", acquisition.port.client._run_steps(acquisition.next_state_steps(reported)))
+            yield reported
 
     def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Return True as soon as the lock is lost or released, or False after `timeout`."""
