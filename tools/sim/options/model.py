@@ -310,8 +310,9 @@ class Model:
                 del name.last_runs[id]
 
     def forget(self, name: str) -> bool:
-        """Delete a name. Return False if that is a conflict."""
-        if self.has_worker or self.names[name].unfinished:
+        """Delete a name with its schedules' waiting tasks. Return False if that is a conflict."""
+        last_runs = self.names[name].last_runs.values()
+        if self.has_worker or any(it.state == "running" or it not in last_runs for it in self.names[name].unfinished):
             return False
         self.names[name] = _Name(Declared())
         return True
