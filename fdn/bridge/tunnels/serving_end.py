@@ -10,7 +10,6 @@ from typing import Any, Final
 
 from fdn.bridge.bridge_end import STOPPING
 from fdn.bridge.tunnels.connection import TunnelConnection, TunnelLeg
-from fdn.bridge.tunnels.feeds import find_different_feeds
 from fdn.bridge.tunnels.messages import MARK, RESUMABLE, UNOPENED, Ack, Greeting, Item, LegHello, expect
 from fdn.bridge.tunnels.program_socket import ProgramSocket
 from fdn.bridge.tunnels.remote_end import RemoteEnd
@@ -34,7 +33,7 @@ class ServingEnd(TunnelEnd):
         self._callers: dict[str, RemoteEnd] = {}  # by id
         self._turns = itertools.count(1)
         self._dialling = 0
-        self._has_compared_feeds = False
+        self._has_logged_feeds = False
         self._probing: asyncio.Task[None] | None = None  # runs while the program refuses connections
         self.affinity.ends.setdefault(self.options.name, self.client.id)
         return [*map(str, self.options.endpoints)]
@@ -159,21 +158,18 @@ class ServingEnd(TunnelEnd):
         return connection
 
     async def _watch(self, caller: RemoteEnd, *, is_grouped: bool) -> None:
-        def check_feeds() -> None:
-            if self._has_compared_feeds or len(self.options.endpoints) == 1:
-                return
-            if any(it.program.exchange.local_type == b"PUB" for it in caller.connections):
-                self._has_compared_feeds = True
-                self.in_background(self._warn_of_different_feeds())
-
         # The addresses of a group are alternative servers, each with a feed of its own.
-        await (caller.watch() if is_grouped else caller.watch(check_feeds))
+        await (caller.watch() if is_grouped else caller.watch(lambda: self._log_unheard_feeds(caller)))
         del self._callers[caller.greeting.end]
 
-    async def _warn_of_different_feeds(self) -> None:
-        if different := await find_different_feeds(self.options.endpoints):
-            template = "the PUBs at %s and %s publish different messages, but a SUB hears only one of them; "
-            self.warn(template + "give each PUB its own tunnel name, and connect the SUB to each", *different)
+    def _log_unheard_feeds(self, caller: RemoteEnd) -> None:
+        """Log once that a SUB hears one address. It is no warning, because replicas and standbys are correct."""
+        if self._has_logged_feeds or len(self.options.endpoints) == 1:
+            return
+        if any(it.program.exchange.local_type in (b"PUB", b"XPUB") for it in caller.connections):
+            self._has_logged_feeds = True
+            advice = "unless they are replicas, give each PUB its own name, and connect the SUB to each"
+            self.log(logging.INFO, "a SUB hears only one of the PUBs behind %s; %s", self.options.name, advice)
 
     async def _close_predecessors(self, newcomer: Greeting) -> None:
         """End the connections that a new calling end may replace. A ROUTER ignores a second peer with one identity."""

@@ -9,7 +9,6 @@ import pytest
 import zmq
 
 import fdn
-from fdn.testing import eventually
 from tests.integration.bridge.linking import PATIENCE_S
 
 
@@ -103,16 +102,11 @@ def test_a_tunnel_takes_no_path_that_is_in_use(link, tmp_path):
         link(f"tunnel bind=ipc://{tmp_path}/live call=a")
 
 
-def test_two_different_pubs_behind_one_name_get_a_warning(link, context, caplog, monkeypatch):
-    monkeypatch.setattr("fdn.bridge.tunnels.feeds._OVERLAP_S", 0)
-    with context.socket(zmq.PUB) as one, context.socket(zmq.PUB) as other:
-        ports = [str(it.bind_to_random_port("tcp://127.0.0.1")) for it in (one, other)]
-        link(f"tunnel connect={','.join(ports)} serve=feeds")
+def test_a_name_with_two_pubs_is_logged_without_a_further_subscriber(link, context, logged):
+    with context.socket(zmq.PUB) as reached, context.socket(zmq.XPUB) as other:
+        ports = [str(it.bind_to_random_port("tcp://127.0.0.1")) for it in (other, reached)]
+        link(f"tunnel connect={','.join(ports)} serve=feeds")  # the first connection takes the second address
+        logged(" offers ")
         link("tunnel call=feeds").program("SUB")
-
-        def has_warned():
-            one.send(b"one")
-            other.send(b"other")
-            return "publish different messages" in caplog.text
-
-        eventually("the bridge warns", has_warned, PATIENCE_S)
+        logged("hears only one")
+        assert not other.poll(0)
