@@ -24,6 +24,7 @@ __all__ = ("TunnelConnection", "TunnelLeg")
 _WINDOW_BYTES: Final = 4 * 1024 * 1024
 _STOP_WINDOW_BYTES: Final = 16 * 1024 * 1024
 _LAST_WINDOW_BYTES: Final = 32 * 1024 * 1024  # after the end of file; the rest takes the kernel's buffers
+_BACKLOG_BYTES_MAX: Final = 256 * 1024 * 1024  # of all connections of one end; a sender hands over half of it
 _ACK_BYTES: Final = _WINDOW_BYTES // 4
 _IN_FLIGHT_BYTES_MAX: Final = 8 * 1024 * 1024  # without `Ack`: more than the windows of all hops
 # Each chunk costs three processes a wake-up. So a stream's next bytes gather in the kernel for a moment.
@@ -159,6 +160,9 @@ class TunnelConnection:
                 self._on_remote_end(is_reset=False)
             elif len(program.unwritten) > _LAST_WINDOW_BYTES + _WINDOW_BYTES:
                 raise BadRequest("the remote end has exceeded its window", hint="wait for its acknowledgements")
+            elif len(program.unwritten) > 2 * _WINDOW_BYTES and self._held_bytes() > _BACKLOG_BYTES_MAX:
+                message = f"the backlogs of slow programs exceed {_BACKLOG_BYTES_MAX >> 20} MiB"
+                raise BadRequest(message, hint="stop one sender's bridge at a time")
             else:
                 self.position += len(item)
                 self._read_at_reply = self._read_bytes
@@ -230,9 +234,17 @@ class TunnelConnection:
 
     def _has_window(self) -> bool:
         window = _WINDOW_BYTES
-        if self._end.is_stopping and self.program.exchange.is_local_sender:
+        if self._end.is_stopping and self.program.exchange.is_local_sender and self._may_hand_over():
             window = _LAST_WINDOW_BYTES if self.program.has_hung_up else _STOP_WINDOW_BYTES
         return self._read_bytes - self._confirmed < window
+
+    def _may_hand_over(self) -> bool:
+        return self._held_bytes() < _BACKLOG_BYTES_MAX // 2
+
+    def _held_bytes(self) -> int:
+        """Return the unconfirmed and the unwritten bytes of all connections of this end."""
+        end = self._end
+        return end.received - end.sent - end.drops.count - end.unknown
 
     def _is_streaming(self, chunk: bytes) -> bool:
         return len(chunk) >= _BURST_BYTES and self._read_bytes - self._read_at_reply > _STREAM_BYTES

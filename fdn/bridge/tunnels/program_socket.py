@@ -34,7 +34,7 @@ class ProgramSocket:
         was_reset: Whether the program has reset the connection.
         is_flushed: Whether the program has everything up to `write_end`.
         has_hung_up: Whether `wind_down` has sent the end of file.
-        on_stop: Called when `wind_down` begins, and when it has sent the end of file.
+        on_stop: Called at each check of `wind_down`, and when it has sent the end of file.
         has_remote_bridge: Whether the remote program's bridge learns of a stop, and can end the connection there.
         on_written: Called when waiting bytes, or the end, have been written.
     """
@@ -124,8 +124,8 @@ class ProgramSocket:
             is_idle = carried == carried_at_start and now() < begun_at + _NEXT_REQUEST_S
             return self.exchange.may_await_reply or (self.exchange.is_local_requester and is_idle)
 
-        self.on_stop()
         while now() < active_at + _PAUSE_S or (is_risky() and now() < replies_until):
+            self.on_stop()  # another connection may have made room for this one's backlog
             if self.exchange.is_local_requester:  # it must get its reply and the end together, or it would send again
                 cork(self._socket)
             await asyncio.sleep(_PAUSE_S / 4)
