@@ -72,6 +72,9 @@ _EARLY_MAX: Final = 1024
 # A burst reads the clock for each of its first messages, and then once for each this many.
 _CLOCK_EVERY: Final = 32
 _COMPUTING_S: Final = 0.005  # between two such readings; a slower sender computes, and may not yield for long
+# A computing sender never fills the send queue. It yields to the loop after this many messages, and for this long.
+_COMPUTED_MAX: Final = 2 * _EARLY_MAX
+_YIELD_S: Final = 0.001
 
 
 class Client(ClientMethods):
@@ -134,8 +137,9 @@ class Client(ClientMethods):
         self._timer: asyncio.TimerHandle | None = None
         # The core's deadline for which `_timer` is armed, or None.
         self._timer_at: float | None = None
-        # Set while `_flush_batch` is scheduled. New messages then join the batch.
         self._burst_read_at = 0.0  # the last reading of the clock in this loop iteration's burst
+        self._computed = 0  # the messages of this loop iteration's earlier bursts
+        # Set while `_flush_batch` is scheduled. New messages then join the batch.
         self._flush_handle: asyncio.Handle | None = None
         self._without_loop = threading.Lock()  # held by the thread that closes the client without its loop
         call = self._reference.call
@@ -340,8 +344,8 @@ class Client(ClientMethods):
             self._bind()
         if not self._operations.try_cast(target, payload, headers, send_options):
             await self._run_steps(self._operations.cast(target, payload, headers, send_options))
-        else:
-            self._send_soon(_ONE_WAY_BATCH)
+        elif self._send_soon(_ONE_WAY_BATCH):
+            await load_asyncio().sleep(_YIELD_S)
 
     async def publish(
         self,
@@ -386,7 +390,8 @@ class Client(ClientMethods):
             self._bind()
         # Three paths: the fast one for a plain event, the general one, and the fast one for a durable stream.
         if self._publishing.try_publish(subject, payload, headers, send_options):
-            self._send_soon(_ONE_WAY_BATCH)
+            if self._send_soon(_ONE_WAY_BATCH):
+                await load_asyncio().sleep(_YIELD_S)
         elif (
             headers
             # 0 means that the client knows of no durable stream.
@@ -555,29 +560,35 @@ class Client(ClientMethods):
             self._burst_read_at = self._clock()
             self._push()
 
-    def _send_soon(self, batch_size: int) -> None:
+    def _send_soon(self, batch_size: int) -> bool:
         """Act as `_pump_soon`, but also send after every `batch_size` messages of a burst.
 
         The node can then work on the first messages while the sender produces further ones. A sender that computes
         between its messages gains nothing from a batch, so its messages leave at once.
+
+        Returns:
+            Whether the sender must yield to the loop.
         """
         if self._flush_handle is None:
             self._pump_soon()
-            return
+            return False
         self._queued = queued = self._queued + 1
         if queued % _CLOCK_EVERY and queued > _CLOCK_EVERY:
-            return  # each `batch_size` is a multiple of `_CLOCK_EVERY`
+            return False  # each `batch_size` is a multiple of `_CLOCK_EVERY`
         before, self._burst_read_at = self._burst_read_at, self._clock()
         if self._burst_read_at - before > _COMPUTING_S:
+            self._computed += queued - 1
             self._queued = 1  # a new burst begins
             self._push()
         elif not queued % batch_size and queued <= _EARLY_MAX:
             self._push()
+        return self._computed >= _COMPUTED_MAX
 
     def _flush_batch(self) -> None:
         """Send the messages that the previous loop iteration has batched."""
         self._flush_handle = None
         self._checked_on = 0
+        self._computed = 0
         if self._queued:
             self._queued = 0
             self._push()
