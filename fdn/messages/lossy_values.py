@@ -21,6 +21,7 @@ import msgspec.inspect as kinds
 
 from fdn.messages.encoding import are_equal, encode_inline
 from fdn.messages.payloads import decoder_for
+from fdn.messages.post_init import only_converts
 from fdn.messages.pydantic_models import dump_model
 from fdn.messages.type_descriptions import bare_type, classes_of, type_at
 from fdn.messages.unset_fields import borrows_name, is_model_instance
@@ -179,6 +180,8 @@ def _post_init_change(record: Any) -> str:
         if dataclasses.is_dataclass(cls)
         else _fields_of(record)
     )
+    if not only_converts(cls):
+        return ""
     try:
         copy = decoder_for(record.__class__).decode(encode_inline(record))
         pairs = {it: (getattr(record, it), getattr(copy, it)) for it in names}

@@ -214,3 +214,25 @@ async def test_a_sparse_array_that_is_a_dict_warns(caplog):
         cluster[0].serve("echo", lambda it: it)
         await cluster[0].call("echo", {"matrix": Sparse()})
         assert warned(caplog) == ["type_lost"]
+
+
+_registered = []
+
+
+@dataclasses.dataclass
+class Registered:
+    name: str
+
+    def __post_init__(self):
+        self.name = self.name.strip()
+        _registered.append(self)
+
+
+@virtual
+async def test_a_caller_does_not_repeat_the_side_effect_of_a_post_init():
+    _registered.clear()
+    async with Cluster(1) as cluster:
+        cluster[0].serve("ignore", lambda it: None)
+        for sender in (cluster[0], cluster.client()):
+            await sender.call("ignore", Registered("a"))
+    assert len(_registered) == 2
