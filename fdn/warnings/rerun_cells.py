@@ -43,7 +43,8 @@ def note_handler(
         is_open: Returns whether `owner` still gets work.
         nodes: Returns the ids of the known nodes, first the one through which the handler gets work.
     """
-    handler = inspect.unwrap(handler)
+    if inspect.isfunction(handler):  # any other object may run its own `__getattr__`
+        handler = inspect.unwrap(handler)
     if not (inspect.isfunction(handler) or inspect.isclass(handler)) or "<locals>" in handler.__qualname__:
         return
     if handler.__module__ != "__main__":

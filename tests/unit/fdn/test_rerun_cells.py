@@ -42,3 +42,18 @@ async def test_only_an_earlier_handler_that_still_runs_causes_the_warning(cell, 
         assert "old_handler_runs" not in caplog.text
         await run(cell)
         assert "old_handler_runs" in caplog.text
+
+
+@virtual
+async def test_a_notebook_serves_an_object_whose_getattr_raises_another_error(monkeypatch):
+    class Table:
+        def __getattr__(self, name):
+            raise AttributeError(name) if name.startswith("__fdn") else KeyError(name)
+
+        def size(self):
+            return 1
+
+    monkeypatch.delattr(sys.modules["__main__"], "__file__", raising=False)
+    async with Cluster(1) as cluster:
+        cluster[0].serve("table", Table())
+        assert await cluster[0].call("table.size") == 1
