@@ -126,7 +126,8 @@ class NodeWorkerPoolMethods(PoolOwner):
         limits = pool_limits("executor", processes)
         if not limits.processes or (processes != "auto" and not local):
             raise ConfigError(f"executor(processes={processes!r})", hint="pass local=True, and at least 1 process")
-        return NodeExecutor(cast("MapNode", self), self._pools.local(limits) if local else None)
+        node = cast("MapNode", self)
+        return self._pools.local_executor(node, limits) if local else NodeExecutor(node, None)
 
     async def _act_for_worker(
         self,

@@ -13,7 +13,7 @@ import os
 import sys
 import zlib
 from collections.abc import Iterator, Mapping
-from types import CodeType, FunctionType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
 
 from fdn.values.arrays import is_array
@@ -26,6 +26,22 @@ _SCALARS: Final = (str, bytes, float, complex, bool, type(None))
 _ITEMS_MAX: Final = 256
 _DEPTH_MAX: Final = 2
 _SAMPLES_MAX: Final = 65_536  # items of an array that count
+_CHANGING_METHODS: Final = frozenset(
+    (
+        "add",
+        "append",
+        "appendleft",
+        "clear",
+        "discard",
+        "extend",
+        "insert",
+        "pop",
+        "popleft",
+        "remove",
+        "setdefault",
+        "update",
+    )
+)
 _PYTHON: Final = f"py{sys.version_info.major}.{sys.version_info.minor}"
 
 
@@ -64,8 +80,13 @@ class CodeDigest(NamedTuple):
 
 
 def is_interactive(namespace: Mapping[str, Any]) -> bool:
-    """Return whether these global variables are those of a notebook or an interactive session."""
-    return namespace.get("__name__") == "__main__" and "__file__" not in namespace
+    """Return whether these global variables are those of a notebook or an interactive session.
+
+    A program under `python -c`, or a script whose main thread has ended, has no file either. It has a loader.
+    """
+    if namespace.get("__name__") != "__main__" or "__file__" in namespace:
+        return False
+    return namespace.get("__loader__") is None or hasattr(sys, "ps1")
 
 
 def digest_of(function: Any, *, has_variables: bool = False) -> CodeDigest:
@@ -76,7 +97,8 @@ def digest_of(function: Any, *, has_variables: bool = False) -> CodeDigest:
     namespace = inner.__globals__
     code: list[object] = []
     variables: list[object] = []
-    values: list[object] = []
+    read: set[str] = set()
+    own_state: set[str] = set()
     functions = [inner, *([function] if function is not inner and isinstance(function, FunctionType) else [])]
     for each in functions:  # the list grows meanwhile
         if each.__globals__ is not namespace:
@@ -86,8 +108,9 @@ def digest_of(function: Any, *, has_variables: bool = False) -> CodeDigest:
         code += value_text(each.__defaults__), value_text(each.__kwdefaults__)
         used = [namespace[name] for block in blocks for name in block.co_names if name in namespace]
         if is_interactive(namespace):
-            read, assigned = global_names(each.__code__)
-            values += [_portable_text(namespace.get(name)) for name in sorted(read - assigned)]
+            names, assigned, changed = global_names(each)
+            read |= names
+            own_state |= assigned | changed
         if has_variables:
             variables += [value_text(it, by_identity=True) for it in used]
         for cell in each.__closure__ or ():
@@ -95,6 +118,7 @@ def digest_of(function: Any, *, has_variables: bool = False) -> CodeDigest:
                 used.append(cell.cell_contents)
         helpers = (inspect.unwrap(it) for it in used if type(it) is FunctionType)
         functions += [it for it in dict.fromkeys(helpers) if type(it) is FunctionType and it not in functions]
+    values = [_portable_text(namespace.get(name)) for name in sorted(read - own_state)]
     place = [_PROCESS, os.getpid(), id(namespace)]
     return CodeDigest(
         code=f"{_PYTHON}:{_hashed(code)}",
@@ -104,12 +128,35 @@ def digest_of(function: Any, *, has_variables: bool = False) -> CodeDigest:
     )
 
 
+def global_names(function: FunctionType) -> tuple[frozenset[str], frozenset[str], frozenset[str]]:
+    """Return the global names that a function reads, assigns, and changes in place."""
+    read, assigned, changed = _global_names(function.__code__)
+    # `numpy.add` changes nothing
+    return read, assigned, frozenset(it for it in changed if type(function.__globals__.get(it)) is not ModuleType)
+
+
 @functools.lru_cache(maxsize=1024)
-def global_names(code: CodeType) -> tuple[frozenset[str], frozenset[str]]:
-    """Return the global names that a function reads, and those that it assigns."""
+def _global_names(code: CodeType) -> tuple[frozenset[str], frozenset[str], frozenset[str]]:
+    """Return the global names that the code reads, assigns, and changes in place."""
     instructions = [it for block in code_blocks(code) for it in dis.get_instructions(block)]
-    read = frozenset(it.argval for it in instructions if it.opname == "LOAD_GLOBAL")
-    return read, frozenset(it.argval for it in instructions if it.opname == "STORE_GLOBAL")
+    reads = [it for it in instructions if it.opname == "LOAD_GLOBAL"]
+    # `cache[key] = value` and `seen.add(key)` begin at the position of their variable
+    changes = {_start_of(it) for it in instructions if _is_change(it)}
+    return (
+        frozenset(it.argval for it in reads),
+        frozenset(it.argval for it in instructions if it.opname == "STORE_GLOBAL"),
+        frozenset(it.argval for it in reads if _start_of(it) in changes),
+    )
+
+
+def _is_change(instruction: dis.Instruction) -> bool:
+    if instruction.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+        return instruction.argval in _CHANGING_METHODS
+    return instruction.opname in ("STORE_ATTR", "STORE_SUBSCR", "STORE_SLICE", "DELETE_SUBSCR")
+
+
+def _start_of(instruction: dis.Instruction) -> object:
+    return instruction.positions and (instruction.positions.lineno, instruction.positions.col_offset)
 
 
 def code_blocks(code: CodeType) -> Iterator[CodeType]:
@@ -120,26 +167,30 @@ def code_blocks(code: CodeType) -> Iterator[CodeType]:
             yield from code_blocks(constant)
 
 
-def value_text(value: Any, depth: int = _DEPTH_MAX, *, by_identity: bool = False) -> str:
+def value_text(value: Any, depth: int = _DEPTH_MAX, *, by_identity: bool = False, is_sampled: bool = False) -> str:
     """Describe a plain value by its content, and any other by its class or identity. This runs no user code."""
     kind = type(value)
     if kind is int:
         return hex(value)
+    if by_identity and kind in (str, bytes) and len(value) > _ITEMS_MAX:
+        return f"hash {hash(value)}"  # the object caches it
+    if is_sampled and kind in (str, bytes):
+        return f"{len(value)} {value[:: len(value) // _SAMPLES_MAX + 1]!r}"
     if kind in _SCALARS:
         return repr(value)
     if kind in (tuple, list, set, frozenset, dict) and depth and len(value) <= _ITEMS_MAX:
         items = (*value, *value.values()) if kind is dict else tuple(value)
-        texts = [value_text(it, depth - 1, by_identity=by_identity) for it in items]
+        texts = [value_text(it, depth - 1, by_identity=by_identity, is_sampled=is_sampled) for it in items]
         return repr(sorted(texts) if kind in (set, frozenset) else texts)
     return str(id(value)) if by_identity else kind.__name__
 
 
 def _portable_text(value: Any) -> str:
-    """Describe a value alike in each process. A large array counts by evenly spaced items."""
+    """Describe a value alike in each process. A large array or text counts by evenly spaced items."""
     if is_array(value) and not value.dtype.hasobject:
         samples = value.flat[:: value.size // _SAMPLES_MAX + 1]
         return f"{value.dtype} {value.shape} {zlib.crc32(samples.tobytes())}"
-    return value_text(value)
+    return value_text(value, is_sampled=True)
 
 
 def _prefix(part: str) -> str:

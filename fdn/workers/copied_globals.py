@@ -20,8 +20,8 @@ __all__ = ("CopiedGlobals",)
 _UNDEFINED: Final = object()
 _SCALARS: Final = (int, float, complex, str, bytes)
 _CONTAINERS: Final = (list, dict, set)
-_SEED_BITS_MAX: Final = 96  # numpy takes 128 bits from the system for a generator without a seed
-_SPAWN_KEY: Final = 2**32 - 1  # keeps the derived streams apart from those of the program's own `spawn`
+_ITEMS_MAX: Final = 256
+_SEEDING: Final = frozenset(("seed", "spawn", "jumped", "advance"))  # methods that select a stream of numbers
 
 
 class _Variable(NamedTuple):
@@ -31,88 +31,75 @@ class _Variable(NamedTuple):
     value: Callable[[], Any]  # a weak reference if the value allows one
     content: str  # of a notebook's list, dict or set, or empty
 
-    def is_changed(self, name: str) -> bool:
-        """Return whether the variable has another value. A deleted variable has none."""
+    def is_changed(self, name: str, *, has_content: bool) -> bool:
+        """Return whether the variable has another value. A deleted variable has none.
+
+        Args:
+            has_content: Whether a change in place counts too.
+        """
         if (present := self.namespace.get(name, _UNDEFINED)) is _UNDEFINED:
             return False
         if present is not (copied := self.value()):
             return not (type(present) is type(copied) and type(present) in _SCALARS and present == copied)
-        return bool(self.content) and self.content != _content_of(present)
+        return has_content and bool(self.content) and self.content != _content_of(present)
 
 
-class _GeneratorCopies(NamedTuple):
-    """The number of copies of one random generator, and its state at the last copy."""
-
-    generator: object
-    copies: int
-    state: str
-
-
-_generators: dict[str, _GeneratorCopies] = {}  # by the name of the variable
+_copied_states: dict[str, str] = {}  # of each random generator at its last copy, by the name of the variable
 
 
 class CopiedGlobals:
-    """Records the variables of one pickle. Pass `copy` to `fdn.workers.pickling.dumps`.
+    """Records the variables of one pickle. Pass `record` to `fdn.workers.pickling.dumps`.
 
     Attributes:
         is_interactive: Whether the variables are those of a notebook or an interactive session.
+        own_state: The variables that the functions change themselves. They differ between processes on purpose.
     """
 
     def __init__(self) -> None:
         self.is_interactive = False
+        self.own_state: set[str] = set()
         self._variables: dict[str, _Variable] = {}
-        self._assigned: set[str] = set()  # the functions' own state, which differs between processes on purpose
-        self._generators: dict[int, object] = {}  # the generator that the pickle holds, by the id of the original
+        self._assigned: set[str] = set()
+        self._generators: set[int] = set()  # the ids of the random generators in the pickle
 
-    def copy(self, function: FunctionType, values: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Record the global variables of a function, and return the values to pickle."""
+    def record(self, function: FunctionType, values: Mapping[str, Any]) -> None:
+        """Record the global variables that travel with a function."""
         namespace = function.__globals__
         if namespace.get("__name__") != "__main__":
-            return values
+            return
         self.is_interactive = is_interactive(namespace)
-        read, assigned = global_names(function.__code__)
+        read, assigned, changed = global_names(function)
         self._assigned |= assigned
+        self.own_state |= assigned | changed
         # a later cell may define a name
         for name in read if self.is_interactive else read & values.keys():
             value = values.get(name, _UNDEFINED)
             content = _content_of(value) if self.is_interactive else ""
             self._variables[name] = _Variable(namespace, _reference(value), content)
-        if any("seed" in it.co_names for it in code_blocks(function.__code__)):  # it may seed the generator itself
-            return values
-        return {name: it if name in self._assigned else self._sent(name, it) for name, it in values.items()}
+        if not any(_SEEDING.intersection(it.co_names) for it in code_blocks(function.__code__)):
+            for name, value in values.items():
+                if name not in self.own_state and _is_generator(value) and id(value) not in self._generators:
+                    self._generators.add(id(value))
+                    _warn_of_equal_copy(name, value)
 
     def changed(self) -> str:
         """Return the name of a variable that has changed since its copy, or empty."""
         for name, variable in self._variables.items():
-            if name not in self._assigned and variable.is_changed(name):
+            if name not in self._assigned and variable.is_changed(name, has_content=name not in self.own_state):
                 return name
         return ""
 
-    def _sent(self, name: str, value: object) -> object:
-        if not _is_generator(value):
-            return value
-        if id(value) not in self._generators:
-            self._generators[id(value)] = _next_copy(name, value)
-        return self._generators[id(value)]
 
+def _warn_of_equal_copy(name: str, generator: object) -> None:
+    """Warn if the last copy of a generator had the present state.
 
-def _next_copy(name: str, generator: Any) -> object:
-    """Return the generator for one more copy. Each further copy of an unseeded generator has a stream of its own."""
-    last = _generators.get(name)
-    if last is None or last.generator is not generator:
-        last = _GeneratorCopies(generator, 0, "")
+    fdn cannot reseed the copy, because numpy does not record whether the program has chosen the seed or the state.
+    """
     state = _state_of(generator)
-    _generators[name] = _GeneratorCopies(generator, last.copies + 1, state)
-    bits: Any = getattr(generator, "bit_generator", None)
-    seeds: Any = getattr(bits, "seed_seq", None)
-    entropy = getattr(seeds, "entropy", None)
-    if last.copies and isinstance(entropy, int) and entropy.bit_length() > _SEED_BITS_MAX:
-        seeds = imported("numpy.random").SeedSequence(entropy, spawn_key=(*seeds.spawn_key, _SPAWN_KEY, last.copies))
-        return type(generator)(type(bits)(seeds))
-    if state == last.state:
+    if _copied_states.get(name) == state:
         detail = "worker processes get equal copies of this random generator, which draw the same numbers"
         warn_in_process(GENERATOR_COPIED, f"the variable {name}", detail)
-    return generator
+    _copied_states[name] = state
 
 
 def _state_of(generator: Any) -> str:
@@ -129,8 +116,13 @@ def _is_generator(value: object) -> bool:
     return type(value) in kinds
 
 
-def _content_of(value: object) -> str:
-    return value_text(value, by_identity=True) if type(value) in _CONTAINERS else ""
+def _content_of(value: Any) -> str:
+    """Describe a small container. This runs before each call, so large inner containers count by identity."""
+    if type(value) not in _CONTAINERS or len(value) > _ITEMS_MAX:
+        return ""
+    items = tuple(value.values() if type(value) is dict else value)
+    inner_items = sum(len(it) for it in items if type(it) in (*_CONTAINERS, tuple, frozenset))
+    return value_text(value, 2 if inner_items <= _ITEMS_MAX else 1, by_identity=True)
 
 
 def _reference(value: object) -> Callable[[], Any]:

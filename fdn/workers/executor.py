@@ -79,6 +79,12 @@ class NodeExecutor(concurrent.futures.Executor):
         """The number of workers, estimated for a cluster. Dask reads this name."""
         return self._pool.size if self._pool else cores() * len(self._node.reachable())
 
+    @property
+    def _has_ended(self) -> bool:
+        """Whether the executor was shut down, and has no unfinished call."""
+        with self._lock:
+            return self._is_shut and all(future.done() for future in self._tasks)
+
     def submit(self, fn: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> concurrent.futures.Future[_T]:
         """Schedule `fn(*args, **kwargs)`.
 

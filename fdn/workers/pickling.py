@@ -51,14 +51,14 @@ _classes: "weakref.WeakValueDictionary[bytes, type]" = weakref.WeakValueDictiona
 _sent: "weakref.WeakKeyDictionary[type, bytes]" = weakref.WeakKeyDictionary()
 _received: dict[type, bytes] = {}
 _script: types.ModuleType | None = None  # in a worker, the module that stands in for the node's script
-_CopyGlobals = Callable[[types.FunctionType, Mapping[str, Any]], Mapping[str, Any]]
+_OnGlobals = Callable[[types.FunctionType, Mapping[str, Any]], None]
 
 
 def dumps(
     value: Any,
     replace: Callable[[Any], Any] | None = None,
     modules: set[str] | None = None,
-    copy_globals: _CopyGlobals | None = None,
+    on_globals: _OnGlobals | None = None,
 ) -> list[bytes | memoryview]:
     """Return the pickle of `value`, followed by its large buffers, which are not copied.
 
@@ -66,7 +66,7 @@ def dumps(
         value: The value.
         replace: Returns the reduction of an object that stays in this process, or None for any other object.
         modules: Receives the names of the modules that the pickle refers to.
-        copy_globals: Gets each function that travels by value with its global variables, and returns those to send.
+        on_globals: Gets each function that travels by value with its global variables.
     """
     buffers: list[bytes | memoryview] = []
 
@@ -79,7 +79,7 @@ def dumps(
     # protocol 5 has out-of-band buffers; a buffer stays in the pickle if the callback returns True
     pickler = _WorkerPickler(file, 5, is_in_band)
     pickler.replace, pickler.modules = replace, set() if modules is None else modules
-    pickler.copy_globals = copy_globals
+    pickler.on_globals = on_globals
     pickler.dump(value)
     return [file.getvalue(), *buffers]
 
@@ -128,7 +128,7 @@ class _WorkerPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle 
 
     replace: Callable[[Any], Any] | None
     modules: set[str]
-    copy_globals: _CopyGlobals | None
+    on_globals: _OnGlobals | None
 
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, types.ModuleType):
@@ -142,8 +142,8 @@ class _WorkerPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle 
             if (reduced := super().reducer_override(value)) is not NotImplemented:
                 attributes, slots = reduced[2]  # a declaration that a decorator has attached stays with the node
                 kept = {name: it for name, it in attributes.items() if not name.startswith("__fdn_")}
-                if self.copy_globals is not None:
-                    slots["__globals__"] = self.copy_globals(value, slots["__globals__"])
+                if self.on_globals is not None:
+                    self.on_globals(value, slots["__globals__"])
                 reduced = (*reduced[:2], (reduced[5], (kept, slots)), None, None, _complete)
             return reduced
         elif isinstance(value, types.CodeType):  # cloudpickle drops the file's name, which tracebacks need

@@ -282,7 +282,7 @@ class WorkerPool:
         self, call: WorkerCall, proxied: ProxiedObjects, copied: CopiedGlobals | None = None
     ) -> list[bytes | memoryview]:
         try:
-            return dumps(tuple(call), proxied.replace, self._modules, copied.copy if copied else None)
+            return dumps(tuple(call), proxied.replace, self._modules, copied.record if copied else None)
         except Exception as error:
             raise BadRequest(
                 f"a call of {self.name} cannot be sent to a worker process: {error}",
@@ -320,7 +320,7 @@ class WorkerPool:
             return True
         if worker.copied is None or not (name := worker.copied.changed()):
             return False
-        if self._is_stateless and worker.copied.is_interactive:
+        if self._is_stateless and worker.copied.is_interactive and not worker.copied.own_state:
             with contextlib.suppress(Exception):  # the new value cannot be sent
                 dumps(self.function, ProxiedObjects().replace)
                 return True
@@ -403,7 +403,7 @@ class WorkerPool:
         copied = CopiedGlobals()
         self._serial += 1
         try:
-            buffers = dumps(self.function, self._proxied.replace, self._modules, copied.copy)
+            buffers = dumps(self.function, self._proxied.replace, self._modules, copied.record)
         except Exception as error:
             raise ConfigError(
                 f"{self.name} cannot be sent to a worker process, because of an object that it refers to: {error}",

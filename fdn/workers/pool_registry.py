@@ -6,8 +6,9 @@ import functools
 import inspect
 import os
 import sys
+import weakref
 from collections.abc import Callable, Coroutine, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fdn.messages.interceptors import FunctionRun
 from fdn.messages.payloads import is_async_handler
@@ -20,7 +21,21 @@ from fdn.workers.pool_limits import PoolLimits, cores
 from fdn.workers.pooled_handlers import PooledTarget
 from fdn.workers.task_options import ignored_options
 
+if TYPE_CHECKING:
+    from fdn.workers.executor import NodeExecutor
+    from fdn.workers.map_node import MapNode
+
 __all__ = ("PoolRegistry",)
+
+
+class _LocalPool:
+    """A pool of local executors. `inherited` is the `_inherited_state` at their creation."""
+
+    def __init__(self, pool: WorkerPool, processes: int) -> None:
+        self.pool = pool
+        self.processes = processes
+        self.inherited: object = None
+        self.executors: weakref.WeakSet[NodeExecutor] = weakref.WeakSet()
 
 
 class PoolRegistry:
@@ -40,8 +55,7 @@ class PoolRegistry:
         self._pools: set[WorkerPool | FunctionExecutor] = set()
         self._services: dict[str, PooledTarget] = {}
         self._functions: dict[str, MappedFunction] = {}
-        self._local: dict[int, WorkerPool] = {}
-        self._inherited: dict[int, object] = {}  # by size, what a worker inherits, at the last local executor
+        self._local: list[_LocalPool] = []
 
     def pooled(self, name: str, target: Any, limits: PoolLimits, run_info: FunctionRun | None = None) -> PooledTarget:
         """Return a target with a pool that ends with the node. Without `run_info`, the target is a service."""
@@ -100,16 +114,28 @@ class PoolRegistry:
                     self._functions[name] = self._task_function(task)
         return self._functions.get(name)
 
-    def local(self, limits: PoolLimits) -> WorkerPool:
-        """Return the pool that local executors of this size share. A new executor gets the present directory."""
-        if limits.processes not in self._local:
-            # `print` is only a placeholder: a local executor sends its function with each call
-            pool = WorkerPool(print, processes=limits.processes, name="the local executor")
-            self._pools.add(self._local.setdefault(limits.processes, pool))
-        if self._inherited.get(limits.processes) != (inherited := _inherited_state()):
-            self._inherited[limits.processes] = inherited
-            self._local[limits.processes].renew()
-        return self._local[limits.processes]
+    def local_executor(self, node: "MapNode", limits: PoolLimits) -> "NodeExecutor":
+        """Return a new local executor, whose workers have the present directory, environment and module path.
+
+        Executors share a pool if these and their sizes are equal. An open executor never loses its workers to another.
+        """
+        from fdn.workers.executor import NodeExecutor
+
+        inherited = _inherited_state()
+        sized = [it for it in self._local if it.processes == limits.processes]
+        if (local := next((it for it in sized if it.inherited == inherited), None)) is None:
+            unused = (it for it in sized if all(executor._has_ended for executor in it.executors))
+            if (local := next(unused, None)) is None:
+                # `print` is only a placeholder: a local executor sends its function with each call
+                pool = WorkerPool(print, processes=limits.processes, name="the local executor")
+                local = _LocalPool(pool, limits.processes)
+                self._local.append(local)
+                self._pools.add(pool)
+            local.inherited = inherited
+            local.pool.renew()
+        executor = NodeExecutor(node, local.pool)
+        local.executors.add(executor)
+        return executor
 
     async def warm(self) -> None:
         """Start the processes of all pools."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import dataclasses
+import importlib.machinery
 import os
 import sys
 import types
@@ -10,6 +11,7 @@ import pytest
 
 import fdn
 from fdn.testing import Cluster, virtual
+from fdn.workers.copied_globals import CopiedGlobals
 from tests.integration.workers.test_fresh import module  # noqa: F401
 
 
@@ -27,67 +29,100 @@ async def mapped(node, function, count=1):
 
 
 SCALED = """
+import os
 app = fdn.App("cell")
-scale, options, runs = 1, {"offset": 0}, 0
+scale, options, runs, seen, cache = 1, {{"offset": 0}}, 0, [], {{}}
 def helper(x): return x
 def scaled(x):
     global runs
-    runs += 1
-    return helper(x) * scale + options["offset"], runs
+    {own_state}
+    return helper(x) * scale + options["offset"], os.getpid()
 """
 
 
 @pytest.mark.parametrize("decorator", ["service('scaled', processes=1)", "task(name='scaled', processes=1)"])
 @virtual
-async def test_workers_follow_a_notebooks_variables_and_keep_their_own(decorator, caplog):
-    cells = notebook(f"{SCALED}\nscaled = app.{decorator}(scaled)")
+async def test_workers_follow_a_notebooks_variables(decorator, caplog):
+    cells = notebook(f"{SCALED.format(own_state='')}\nscaled = app.{decorator}(scaled)")
     async with Cluster(1, app=cells["app"]) as cluster:
-        node, scaled = cluster[0], cells["scaled"]
-        for cell, expected in (
-            ("", [1, 1]),
-            ("scaled(0); scale = 1", [1, 2]),
-            ("scale, runs = 10, 0", [10, 1]),
-            ("def helper(x): return x + 1", [20, 1]),
-            ("options['offset'] = 3", [23, 1]),
-            ("del scale", [23, 2]),
+        node, scaled, workers = cluster[0], cells["scaled"], set()
+        for cell, expected, started in (
+            ("", 1, 1),
+            ("scaled(0); scale = 1; options['offset'] = 0", 1, 1),
+            ("scale = 10", 10, 2),
+            ("def helper(x): return x + 1", 20, 3),
+            ("options['offset'] = 3", 23, 4),
+            ("del scale", 23, 4),
         ):
             run(cells, cell)
-            assert await mapped(node, scaled) == [expected], cell
+            [(result, worker)] = await mapped(node, scaled)
+            workers.add(worker)
+            assert (result, len(workers)) == (expected, started), cell
             if "task" in decorator:
-                assert list(await (await node.submit(scaled, 1)).result()) == expected, cell
+                assert (await (await node.submit(scaled, 1)).result())[0] == expected, cell
     assert "fdn warning" not in caplog.text
 
 
-@pytest.mark.parametrize(("names", "value"), [({"__file__": "script.py"}, "10"), ({}, "(it for it in ())")])
-@virtual
-async def test_a_worker_that_must_keep_its_copy_causes_a_warning(names, value, caplog):
-    cells = notebook(f"{SCALED}\napp.service('scaled', processes=1)(scaled)", **names)
-    async with Cluster(1, app=cells["app"]) as cluster:
-        run(cells, "scaled(0); options['offset'] = 0")
-        assert await cluster[0].call("scaled", 1) == [1, 1]
-        assert "fdn warning" not in caplog.text
-        run(cells, f"scale = {value}")
-        assert await cluster[0].call("scaled", 1) == [1, 2]
-    assert "the variable scale has changed" in caplog.text
-
-
 @pytest.mark.parametrize(
-    ("made", "distinct"),
+    ("names", "own_state", "value"),
     [
-        ("numpy.random.default_rng()", 4),
-        ("numpy.random.default_rng(42)", 1),
-        ("numpy.random.RandomState(42)", 1),
-        ("random.Random()", 1),
+        ({"__file__": "script.py"}, "runs += 1", "10"),
+        ({"__loader__": importlib.machinery.BuiltinImporter}, "", "10"),  # as under `python -c`
+        ({}, "", "(it for it in ())"),
+        ({}, "runs += 1", "10"),
+        ({}, "seen.append(x)", "10"),
+        ({}, "cache[x + 1] = x", "10"),
     ],
 )
 @virtual
-async def test_copies_of_a_random_generator_differ_or_cause_a_warning(made, distinct, caplog):
-    cells = notebook(f"import numpy, random\nrng = {made}\ndef draw(): return rng.random()")
+async def test_a_worker_that_must_keep_its_copy_causes_a_warning(names, own_state, value, caplog, monkeypatch):
+    monkeypatch.delattr(sys, "ps1", raising=False)
+    cells = notebook(f"{SCALED.format(own_state=own_state)}\napp.service('scaled', processes=1)(scaled)", **names)
+    async with Cluster(1, app=cells["app"]) as cluster:
+        first = await cluster[0].call("scaled", 1)
+        run(cells, "scaled(0); options['offset'] = 0")
+        assert await cluster[0].call("scaled", 1) == first
+        assert "fdn warning" not in caplog.text
+        run(cells, f"scale = {value}")
+        assert await cluster[0].call("scaled", 1) == first
+    assert "the variable scale has changed" in caplog.text
+
+
+def test_a_new_object_in_a_variable_that_the_function_changes_in_place_counts_as_a_change():
+    cells, copied = notebook("seen = []\ndef note(x): seen.append(x)"), CopiedGlobals()
+    copied.record(cells["note"], cells)
+    run(cells, "note(1)")
+    assert copied.changed() == ""
+    run(cells, "seen = []")
+    assert copied.changed() == "seen"
+
+
+@pytest.mark.parametrize("value", ["['x' * 10**6]", "[[0.5] * 250] * 250"])
+def test_the_check_before_each_call_does_not_read_a_large_variable(value):
+    cells, copied = notebook(f"data = {value}\ndef size(): return len(data)"), CopiedGlobals()
+    copied.record(cells["size"], cells)
+    assert len(copied._variables["data"].content) < 10_000
+
+
+@pytest.mark.parametrize(
+    ("made", "drawing", "warns"),
+    [
+        ("numpy.random.default_rng()", "rng", True),
+        ("numpy.random.default_rng(2**127)", "rng", True),
+        ("numpy.random.Generator(numpy.random.PCG64(42).jumped())", "rng", True),
+        ("numpy.random.RandomState(42)", "rng", True),
+        ("random.Random()", "rng", True),
+        ("numpy.random.default_rng(2**127)", "numpy.random.Generator(rng.bit_generator.jumped(1))", False),
+    ],
+)
+@virtual
+async def test_copies_of_a_random_generator_are_equal_and_cause_a_warning(made, drawing, warns, caplog):
+    cells = notebook(f"import numpy, random\nrng = {made}\ndef draw(): return {drawing}.random()")
     async with Cluster(1) as cluster:
         executor = cluster[0].executor(local=True, processes=1)
         drawn = [await asyncio.wrap_future(executor.submit(cells["draw"])) for _ in range(4)]
-    assert (len(set(drawn)), drawn[0]) == (distinct, cells["draw"]())
-    assert ("generator_copied" in caplog.text) == (distinct == 1)
+    assert drawn == [cells["draw"]()] * 4
+    assert ("generator_copied" in caplog.text) == warns
 
 
 @virtual
@@ -100,6 +135,20 @@ async def test_a_new_local_executor_has_the_present_directory(tmp_path, monkeypa
         assert await in_new_executor(os.getpid) == await in_new_executor(os.getpid)
         monkeypatch.chdir(tmp_path)
         assert await in_new_executor(os.getcwd) == os.getcwd()
+
+
+@virtual
+async def test_an_open_local_executor_keeps_its_workers_beside_a_new_one(monkeypatch):
+    async with Cluster(1) as cluster:
+        older = cluster[0].executor(local=True, processes=1)
+        worker = await asyncio.wrap_future(older.submit(os.getpid))
+        for value in "abc":
+            monkeypatch.setenv("STAGE", value)
+            newer = cluster[0].executor(local=True, processes=1)
+            assert await asyncio.wrap_future(newer.submit(os.getenv, "STAGE")) == value
+            newer.shutdown()
+        assert await asyncio.wrap_future(older.submit(os.getpid)) == worker
+        assert len(cluster[0]._pools._local) == 2
 
 
 SIMULATION = """
