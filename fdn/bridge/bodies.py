@@ -144,8 +144,12 @@ def _with_extensions(value: Any) -> Any:
 
 def _to_msgpack(payload: Any) -> bytes:
     frame = _encode_msgpack(payload)
-    # The search spares most payloads the walk.
-    return _encode_msgpack(_with_extensions(payload)) if _LISTED_EXTENSION.search(frame) else frame
+    if not _LISTED_EXTENSION.search(frame):  # spares most payloads the walk
+        return frame
+    try:
+        return _encode_msgpack(_with_extensions(payload))
+    except RecursionError:  # the walk needs more stack than the encoder
+        return frame
 
 
 _to_json: Final = msgspec.json.Encoder(enc_hook=_listed).encode

@@ -149,3 +149,8 @@ def test_a_long_prefix_has_a_valid_pattern_that_covers_its_topics(scope, token, 
     patterns = PatternTrie()
     patterns.add(pattern_of(topic[:length], ">"), True)
     assert patterns.matching(truncated_subject(topic)[0])
+
+
+def test_a_deeply_nested_message_that_resembles_an_extension_type_is_written():
+    frame = b"\x81\xa1a" * 600 + b"\x92\1\xc4\1x"
+    assert BODIES["msgpack"].write(BODIES["msgpack"].read([frame])) == [frame]
