@@ -5,6 +5,7 @@ A PUSH counts the members of both groups, and waits while the counts are equal. 
 """
 
 import asyncio
+import collections
 from collections.abc import Iterable, Mapping
 from typing import Final
 
@@ -15,6 +16,7 @@ from fdn.messages.offers import FULL_GROUP_SUFFIX
 __all__ = ("AwaitedGroups", "ReceiverCounts", "full_group", "has_capacity")
 
 _GROUP_CHARACTERS_MAX: Final = 100
+_FORGOTTEN_MAX: Final = 256  # the departed groups whose return a PUSH recognises
 _UNSUPPORTED_S: Final = 10.0  # how long the bridge stops polling a node that has refused the request
 
 
@@ -33,24 +35,33 @@ class AwaitedGroups:
     """The consumer groups for which a PUSH waits, although its subject has other receivers.
 
     A group may have left for good, and must not stop the other receivers for ever. So each wait has a limit.
+    Groups may also have ever new names. So a group that first appears during a wait, or after a wait in vain, is
+    *unproven*: the PUSH gives it up without a wait. A group that returns under its name is proven.
     """
 
     def __init__(self, groups: Iterable[str]) -> None:
         self._groups = set(groups)
         self._absent_since: dict[str, float] = {}
+        self._unproven: set[str] = set()
+        self._forgotten = collections.deque[str](maxlen=_FORGOTTEN_MAX)
 
     def absent(self, counts: Mapping[str, int], now: float) -> list[str]:
         """Learn the groups of `counts`, and return the awaited groups that it lacks."""
-        self._groups.update(it for it in counts if it and not it.endswith(FULL_GROUP_SUFFIX))
+        new = {it for it in counts.keys() - self._groups if it and not it.endswith(FULL_GROUP_SUFFIX)}
+        if self._forgotten or self._absent_since:
+            self._unproven |= new.difference(self._forgotten)
+        self._groups |= new
         # While there is no receiver at all, the wait delays no other receiver, and so does not count.
         absent = sorted(self._groups - counts.keys()) if counts else []
         self._absent_since = {it: self._absent_since.get(it, now) for it in absent}
         return absent
 
     def give_up(self, absent_before: float) -> list[str]:
-        """Forget and return the groups that have been absent since that time, or longer."""
-        overdue = [group for group, since in self._absent_since.items() if since <= absent_before]
+        """Forget and return the groups that have been absent since that time or longer, or are absent and unproven."""
+        overdue = [it for it, since in self._absent_since.items() if since <= absent_before or it in self._unproven]
         self._groups.difference_update(overdue)
+        self._unproven.difference_update(overdue)
+        self._forgotten.extend(overdue)
         return overdue
 
 
