@@ -67,24 +67,27 @@ class _Subs:
         self._topic_filters: dict[str, tuple[bytes, ...]] = {}  # by subject, its non-empty prefixes in `_filters`
         self._has_logged_shapes = False
         self._subject_with_topics = ""  # the last subject whose bare message has matched the same prefixes
-        # On a socket with a single subject, a prefix can only be meant for the messages' own bytes.
-        self._adds_topics = not socket.options.topic and has_wildcard(socket.options.name or ">")
+        # On a socket with a single subject, a prefix filters the messages' own bytes, if their format can hold a topic.
+        self._adds_topics = not socket.options.topic and (
+            socket.body.has_maps or has_wildcard(socket.options.name or ">")
+        )
+        self._explains_filter = not socket.options.topic  # until the first message without an added topic
         self._feeds: dict[str, asyncio.Task[None]] = {}  # by pattern
         # a serial number for each open subscription's pattern; the oldest has the lowest
         self._ages: dict[str, int] = {}
         self._open = PatternTrie[tuple[int, str]]()  # the items of `_ages`, age first
         self._numbers = itertools.count()
         self._stopped = asyncio.Event()
+        self._loops = LoopDetector(socket)
 
     async def run(self) -> None:
         socket = self._socket
         scope = socket.options.name or ">"
-        loops = LoopDetector(socket)
         # An XPUB reports the first subscription to a prefix, and the end of the last subscription.
         async for frames in socket.messages():
             change, prefix = frames[0][:1], frames[0][1:]
             if change == _SUBSCRIBE:
-                loops.on_subscribed(prefix)
+                self._loops.on_subscribed(prefix)
             if prefix.startswith(PROBE_START):
                 continue
             pattern = scope if socket.options.topic == "none" else pattern_of(prefix, scope)
@@ -142,8 +145,13 @@ class _Subs:
                         if event.missed:
                             socket.warn("an unknown number of events of %s was missed", pattern)
                     elif frames := take_event(socket, event, socket.options.topic):
-                        if event.headers and event.headers.get(WHOLE) == event.subject and self._adds_topics:
-                            frames = self._with_wanted_topic(event.subject, frames)
+                        if event.headers and event.headers.get(WHOLE) == event.subject:
+                            if self._adds_topics:
+                                frames = self._with_wanted_topic(event.subject, frames)
+                            elif self._explains_filter:
+                                self._explain_filter(event.subject, frames)
+                        if self._loops.is_watching:
+                            self._loops.on_event(frames)
                         # `send` returns 0 on success, and an errno if a SUB is full.
                         if socket.send(frames):
                             await self._send_to_full(frames, events)
@@ -158,6 +166,17 @@ class _Subs:
                 if socket.is_stopping:
                     socket.received += events.pending
                     socket.drops.count += events.pending  # the client logs them when the subscription closes
+
+    def _explain_filter(self, subject: str, bare: MessageParts) -> None:
+        """Log that a prefix matches the subject, but not the first message. A correct SUB may do that too."""
+        self._explains_filter = False
+        if any(topic_of(subject).startswith(it) and not bare[0].startswith(it) for it in self._filters):
+            self._socket.log(
+                logging.INFO,
+                "a SUB skips the messages of %s that do not begin with its prefix; "
+                "set topic=frame to filter by the subject",
+                subject,
+            )
 
     def _with_wanted_topic(self, subject: str, bare: MessageParts) -> MessageParts:
         """Put a topic frame before a message that has none, if SUBs match its subject, and no SUB matches its bytes."""
