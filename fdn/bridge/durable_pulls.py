@@ -22,6 +22,7 @@ from typing import Any, Final
 from fdn.bridge.handover import BUFFER_BYTES, EventHandover
 from fdn.bridge.sockets import BridgeSocket
 from fdn.bridge.subs import take_event
+from fdn.bridge.unread_events import UnreadEvents
 from fdn.client.client import Client
 from fdn.scopes.background import TaskSet, cancel_all, start_task
 
@@ -41,6 +42,7 @@ class DurableMember:
         self._socket = socket
         self._client = client
         self._handover = EventHandover(socket)
+        self._unread = UnreadEvents(socket)
         self._handlers: set[asyncio.Task[Any]] = set()  # the handlers that wait until their event is safe
         self._held_bytes = 0  # the bytes of those handlers' events
         self._watched = 0  # the number of events that the handover tracks
@@ -105,6 +107,7 @@ class DurableMember:
         # The fast path: send an unwatched event directly, unless earlier events wait. `send` returns 0 on success.
         if not (is_watched or self._handlers or socket.send(frames)):
             socket.queued += 1
+            self._unread.on_acknowledged(event.stream, event.sequence)
             return
         task = asyncio.current_task()
         assert task is not None
@@ -120,6 +123,7 @@ class DurableMember:
             self._handlers.remove(task)
             self._watched -= is_watched
             self._hold(-size)
+        self._unread.on_acknowledged(event.stream, event.sequence)
         if is_watched:
             socket.sent += 1
         else:

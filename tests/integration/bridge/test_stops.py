@@ -277,3 +277,34 @@ def test_a_stop_logs_the_backlog_of_a_stalled_pull_once(link, logged, client, ca
     counts = bridge.counts()
     assert counts["dropped"] > 0
     assert sum(map(int, re.findall(r"dropped (\d+) \w+\(s\) for", caplog.text))) == counts["dropped"]
+
+
+@pytest.mark.parametrize("size", [10, 3000], ids=["small", "watched"])
+def test_the_log_names_the_acknowledged_events_that_a_leaving_pull_may_not_have_read(
+    link, logged, client, caplog, size
+):
+    subject = f"stored.unread{size}"
+    bridge = link(f"pull subscribe={subject} queue=unread{size} durable=true")
+    for departures in (1, 2):
+        worker = bridge.program()
+        logged("has joined", departures)
+        for _ in range(3):
+            client.publish(subject, bytes(size))
+        eventually("all are acknowledged", lambda: bridge.socket.sent == 3 * departures, PATIENCE_S)  # noqa: B023
+        worker.close()
+        logged("may be unread", departures)
+        logged("has left the group", departures)
+    sequences = [it.sequence for it in client.replay(subject)]
+    spans = re.findall(r"sequences (\d+) to (\d+) of the stream stored", caplog.text)
+    assert [int(it) for span in spans for it in span] == [sequences[it] for it in (0, 2, 3, 5)]
+    assert f"fdn stream replay {subject} --from-sequence {sequences[3]}" in caplog.text
+
+
+def test_a_durable_pull_that_leaves_without_an_event_causes_no_warning(link, logged, caplog):
+    bridge = link("pull subscribe=stored.idle queue=idle durable=true")
+    worker = bridge.program()
+    logged("has joined")
+    worker.close()
+    logged("has left the group")
+    bridge.close()
+    assert "be unread" not in caplog.text
