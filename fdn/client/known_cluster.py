@@ -1,6 +1,7 @@
 """The id of the cluster that a client works with, and the client's response to another id. No I/O.
 
 A new, restored or recovered cluster has a new id. The client follows it, and warns that acknowledged data may be gone.
+A cluster without disks loses its data in every restart, so its replacement gets no warning.
 
 The lost voters of a recovered cluster may return under the former id, with stale data. The client avoids them, but only
 for `_AVOID_S`, because an operator may have undone the recovery.
@@ -31,6 +32,7 @@ class KnownCluster:
         self.is_in_doubt = False
         self._warn = warn
         self._id = ""
+        self._is_in_memory = False  # whether the cluster `_id` is known to have no disk
         self._avoids_until = math.inf  # infinite while the client avoids no node
 
     def refusal(self, endpoint: str, cluster_id: object, now: float) -> Unreachable | None:
@@ -56,12 +58,13 @@ class KnownCluster:
         self.is_in_doubt = bool(self._id) and not cluster_id
         if not cluster_id:
             return
-        if self._id not in ("", cluster_id):
+        if self._id not in ("", cluster_id) and not self._is_in_memory:
             self._warn(
                 f"another cluster has replaced this client's cluster: its id is {cluster_id}, not {self._id}; "
                 "acknowledged keys, events and tasks may be missing; if that is unplanned, stop this program, "
                 "and check each node's data_dir"
             )
+        self._is_in_memory &= self._id == cluster_id
         self._id = str(cluster_id)
         self._avoids_until = math.inf
 
@@ -71,3 +74,11 @@ class KnownCluster:
             match member:
                 case {"me": True, "standing": {"cluster_id": str(cluster_id)}} if cluster_id:
                     self.on_id(cluster_id)
+                    self._is_in_memory = all(map(_has_no_disk, members))
+
+
+def _has_no_disk(member: object) -> bool:
+    match member:
+        case {"standing": {"storage": "memory"}}:
+            return True
+    return False

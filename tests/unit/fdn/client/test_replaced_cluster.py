@@ -28,6 +28,22 @@ async def test_a_client_warns_only_if_its_cluster_is_replaced(is_lost, tmp_path,
 
 
 @virtual
+async def test_a_client_does_not_warn_if_a_cluster_without_disks_restarts(caplog):
+    async with Cluster(data_dir="") as cluster:
+        await (await cluster.start("n1")).kv.put("seen", "yes")
+        client = cluster.client(cluster["n1"])
+        await client.kv.get("seen")
+        await cluster.advance(5)
+        cluster.kill("n1")
+        await cluster.advance(1)
+        await cluster.start("n1")
+        await cluster.advance(5)
+        assert await client.kv.get("seen") is None
+        await cluster.advance(3)
+        assert REPLACED not in caplog.text
+
+
+@virtual
 async def test_a_client_of_a_recovered_cluster_avoids_the_lost_voters():
     async with three_voters() as cluster:
         client = cluster.client(*cluster.nodes)
