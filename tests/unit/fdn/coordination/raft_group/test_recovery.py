@@ -116,12 +116,12 @@ async def test_a_machine_that_returns_after_a_recovery_reports_the_keys_that_it_
         assert "were discarded" in incidents(cluster["n1"])[0].read_text()
 
 
-async def recover_alone(cluster: Cluster, name: str) -> Node:
+async def recover_alone(cluster: Cluster, name: str, *options: str) -> Node:
     """Kill all nodes, recover the directory of `name`, and start that node alone."""
     for node in cluster._running():
         cluster.kill(node)
     await cluster.advance(1)
-    assert run(["raft", "recover", cluster[name].settings.data_dir, "--yes"]) == 0
+    assert run(["raft", "recover", cluster[name].settings.data_dir, "--yes", *options]) == 0
     return await cluster.start(name, join=())
 
 
@@ -138,9 +138,45 @@ async def test_tokens_and_sequences_do_not_repeat_after_a_recovery_from_a_laggin
         cluster.kill("n3")
         for _ in range(6):
             last = await draw(cluster[0])
-        survivor = await recover_alone(cluster, "n3")
+        survivor = await recover_alone(cluster, "n3", "--skip-sequences")
         assert [new > old for new, old in zip(await draw(survivor), last, strict=True)] == [True] * 3
         assert await survivor.counter("visits").get() == 7
+
+
+@virtual
+async def test_a_plain_recovery_keeps_numbers_within_32_bits_and_names_the_sequences(capsys) -> None:
+    async with three_voters() as cluster:
+        await cluster[0].sequence("invoice", block=1).next()
+        await cluster.advance(1)
+        cluster.kill("n3")
+        for _ in range(6):
+            async with cluster[0].lock("books") as hold:
+                token = hold.token
+        survivor = await recover_alone(cluster, "n3")
+        async with survivor.lock("books") as hold:
+            assert token < hold.token < 2**31
+        assert [await survivor.sequence(it, block=1).next() for it in ("invoice", "order")] == [2, 1]
+        assert "invoice" in capsys.readouterr().err
+
+
+@virtual
+async def test_a_plain_recovery_skips_the_sequences_that_have_skipped_before() -> None:
+    async with three_voters() as cluster:
+        await cluster[0].sequence("invoice", block=1).next()
+        await cluster.advance(1)
+        survivor = await recover_alone(cluster, "n3", "--skip-sequences")
+        await survivor.sequence("invoice", block=1).next()
+        await survivor.stop()
+        directory = Path(survivor.settings.data_dir)
+        shutil.copytree(directory, directory.with_name("behind"))
+        survivor = await cluster.start("n3", join=())
+        last = [await survivor.sequence("invoice", block=1).next() for _ in range(3)][-1]
+        await survivor.stop()
+        with SurvivingLogs([directory.with_name("behind")]) as remains:
+            [survivor_log] = remains._logs  # a single voter needs no recovery, so the command would refuse it
+            recover_from(survivor_log)
+        survivor = await cluster.start("n3", join=(), data_dir=str(directory.with_name("behind")))
+        assert await survivor.sequence("invoice", block=1).next() > last
 
 
 @virtual
