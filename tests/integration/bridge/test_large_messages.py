@@ -81,7 +81,12 @@ def test_large_events_are_dropped_while_each_sub_is_full(link, logged, client):
     bridge = link("sub")
     bridge.program(subscribe=b"massive.", rcvhwm=1, rcvbuf=4096)
     logged("has subscribed")
-    for event in numbered(45):
+    events = numbered(45)
+    for event in events[:3]:
+        client.publish("massive.more", event)
+    # The bridge judges a SUB by the kernel's buffer, which ZeroMQ's thread fills late on a busy machine.
+    eventually("the connection is congested", bridge.socket.connections.congested, PATIENCE_S)
+    for event in events[3:]:
         client.publish("massive.more", event)
     logged("a SUB is too slow")
     assert bridge.socket.queued < 25
