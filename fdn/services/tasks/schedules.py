@@ -20,6 +20,8 @@ __all__ = (
 
 # a stored time further ahead than this counts as wrong; a smaller step back of the clock is waited out
 CLOCK_AHEAD_S: Final = 5.0
+# a schedule is only moved if it runs twice within this many former periods after an overdue run
+_TWO_RUNS_PERIODS_MAX: Final = 3
 
 
 def first_due(policy: QueuePolicy, now: float) -> float:
@@ -60,10 +62,15 @@ def misses_run(old: QueuePolicy, due_at: float, new: QueuePolicy, now: float) ->
     """Return whether a change of schedule would leave the overdue run at `due_at` without a substitute.
 
     The new schedule's first run is a substitute if it lies nearer to the overdue run than to the one after it.
+    A much rarer schedule misses no run, because its owner may have meant to switch the task off.
     """
     if (old.cron, old.timezone, old.every_s) == (new.cron, new.timezone, new.every_s):
         return False
-    return first_due(new, now) > (last_due(old, due_at, now) + next_due(old, due_at, now)) / 2
+    overdue_at = last_due(old, due_at, now)
+    period_s = next_due(old, due_at, now) - overdue_at
+    first_at = first_due(new, now)
+    is_rarer = next_due(new, first_at, first_at) > overdue_at + _TWO_RUNS_PERIODS_MAX * period_s
+    return first_at > overdue_at + period_s / 2 and not is_rarer
 
 
 def clamp_due(policy: QueuePolicy, due_at: float, now: float) -> float:

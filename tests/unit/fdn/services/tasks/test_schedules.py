@@ -69,6 +69,18 @@ async def test_a_deployment_that_moves_an_overdue_run_loses_and_doubles_no_night
     assert [it[12:17] for it in runs] == expected
 
 
+@pytest.mark.parametrize("options", [{}, {"cron": "0 0 29 2 *"}, {"cron": "0 0 2 1 *"}, {"every": "365d"}])
+@virtual
+async def test_a_deployment_that_switches_a_schedule_off_makes_up_no_run(options):
+    async with Cluster(1, app=version(cron="0 2 * * *")) as cluster:
+        await cluster.advance(5)
+        await cluster.stop(0)
+        await cluster.skip(to="02:10")
+        await cluster.start(0, version(**options))
+        await cluster.advance(10)
+    assert not runs
+
+
 @virtual
 async def test_the_return_to_an_older_nodes_schedule_is_logged(caplog):
     async with Cluster(1, app=version(cron="0 2 * * *")) as cluster:
