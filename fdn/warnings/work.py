@@ -173,8 +173,9 @@ STEP_KEY_IN_DOUBT: Final = WarningKind(
 )
 STEP_NOT_REPEATED: Final = WarningKind(
     id="step_not_repeated",
-    harm="A retry repeats a step, and keeps a later step whose undo has not run. That step's effect may be stale.",
-    remedy="cancel the workflow before the retry, which runs its undos; give a child undo= to repeat all of it",
+    harm="A retry keeps the outcome of a later call: a child, a signal, a step whose undo has not run, "
+    "or a step in an `except` or `finally` block. That outcome may be stale.",
+    remedy="check that call's effect; retry with step= to repeat later calls, after a cancellation if they have undos",
 )
 STEP_REPLACED: Final = WarningKind(
     id="step_replaced",

@@ -30,17 +30,10 @@ _HOLDER_OF_DATA_DIR = {
         "test_node.py::test_a_data_directory_in_use_is_a_conflict",
     ],
 }
-_FINALLY_OF_RETRIES = {
-    "A retry skipped the `finally` block of the failure, so the clean-up never followed the retried work.": [
-        f"test_workflow_changes.py::test_a_retry_excuses_no_edit_before_the_failed_step[{case}]"
-        for case in ("charge, 1-screen; charge, 1-1--added2", "draw, 2-draw, 2; mended = True-2--added3")
-    ],
-}
 # By the first eight digits of a release's commit: each reason, and its tests.
 # A name without `[CASE]` stands for all cases.
 DIFFERENCES = {
     "44a80b53": {
-        **_FINALLY_OF_RETRIES,
         **_FULL_REGISTERS,
         **_HOLDER_OF_DATA_DIR,
         **_GRACE_OF_STEPS,
@@ -63,7 +56,6 @@ DIFFERENCES = {
         ],
     },
     "ae4fae5b": {
-        **_FINALLY_OF_RETRIES,
         **_FULL_REGISTERS,
         **_HOLDER_OF_DATA_DIR,
         **_GRACE_OF_STEPS,
@@ -104,7 +96,6 @@ DIFFERENCES = {
         ],
     },
     "ac953b2b": {
-        **_FINALLY_OF_RETRIES,
         **_FULL_REGISTERS,
         **_HOLDER_OF_DATA_DIR,
         **_GRACE_OF_STEPS,

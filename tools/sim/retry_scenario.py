@@ -1,6 +1,7 @@
 """`sim retries`: generated pipelines fail in outages, and an operator retries them until they succeed.
 
 The oracle sees only the effects. After the last retry, they must be in the order of a run without failures.
+Only children and clean-ups may keep their earlier effects.
 """
 
 import asyncio
@@ -32,7 +33,7 @@ class _Part:
 
     kind: str
     parts: list["_Part"]
-    may_stay: bool = False  # whether a step with an undo is in a child, whose success leaves that undo owed
+    may_stay: bool = False  # whether a plain retry keeps the effect: a child's, or a clean-up's
     may_be_cancelled: bool = False  # whether a sibling's failure can interrupt the step before it is stored
     finished: list[int] = dataclasses.field(default_factory=list)  # the logical times of its effects
     undone: list[int] = dataclasses.field(default_factory=list)  # the times of the effects that were undone
@@ -51,12 +52,13 @@ def _generate(rng: random.Random, depth: int, *, is_child: bool = False, is_para
     kinds = ["step", "task", "undoable"] * (depth < 3) + ["sequence", "sequence", "gather", "workflow"] * bool(depth)
     kind = rng.choice(kinds + ["guard"] * bool(depth and not is_parallel))
     if kind in ("step", "task", "undoable"):
-        return _Part(kind, [], may_stay=is_child and kind == "undoable", may_be_cancelled=is_child and is_parallel)
+        may_be_cancelled = is_parallel and (is_child or kind == "task")
+        return _Part(kind, [], may_stay=is_child or kind == "task", may_be_cancelled=may_be_cancelled)
     is_child |= kind == "workflow"
     is_parallel |= kind == "gather"
     count = 1 if kind == "guard" else rng.randint(2, 3)
     parts = [_generate(rng, depth - 1, is_child=is_child, is_parallel=is_parallel) for _ in range(count)]
-    return _Part(kind, parts + [_Part("cleanup", [])] * (kind == "guard"))
+    return _Part(kind, parts + [_Part("cleanup", [], may_stay=True)] * (kind == "guard"))
 
 
 def _judge(root: _Part) -> Iterator[str]:
@@ -70,8 +72,10 @@ def _judge(root: _Part) -> Iterator[str]:
     for leaf in root.leaves():
         if len(leaf.keys) > 1 + len(leaf.undone):
             yield f"repeated: a {leaf.kind} has a second key"
-        if len(leaf.finished) > 1 and leaf.kind == "step" and not (has_undone or leaf.may_be_cancelled):
-            yield "repeated: a step has run again, although nothing was undone"
+        if len(leaf.finished) > 1 and leaf.kind in ("step", "cleanup") and not (has_undone or leaf.may_be_cancelled):
+            yield f"repeated: a {leaf.kind} has run again, although nothing was undone"
+        if len(leaf.finished) > 1 and leaf.kind == "task" and not leaf.may_be_cancelled:
+            yield "repeated: a succeeded child has run again"
 
 
 class _Story:

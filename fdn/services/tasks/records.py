@@ -421,8 +421,7 @@ class WorkflowRow(msgspec.Struct, omit_defaults=True):
         warnings: The first warnings about the workflow's code.
         cleanup: The step that the code would call if it were cancelled at its current wait, as in a `finally` block.
         unsettled: The names of the steps with an undo that may have an effect without a stored result, by entry key.
-        repeated: The children that retries have taken back. Each item has an entry's key, or an empty string for all
-            entries, and the first and last sequence number of the children's links.
+        repeated: The children that retries have taken back, as the first and last sequence number of their links.
         next_run: How a child goes on when its present run has ended, because its parent has submitted it again.
     """
 
@@ -465,7 +464,7 @@ class WorkflowRow(msgspec.Struct, omit_defaults=True):
     warnings: tuple[str, ...] = ()
     cleanup: str = ""
     unsettled: dict[str, str] = {}
-    repeated: list[tuple[str, int, int]] = []
+    repeated: list[tuple[int, int]] = []
     next_run: Literal["", "retry", "repeat"] = ""
 
     def add_warning(self, text: str) -> bool:
@@ -524,6 +523,7 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
         is_too_large: Whether a child has succeeded, and its entry has failed because the result is too large to store.
         is_last_run: Set only in the leader's reply to a run: the workflow is revoked, so no further call may start.
         captured: A checksum of the plain values that a step's lambda, closure or partial holds; 0 for none.
+        is_in_handler: Whether the code has made the call in an `except` or `finally` block, during an error.
     """
 
     key: str
@@ -553,6 +553,7 @@ class StepRow(msgspec.Struct, array_like=True, gc=False):
     is_too_large: bool = False
     is_last_run: bool = False
     captured: int = 0
+    is_in_handler: bool = False
 
     @property
     def title(self) -> tuple[str, str]:

@@ -99,6 +99,8 @@ class ChangeReview:
         while self._replacing:
             key, new = self._replacing.popitem()
             if (old := replay.history.unmatched.get(key)) is not None and new.key in replay.history.steps:
+                if old.is_in_handler and not new.is_in_handler and old.sequence <= replay.history.head.rewound:
+                    continue  # a retry has succeeded, so the code leaves out the `except` block
                 replay.warn(
                     STEP_REPLACED, f"{new.kind} {new.name}", f"it runs in place of the finished {old.kind} {old.name}"
                 )

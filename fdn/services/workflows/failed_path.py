@@ -1,19 +1,21 @@
 """The entries that belong to a workflow's failure, and that a manual retry therefore runs again. Pure.
 
-A retry takes back the failure, and keeps all work that does not depend on it. The failure consists of:
+A retry takes back the failure, and repeats no finished work for it. The failure consists of:
 
 - the *causes*: the entries whose errors have ended the workflow;
-- the calls of the `except` and `finally` blocks through which the workflow's error has passed;
 - the other failed steps and children, unless the code has gone on after their errors.
+
+The finished calls of the failure's `except` and `finally` blocks stay, because a call such as a refund must not repeat.
 """
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
 
 from fdn.services.tasks.records import StepRow
+from fdn.services.workflows.call_identity import Call
 from fdn.services.workflows.history_cursor import FlowCursor
 
-__all__ = ("failed_path",)
+__all__ = ("failed_path", "is_stale_handler")
 
 
 def failed_path(
@@ -36,7 +38,6 @@ def failed_path(
     calls = [it for it in history.calls.values() if it.row.key in history.steps]
     causes = (it.failed_after for it in calls if it.failed_after and id(raised.get(it.row.key)) in escaped)
     failed_after = min(causes, default=len(history.calls))
-    handlers: list[str] = []
     last_kept = 0
     for call in calls:
         is_handler = any(id(it) in escaped for it in _linked(call.handled, lambda _: True))
@@ -44,12 +45,23 @@ def failed_path(
         is_handler |= isinstance(call.handled, asyncio.CancelledError) and call.number > failed_after
         if not is_handler:
             last_kept = call.number
-        elif not history.steps[call.row.key].has_undo:  # its undo decides whether such a step runs again
-            handlers.append(call.row.key)
     # Earlier code may have gone on to an entry that this pass has not reached.
     unmatched_until = max((it.sequence for it in history.unmatched.values()), default=0)
     unused = (history.steps[it.row.key] for it in calls if not 0 < it.failed_after < last_kept)
-    return handlers + [it.key for it in unused if _is_failed_work(it) and it.sequence > unmatched_until]
+    return [it.key for it in unused if _is_failed_work(it) and it.sequence > unmatched_until]
+
+
+def is_stale_handler(call: Call, row: StepRow, history: FlowCursor, raised: Mapping[str, BaseException]) -> bool:
+    """Return whether a call gets the result that it had in an `except` or `finally` block of an earlier failure."""
+    if row.kind not in ("step", "child") or not row.has_effect:
+        return False
+    if call.handled is None:
+        return True
+    if row.sequence > history.head.rewound:
+        return False
+    handled = {id(it) for it in _linked(call.handled, lambda _: True)}
+    failed = (history.steps.get(key) for key, it in raised.items() if id(it) in handled)
+    return any(it is not None and it.sequence > history.head.rewound for it in failed)
 
 
 def _is_failed_work(step: StepRow) -> bool:

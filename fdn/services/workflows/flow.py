@@ -36,6 +36,7 @@ from fdn.services.tasks.worker.context_registry import register_context
 from fdn.services.workflows.call_identity import Call, digests_of, tag_of
 from fdn.services.workflows.call_types import typed_as_child, typed_as_race, typed_as_step
 from fdn.services.workflows.captured_values import captured_digest
+from fdn.services.workflows.failed_path import is_stale_handler
 from fdn.services.workflows.rehearsal import Rehearsal
 from fdn.services.workflows.step_errors import ErrorClasses, pack_error, pop_classes, replaced_arguments, unpack_error
 from fdn.services.workflows.steps import StepWithheld, StepWorkers, define_step, step_signature, with_replaced
@@ -44,7 +45,7 @@ from fdn.services.workflows.workflow_pass import Undo, WorkflowPass, is_broken_c
 from fdn.values.durations import Duration, refuse_months, to_seconds
 from fdn.values.units import format_size
 from fdn.warnings.kinds import Warn
-from fdn.warnings.work import STEP_IGNORES_LIMITS, STEPS_CONFUSED
+from fdn.warnings.work import STEP_IGNORES_LIMITS, STEP_NOT_REPEATED, STEPS_CONFUSED
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -416,6 +417,7 @@ class Flow:
         row.races = f"{branch.races}/{race}".strip("/") if race else branch.races
         call = Call(row, f"{branch.prefix}{kind}:{name}:", digest, arguments, function)
         call.handled = self._replay._scheduler.handled_error()
+        row.is_in_handler = call.handled is not None
         self._history.enter(call)
         return call
 
@@ -645,6 +647,9 @@ class Flow:
         The first run also decodes the stored form, so that it sees the same value as each replay.
         """
         self._history.deliver(call, row)
+        if row.is_in_handler and is_stale_handler(call, row, self._history, self._replay.raised):
+            detail = "it has run in an except or finally block of an earlier failure, and does not run again"
+            self._replay.warn(STEP_NOT_REPEATED, f"{row.kind} {row.name}", detail)
         if row.state == "failed":
             self._replay.raised[row.key] = error = unpack_error(row.packed, raises)
             call.failed_after = len(self._history.calls)

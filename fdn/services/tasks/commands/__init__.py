@@ -500,7 +500,7 @@ def retry(invocation: Invocation, /, **options: Any) -> None:
     """Run failed, cancelled or scheduled tasks now.
 
     Give ids, or filters. Without --state, the filters select failed tasks.
-    A workflow repeats its failure, and everything from its first undone step on. It keeps its other finished steps.
+    A workflow repeats its failed steps, and all steps from its first undone step on. --step also repeats children.
     --since and --until must match both times of a scheduled task: when it became scheduled, and when it is due.
     A time in the future bounds only the due time.
     """

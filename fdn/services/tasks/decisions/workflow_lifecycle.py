@@ -323,6 +323,8 @@ class WorkflowLifecycle:
             kept = workflows.rewind(record.id, head, "", now, is_upgraded=self._is_upgraded(), from_start=True) or []
             self._warn_of_kept(head, kept + ["the steps before flow.restart"] * bool(head.restarted))
             head.causes = []
+        if is_repeated:
+            self._store.log_lines.append((False, f"repeats {record.id}, because its parent is retried from a step"))
         workflows.save(record.id, head)
         if record.state != "succeeded":
             self._queue.retry(record.id, now)
@@ -335,7 +337,7 @@ class WorkflowLifecycle:
 
     def _warn_of_kept(self, head: WorkflowRow, names: list[str]) -> None:
         if names:
-            detail = f"the retry repeats an earlier step, but not {', '.join(names[:_NAMES_MAX])}"
+            detail = f"the retry keeps the outcome of {', '.join(names[:_NAMES_MAX])}"
             self._store.warnings[STEP_NOT_REPEATED] = detail
             head.add_warning(STEP_NOT_REPEATED.line(detail))
 

@@ -216,8 +216,7 @@ class WorkflowStore:
                 self._put(task_id, head, step, now, known)
                 if (child := message.children.get(step.key)) is not None:
                     link = ParentLink(self._name, task_id, step.key, step.sequence, step.name if step.has_undo else "")
-                    repeated = [(first, last) for key, first, last in head.repeated if key in ("", step.key)]
-                    self.outbox.append(messages.AddChild(step.name, child, link, is_constrained, repeated))
+                    self.outbox.append(messages.AddChild(step.name, child, link, is_constrained, head.repeated))
                 if step.kind == "race":
                     self._drop_losers(task_id, head, step.key)
                 if step.update_id and step.state != "waiting":
@@ -370,7 +369,8 @@ class WorkflowStore:
             from_start: Whether the workflow is a child that its parent's retry repeats.
 
         Returns:
-            The names of the later steps that stay because of their undos. None if no step has the name `name`.
+            The names of the later steps, children and signals that keep their outcomes, although the operator may
+            expect otherwise. None if no step has the name `name`.
         """
         steps = self._steps(task_id)
         named = [it for it in steps if it.name == name and not it.key.startswith(FORMER)][:1]
@@ -401,11 +401,13 @@ class WorkflowStore:
             is_repeated = step.sequence >= start and (step.key not in owed or step in named)
             is_repeated |= step.key.removeprefix(UNDO) in abandoned
             (removed if is_cause or is_stuck or is_repeated else kept).append(step)
-        _note_repeated_children(head, start, [it for it in removed if it.key in causes])
+        # Only the operator's explicit request repeats a succeeded child, whose effect no undo has taken back.
+        repeated_from = 0 if from_start else min((it.sequence for it in named), default=math.inf)
+        if head.has_children and repeated_from < math.inf:
+            head.repeated = [*head.repeated, (int(repeated_from), head.sequence)][-_REPEATED_MAX:]
         for step in removed:
             self._remove(task_id, head, step)
-            # A received signal becomes unread again, unless it is named or belongs to the failure.
-            if step.kind == "signal" and step.state == "succeeded" and step.key not in causes and step not in named:
+            if step.kind == "signal" and step.state == "succeeded":
                 self.inbox.post(task_id, head, step.name, StoredSignal(step.attempts, now, step.packed))
             # The step's effect remains. Its copy under a `FORMER` key keeps the undo owed, and frees the key for the
             # new run.
@@ -426,7 +428,9 @@ class WorkflowStore:
         _renew_stable_keys(head, renewed, [it.key for it in steps if it.title[0] != "undo"], is_upgraded=is_upgraded)
         for mark in "px":
             self.mark(mark, task_id, False)
-        later = (it for it in kept if it.sequence >= start and (name or from_start))
+        later = [it for it in kept if it.sequence >= start and (name or from_start)]
+        later += _kept_children(removed, undone - abandoned, repeated_from)
+        later += [it for it in named if it.kind == "signal" and it.has_effect]
         return [*dict.fromkeys(it.name for it in later if not it.key.startswith((BEFORE, FORMER)))]
 
     def end_backoffs(self, task_id: str, now: float) -> None:
@@ -604,16 +608,11 @@ def _describe_wait(step: StepRow) -> str:
     return kind if kind == "sleep" else f"retry of {name}" if kind in ("step", "undo") else f"{kind} {name}"
 
 
-def _note_repeated_children(head: WorkflowRow, start: float, failure: list[StepRow]) -> None:
-    """Note the children that must run from their start when the code submits them again.
-
-    These are the children that were submitted after the sequence number `start`, and those that have succeeded among
-    the entries of the `failure`. Any other child keeps its finished work.
-    """
-    if head.has_children:
-        added = [(it.key, 0, head.sequence) for it in failure if it.kind == "child" and it.state == "succeeded"]
-        added += [("", int(start), head.sequence)] if start < math.inf else []
-        head.repeated = [*head.repeated, *added][-_REPEATED_MAX:]
+def _kept_children(steps: list[StepRow], undone: set[str], repeated_from: float) -> list[StepRow]:
+    """Return the succeeded children that were submitted after an undone step, and that do not run again."""
+    undone_at = min((it.finished_at for it in steps if it.key in undone), default=math.inf)
+    children = (it for it in steps if it.kind == "child" and it.has_effect and it.key not in undone)
+    return [it for it in children if it.started_at >= undone_at and it.sequence < repeated_from]
 
 
 def _keep_origins(head: WorkflowRow, steps: list[StepRow], removed: list[StepRow], renewed: set[str]) -> set[str]:

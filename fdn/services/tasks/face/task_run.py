@@ -136,8 +136,8 @@ class TaskRun(Handle, Generic[_R]):
     async def retry(self, *, step: str = "") -> bool:
         """Run a failed, cancelled or scheduled task now, with all its retries. Return False in any other state.
 
-        A workflow repeats its failed steps with their `except` and `finally` blocks, and everything from its first
-        undone step on. With `step`, it repeats that step and later ones.
+        A workflow repeats its failed steps, and all steps from its first undone step on. With `step`, it repeats that
+        step, and the later steps and children.
         """
         return await (
             self._sender.send_request(ResumeWorkflow(self.name, self.id, step)) if step else self._change(RetryTasks)

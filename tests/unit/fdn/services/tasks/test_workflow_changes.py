@@ -558,8 +558,7 @@ async def draw(fails_at: int) -> int:
     return 1
 
 
-# A retry keeps the step `do`, because the failed step's error does not leave the `except` block.
-CLEANED = "try: await flow.step(draw, {}, retries=0); except Exception: assert not await flow.step(do, 'end')"
+CLEANED = "try: await flow.step(draw, {}, retries=0); finally: await flow.step(do, 'end')"
 BILL = "async def bill(amount): await charge(1); bill, 1"
 
 

@@ -70,6 +70,11 @@ async def retried(run: "fdn.TaskRun[Any]", failing: str = "", step: str = "") ->
     return "".join(effects)
 
 
+async def warned(run: "fdn.TaskRun[Any]") -> list[bool]:
+    """Return for each of the workflow's warnings whether it is `step_not_repeated`."""
+    return ["step_not_repeated" in it for it in (await run.info()).warnings]
+
+
 @pytest.mark.parametrize(
     ("source", "expected"),
     [
@@ -83,11 +88,28 @@ async def retried(run: "fdn.TaskRun[Any]", failing: str = "", step: str = "") ->
     ],
 )
 @virtual
-async def test_a_retry_repeats_the_children_after_an_undone_step_with_their_keys(source, expected):
-    async with started(source, "x") as run:
-        assert (sorted(await retried(run)), await run.status()) == (sorted(expected), "succeeded")
+async def test_a_retry_from_a_step_repeats_the_later_children_with_their_keys(source, expected):
+    async with started(source.replace("undo=undo", "undo=undo, name='S'"), "x") as run:
+        name = "S" * ("S" in expected)
+        assert (sorted(await retried(run, step=name)), await run.status()) == (sorted(expected), "succeeded")
         assert [what for what, it in keys.items() if len(it) > 1] == ["S"] * ("S" in expected)
         assert not (await run.info()).warnings
+
+
+@pytest.mark.parametrize(
+    ("source", "is_named"),
+    [
+        ("await step('S', undo=undo); await flow.child(work, 'a')", True),
+        ("await step('S', undo=undo); await flow.child(part, 'ab')", True),
+        ("await flow.child(work, 'a'); await step('S', undo=undo)", False),
+        ("await asyncio.gather(flow.child(part, '.a'), step('S', undo=undo))", False),
+    ],
+)
+@virtual
+async def test_a_plain_retry_keeps_and_names_a_succeeded_child_after_an_undone_step(source, is_named):
+    async with started(f"{source}; await step('x')", "x") as run:
+        assert (await retried(run), await run.status()) == ("Sx", "succeeded")
+        assert await warned(run) == [True] * is_named
 
 
 @virtual
@@ -116,19 +138,39 @@ async def test_a_cancellation_withdraws_the_retry_of_a_child_that_still_runs_its
 @pytest.mark.parametrize(
     "handler",
     [
-        "except Exception: await step('p'); raise",
-        "except Exception as error: await step('p'); raise ValueError from error",
-        "except* Exception: await step('p'); raise",
-        "except Exception as error: await flow.step(len, str(error)); await step('p'); raise",
-        "except Exception: await asyncio.gather(step('p')); raise",
+        "except Exception: await step('p', name='p'); raise",
+        "except Exception as error: await step('p', name='p'); raise ValueError from error",
+        "except* Exception: await step('p', name='p'); raise",
+        "except Exception: await flow.signal('go'); await step('p', name='p'); raise",
+        "except Exception: await asyncio.gather(step('p', name='p')); raise",
         "except Exception: await flow.child(work, 'p'); raise",
     ],
 )
 @virtual
-async def test_a_retry_repeats_the_except_and_finally_blocks_of_the_failure(handler):
-    async with started(f"try: await step('a'); await step('b')\n{handler}\nfinally: await step('f')", "a") as run:
-        assert [await retried(run, "b"), await retried(run), await run.status()] == ["abpf", "bf", "succeeded"]
-        assert {len(it) for it in keys.values()} == {1}
+async def test_a_retry_keeps_and_names_the_finished_steps_of_except_and_finally_blocks(handler):
+    source = f"try: await step('a'); await step('b')\n{handler}\nfinally: await step('f', name='f')"
+    async with started(source, "a") as run:
+        if "signal" in handler:
+            await run.signal("go")
+            await asyncio.sleep(20)
+        assert (effects, await warned(run)) == (["a", "p", "f"], [])
+        assert (await retried(run, "b"), await run.status(), await warned(run)) == ("ab", "failed", [True, True])
+        assert (await retried(run), await run.status()) == ("b", "succeeded")
+
+
+@pytest.mark.parametrize(
+    ("block", "name", "expected", "is_named"),
+    [
+        ("finally: await step('f')", "", "a", True),
+        ("finally: await step('f')", "do", "af", False),
+        ("except Exception: await step('f'); raise", "", "a", False),
+    ],
+)
+@virtual
+async def test_a_successful_retry_names_only_a_skipped_cleanup(block, name, expected, is_named):
+    async with started(f"try: await step('a')\n{block}", "a") as run:
+        assert (await retried(run, step=name), await run.status()) == (expected, "succeeded")
+        assert await warned(run) == [True] * is_named
 
 
 @pytest.mark.parametrize(
@@ -145,6 +187,7 @@ async def test_a_retry_repeats_the_except_and_finally_blocks_of_the_failure(hand
 async def test_a_retry_keeps_a_fallback_and_the_work_of_other_branches(source, expected):
     async with started(source, "ax") as run:
         assert await retried(run, "a") == expected
+        assert "a" in expected or not await warned(run)
 
 
 @pytest.mark.parametrize("call", ["step(it)", "flow.child(work, it)", "flow.child(part, it)"])
@@ -171,14 +214,11 @@ async def test_a_retry_ends_the_backoff_of_a_step_and_no_sleep():
 
 
 @virtual
-async def test_a_retry_from_a_signal_waits_for_a_new_one():
-    async with started("await step('S', undo=undo); await step(await flow.signal('done'))", "x") as run:
+async def test_a_retry_from_a_signal_delivers_and_names_that_signal():
+    async with started("await step(await flow.signal('done'))", "x") as run:
         await run.signal("done", "x")
         await asyncio.sleep(20)
-        assert await retried(run, step="done") == "S"
-        await run.signal("done", "y")
-        await run.result(10)
-        assert effects == ["S", "y"]
+        assert (await retried(run, step="done"), await run.status(), await warned(run)) == ("x", "succeeded", [True])
 
 
 @pytest.mark.parametrize(("step", "is_named"), [("s", True), ("do", False), ("", False)])
@@ -186,4 +226,4 @@ async def test_a_retry_from_a_signal_waits_for_a_new_one():
 async def test_a_retry_names_a_later_step_that_it_keeps_for_its_undo(step, is_named):
     async with started("await step('s', name='s'); await step('T', undo=undo); await flow.signal('go')", "") as run:
         await retried(run, step=step)
-        assert ["step_not_repeated" in it for it in (await run.info()).warnings] == [True] * is_named
+        assert await warned(run) == [True] * is_named
