@@ -211,7 +211,7 @@ def recover(
         rows = survivors.survey()
         if rows and (reach := survivors.describe_newest()):
             note(reach)
-        if survivors.best is not None and not skip_sequences and (names := repeating_sequences(survivors.best)):
+        if rows and survivors.best and not skip_sequences and (names := repeating_sequences(survivors.best)):
             note(f"if this log is behind, counters lose additions and sequences may repeat: {first_names(names, 20)}")
             note("pass --skip-sequences if programs store 64 bits; or raise each sequence with `counter(NAME).add`")
         if survivors.best is None:
