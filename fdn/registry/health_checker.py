@@ -17,6 +17,7 @@ from fdn.registry.probes import Result, brief, connect_tcp, probe_http, run_scri
 from fdn.scopes.background import cancel, done_within, start_task
 from fdn.scopes.process_exits import ends_task
 from fdn.values.exception_reports import message_of
+from fdn.values.imported_modules import imported
 
 __all__ = ("HealthChecker",)
 
@@ -261,7 +262,8 @@ class HealthChecker:
 
 def _result_from(result: object) -> Result:
     """Convert the value that a check function returned: False is critical, a `Health` counts, all else passes."""
-    if result is False:
+    numpy = imported("numpy")
+    if result is False or (numpy is not None and result is numpy.False_):
         return Health.CRITICAL, "the service reports that it is unhealthy"
     if isinstance(result, str) and result in tuple(Health):
         return Health(result), "reported by the service"

@@ -198,3 +198,11 @@ async def test_a_start_that_is_given_up_leaves_nothing_behind():
             await looked.checking.start(30)
     await looked.checking.close()
     assert asyncio.all_tasks() == {asyncio.current_task()}
+
+
+@pytest.mark.parametrize(("result", "health"), [("False_", C), ("True_", P)])
+@virtual
+async def test_a_numpy_boolean_counts_as_a_boolean(result: str, health: Health):
+    returned = getattr(pytest.importorskip("numpy"), result)
+    async with looking(Check(lambda: returned)) as looked:
+        assert looked.raft_statuses()[-1] == (health, True)
