@@ -164,7 +164,7 @@ class Assembly:
         self._changes = ChangeRecorder(self._journal, lambda: self._loop.time())
         self._facts = FactStream(settings.facts.queue_max, self._changes.on_fact)
         self._view = EMPTY_VIEW
-        self._directory = RegistryDirectory()
+        self._directory = RegistryDirectory(self._warnings.warn)
         self._registry: Registry | None = None  # None before the start
         self._identity: NodeIdentity | None = None
         # The node's endpoints by channel name; empty before the start.

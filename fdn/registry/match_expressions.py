@@ -2,8 +2,8 @@
 
 A bare word tests for a capability, or a label of that name. `name=value` compares a label, or one of the fields
 `version`, `weight`, `load`, `health`, `status`, `node` and `service`. `<`, `<=`, `>` and `>=` use version order, so
-integers compare numerically. `*` in a value is a wildcard. `&` (or a comma) is and, `|` is or, and `!` is not. A `?`
-after a term makes it a preference: an instance that fails it still matches, but ranks lower.
+integers compare numerically; `load` compares as a decimal. `*` in a value is a wildcard. `&` (or a comma) is and, `|`
+is or, and `!` is not. A `?` after a term makes it a preference: an instance that fails it matches, but ranks lower.
 """
 
 import functools
@@ -11,13 +11,13 @@ import operator
 import re
 from collections.abc import Callable
 from fnmatch import translate
-from typing import Final
+from typing import Final, NamedTuple
 
 from fdn.errors import BadRequest
 from fdn.registry.instance import HEALTH_RANK, Instance, with_variant
 from fdn.registry.versions import version_key
 
-__all__ = ("Match", "parse_match", "resolve_names")
+__all__ = ("FIELDS", "ORDER_OPERATORS", "Comparison", "Match", "parse_match", "resolve_names")
 
 _Test = Callable[[Instance], bool]
 _CHARACTERS_MAX: Final = 500
@@ -27,9 +27,9 @@ _KEPT_MAX: Final = 512
 _TOKENS: Final = re.compile(r"""\s*(?:([\w.:/*+-]+)|"([^"]*)"|(<=|>=|!=|==|[<>=&|!(),?]))""")
 # A quoted text, or else, as group 1, a comparison of `node` or `service`.
 _NAME_TERMS: Final = re.compile(r""""[^"]*"|(?<![\w.:/*+-])((?:node|service)\s*[<>!=]=?\s*(?:[\w.:/*+-]+|"[^"]*"))""")
-_ORDER_OPERATORS: Final = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
+ORDER_OPERATORS: Final = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
 _Read = Callable[[Instance], str | None]
-_FIELDS: Final[dict[str, _Read]] = {
+FIELDS: Final[dict[str, _Read]] = {
     "version": lambda instance: instance.version,
     "weight": lambda instance: str(instance.weight),
     "load": lambda instance: str(instance.load),
@@ -39,6 +39,15 @@ _FIELDS: Final[dict[str, _Read]] = {
     "service": lambda instance: instance.service,
 }
 _CHANGING_FIELDS: Final = frozenset({"weight", "load", "health", "status"})
+_DECIMAL: Final = re.compile(r"\d*\.\d+")
+
+
+class Comparison(NamedTuple):
+    """One term of an expression that compares a label or a field, such as `zone!=us`."""
+
+    name: str
+    sign: str
+    wanted: str
 
 
 class Match:
@@ -46,12 +55,16 @@ class Match:
 
     Attributes:
         text: The expression.
+        comparisons: The terms that compare a label or a field.
     """
 
-    __slots__ = ("_preferences", "_test", "text")
+    __slots__ = ("_preferences", "_test", "comparisons", "text")
 
-    def __init__(self, text: str, test: _Test, preferences: tuple[_Test, ...]) -> None:
+    def __init__(
+        self, text: str, test: _Test, preferences: tuple[_Test, ...], comparisons: tuple[Comparison, ...]
+    ) -> None:
         self.text = text
+        self.comparisons = comparisons
         self._test = test
         self._preferences = preferences
 
@@ -126,13 +139,14 @@ class _Parser:
         self._at = 0
         self._nested = 0
         self._preferences: list[_Test] = []
+        self._comparisons: list[Comparison] = []
 
     def read(self) -> Match:
         test = self._any_of()
         kind, found, position = self._tokens[self._at]
         if kind != "end":
             raise self._error(f"expected & or | before {found!r}", position)
-        return Match(self._text, test, tuple(self._preferences))
+        return Match(self._text, test, tuple(self._preferences), tuple(self._comparisons))
 
     def _any_of(self) -> _Test:
         tests = [self._all_of()]
@@ -182,7 +196,7 @@ class _Parser:
         if kind != "word":
             raise self._error(f"expected a name, found {found!r}" if found else "expected a name", position)
         self._at += 1
-        for sign in ("=", "==", "!=", *_ORDER_OPERATORS):
+        for sign in ("=", "==", "!=", *ORDER_OPERATORS):
             if self._take(sign):
                 return self._comparison(found, sign)
         return lambda instance: found in instance.capabilities or found in instance.labels
@@ -192,12 +206,16 @@ class _Parser:
         if kind != "word":
             raise self._error(f"expected a value after {name}{sign}", position)
         self._at += 1
+        self._comparisons.append(Comparison(name, sign, wanted))
         if self._is_routed and name in _CHANGING_FIELDS:
             passes = not self._is_negated
             return lambda instance: passes
-        read: _Read = _FIELDS.get(name) or (lambda instance: instance.labels.get(name))
-        if sign in _ORDER_OPERATORS:
-            compare, bound = _ORDER_OPERATORS[sign], version_key(wanted)
+        read: _Read = FIELDS.get(name) or (lambda instance: instance.labels.get(name))
+        if sign in ORDER_OPERATORS:
+            compare, bound = ORDER_OPERATORS[sign], version_key(wanted)
+            if name == "load" and _DECIMAL.fullmatch(wanted):
+                load = float(wanted)
+                return lambda instance: compare(instance.load, load)
 
             def in_order(instance: Instance) -> bool:
                 has = read(instance)

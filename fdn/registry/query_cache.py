@@ -1,7 +1,7 @@
 """A cache of match results, updated with each change, so that a repeated query costs one look-up. Pure."""
 
 import bisect
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.registry.index import Change, InstanceIndex
@@ -17,10 +17,17 @@ _KEPT_MAX: Final = 128  # most cached queries; each costs one test per change
 
 
 class QueryCache:
-    """The cached results of the match expressions in use."""
+    """The cached results of the match expressions in use.
 
-    def __init__(self, index: InstanceIndex) -> None:
+    Args:
+        on_new: Called with each match that is not cached, and the instances that it tests.
+    """
+
+    def __init__(
+        self, index: InstanceIndex, on_new: "Callable[[Match, Sequence[Instance]], None]" = lambda match, tested: None
+    ) -> None:
         self._index = index
+        self._on_new = on_new
         self._kept: dict[tuple[str, str], _Query] = {}  # an LRU cache, by service and match
 
     def find(self, text: str, service: str = "") -> tuple[Instance, ...]:
@@ -34,7 +41,10 @@ class QueryCache:
         if query is None:
             from fdn.registry.match_expressions import parse_match
 
-            query = _Query(parse_match(text), self._index.instances(service) if service else self._index.every())
+            match = parse_match(text)
+            tested = tuple(self._index.instances(service) if service else self._index.every())
+            self._on_new(match, tested)
+            query = _Query(match, tested)
             if len(self._kept) >= _KEPT_MAX:
                 del self._kept[next(iter(self._kept))]
         self._kept[key] = query

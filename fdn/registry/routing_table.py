@@ -31,6 +31,7 @@ from fdn.runtime.membership.view import EMPTY_VIEW, Member, NodeState, View
 
 if TYPE_CHECKING:
     from fdn.registry.match_expressions import Match
+    from fdn.warnings.kinds import Warn
 
 __all__ = ("RegistryDirectory",)
 
@@ -41,6 +42,9 @@ _MATCHES_MAX: Final = 1024  # most cached routes for match expressions
 class RegistryDirectory:
     """Implements `fdn.messages.route_directory.Directory` on top of the registry's index.
 
+    Args:
+        warn: Reports a match that misreads a label.
+
     Attributes:
         index: All known instances. Callers only read it.
         queries: Finds instances by match expression.
@@ -49,9 +53,10 @@ class RegistryDirectory:
         balance: Returns the picker among the nodes that serve a target; None means round robin.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, warn: "Warn | None" = None) -> None:
+        self._warn = warn
         self.index = InstanceIndex()
-        self.queries = QueryCache(self.index)
+        self.queries = QueryCache(self.index, self._check_match)
         self.watches = Watches()
         self.routes: dict[str, Route] = {}
         self.balance: Callable[[str, Sequence[str]], BalancingPolicy | None] = lambda target, nodes: None
@@ -167,15 +172,23 @@ class RegistryDirectory:
         if "@" in target:
             raise BadRequest(f"{target!r} with match={match!r}", hint="pass either a node or match=")
         offered = self.index.serving(target)
-        route = self._route_among(target, tuple(filter(wanted.test, offered)), wanted)
+        self._check_match(wanted, offered)
+        matching = tuple(filter(wanted.test, offered))
+        route = self._route_among(target, matching, wanted)
         if route is None:
-            raise self._no_match(target, match) if _best(offered) else self._none_ready(target)
+            raise self._no_match(target, match, matching) if _best(offered) else self._none_ready(target)
         if self._n_matching >= _MATCHES_MAX:
             self._matching.clear()
             self._n_matching = 0
         self._matching.setdefault(target, {})[match] = route
         self._n_matching += 1
         return route
+
+    def _check_match(self, match: "Match", tested: Sequence[Instance]) -> None:
+        if self._warn is not None and match.comparisons:
+            from fdn.registry.match_warnings import warn_of_misread_labels
+
+            warn_of_misread_labels(match, tested, self._view.members, self._warn)
 
     def is_last_resort(self, instance: Instance) -> bool:
         """Return whether an instance on a draining node takes calls: this node's own, or that of a moving client."""
@@ -283,7 +296,14 @@ class RegistryDirectory:
         self._node_routes.setdefault(node, set()).add(kept)
         return route
 
-    def _no_match(self, target: str, match: str) -> NotFound:
+    def _no_match(self, target: str, match: str, matching: Sequence[Instance]) -> NotFound:
+        if matching:
+            # This is no `Unreachable`, because released programs catch `NotFound` to fall back to another instance.
+            return NotFound(
+                f"no instance of {target!r} that matches {match!r} takes calls now ({_reasons(matching)})",
+                hint=f"try again; `fdn why {matching[0].service}` shows each",
+                unoffered=target,
+            )
         offered = self.index.serving(target)
         offered = tuple(each for it in offered for each in [with_variant(it, one) for one in it.variants] or [it])
         can = sorted({word for instance in offered for word in (*instance.capabilities, *_pairs(instance))})
@@ -319,11 +339,14 @@ class RegistryDirectory:
         offered = self.index.serving(target)
         if not offered:
             return self._not_found(target)
-        why = "; ".join(f"{instance.node_name}: {unavailable_reason(instance)}" for instance in offered[:3])
         return Unreachable(
-            f"none of the {len(offered)} that offer {target!r} takes calls now ({why})",
+            f"none of the {len(offered)} that offer {target!r} takes calls now ({_reasons(offered)})",
             hint=f"try again; `fdn why {offered[0].service}` shows each",
         )
+
+
+def _reasons(unavailable: Sequence[Instance]) -> str:
+    return "; ".join(f"{instance.node_name}: {unavailable_reason(instance)}" for instance in unavailable[:3])
 
 
 def _member_status(member: Member) -> tuple[object, ...]:

@@ -11,6 +11,9 @@ __all__ = (
     "HEADERS_NOT_FORWARDED",
     "LATEST_NAME_SHARED",
     "LIMIT_SKIPS_STREAMS",
+    "MATCH_DECIMAL_ORDER",
+    "MATCH_IGNORES_LABEL",
+    "MATCH_IGNORES_TAG",
     "MESSAGE_OPTION_IGNORED",
     "MQTT_WILDCARD",
     "OLD_HANDLER_RUNS",
@@ -32,6 +35,23 @@ MESSAGE_OPTION_IGNORED: Final = WarningKind(
     "or `fdn.deadline` around a client's at-least-once event.",
     remedy="omit the option",
     is_refused=True,
+)
+MATCH_DECIMAL_ORDER: Final = WarningKind(
+    id="match_decimal_order",
+    harm="A match compares a label with a decimal below 1. It uses version order, in which 0.25 is greater than 0.3.",
+    remedy="give both numbers equally many decimals, such as 0.25 and 0.30, or write a version as 0.3.0",
+)
+MATCH_IGNORES_LABEL: Final = WarningKind(
+    id="match_ignores_label",
+    harm="A service's label has the name of a built-in field, such as `status` or `version`. "
+    "A match on that name tests the field, and ignores the label.",
+    remedy="rename the label, or pass a version as version=",
+)
+MATCH_IGNORES_TAG: Final = WarningKind(
+    id="match_ignores_tag",
+    harm="The match of a call or a query compares a name that is a node's tag, and no instance's label. "
+    "The match ignores the tag, so `zone!=us` selects a node with the tag `zone=us`.",
+    remedy="pass the tag in the service's labels=",
 )
 OLD_HANDLER_RUNS: Final = WarningKind(
     id="old_handler_runs",

@@ -43,6 +43,8 @@ ONE = Instance(
         ("disk>1", False),
         ("disk!=1", True),
         ("weight>4 & load<0.5", True),
+        ("load<0.25", False),
+        ("load>0.25 & load>.1 & weight<5.5", True),
         ("health=passing & node=a & service=math & status=alive", True),
         ("tpu?", True),
         ("tpu? & mars", False),
