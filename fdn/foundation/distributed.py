@@ -120,8 +120,12 @@ class _Channels:
             else:
                 receiver.send(("channel_message", channel, event.payload))
 
+        subscribed = session.state(_subscribed)
         for address in ("all", f"node.{session.name}"):
-            session.on_end(session.node.subscribe(f"foundation.channel.{channel}.{address}", deliver).close)
+            subject = f"foundation.channel.{channel}.{address}"
+            if (subject, receiver) not in subscribed:
+                session.on_end(session.node.subscribe(subject, deliver).close)
+                subscribed.add((subject, receiver))
         return OK
 
     @staticmethod
@@ -175,6 +179,11 @@ def _routes(session: FoundationSession) -> dict[str, dict[str, str]]:
         "gossip": {"priority": "low", "delivery": "best_effort"},
         "events": {"priority": "medium", "delivery": "at_least_once"},
     }
+
+
+def _subscribed(session: FoundationSession) -> set[tuple[str, Pid]]:
+    """Create a session's set of the channels' subjects, each with a pid that subscribes to it."""
+    return set()
 
 
 def _unknown(what: str, given: object, known: Mapping[str, Any]) -> Err:
