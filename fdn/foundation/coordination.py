@@ -1,11 +1,13 @@
 """`Foundation.Coordination.Primitives`, over fdn's consensus. Timeouts are in milliseconds."""
 
+import contextlib
 from collections.abc import Mapping
 from typing import Any
 
 from fdn.errors import DeadlineExceeded, Error
-from fdn.foundation.results import OK, Err, Ok, Result
-from fdn.foundation.session import FoundationSession, current, served
+from fdn.foundation.pids import Pid, current_pid
+from fdn.foundation.results import OK, Err, Ok, Result, catalogued
+from fdn.foundation.session import FoundationSession, current, running, served
 from fdn.foundation.terms import encode
 from fdn.foundation.values import monotonic_timestamp
 
@@ -40,20 +42,25 @@ def elect_leader(*, timeout: float = 3000) -> tuple[Any, ...]:
         election = session.node.election("foundation/leader", timeout=timeout / 1000)
         while (leader := election.leader()) is None and monotonic_timestamp() < ends_at:
             if hold := election.try_acquire():
-                session.state(_holds).add(hold)
+                session.state(_holds)[hold] = None
     except Error as error:
         return "election_failed", error
     return ("election_failed", "timeout") if leader is None else ("leader_elected", leader.node, leader.token)
 
 
 def acquire_lock(resource: str, *, timeout: float = 5000) -> tuple[str, Any]:
-    """Return `("acquired", reference)`, `("timeout", resource)` or `("error", error)`. A shutdown releases the lock."""
+    """Return `("acquired", reference)`, `("timeout", resource)` or `("error", error)`.
+
+    A shutdown releases the lock, and so does a crash or `exit` of the spawned pid that has acquired it. A pid that
+    returns leaves the lock held, because it may have passed the reference on.
+    """
     try:
         session = current()
         hold = session.node.lock(resource).acquire(timeout=timeout / 1000)
     except Error as error:
         return ("timeout", resource) if isinstance(error, DeadlineExceeded) else ("error", error)
-    session.state(_holds).add(hold)
+    session.state(_holds)[hold] = current_pid()
+    current_pid().on_crash.add(_release_locks_of)
     return "acquired", hold
 
 
@@ -61,8 +68,10 @@ def acquire_lock(resource: str, *, timeout: float = 5000) -> tuple[str, Any]:
 def release_lock(reference: Any) -> Result[None]:
     """Release a lock. `Err("lock_lost")` means that the lock had expired, or was released before."""
     holds = current().state(_holds)
+    if not hasattr(reference, "release"):
+        return Err(catalogued("invalid_input", f"{reference!r} is no lock; expected the reference of `acquire_lock`"))
     is_held = reference in holds
-    holds.discard(reference)
+    holds.pop(reference, None)
     return OK if is_held and reference.release() else Err("lock_lost")
 
 
@@ -113,9 +122,18 @@ def compare_vector_clocks(left: Mapping[str, int], right: Mapping[str, int]) -> 
     return ("concurrent" if is_behind else "after") if is_ahead else "before" if is_behind else "equal"
 
 
-def _holds(session: FoundationSession) -> set[Any]:
-    """Create the session's set of acquired locks and leaderships, which are released when the session ends."""
-    holds: set[Any] = set()
+def _release_locks_of(pid: Pid) -> None:
+    session = running()
+    holds = session.state(_holds) if session else {}
+    for hold, holder in holds.copy().items():
+        if holder is pid and holds.pop(hold, None):
+            with contextlib.suppress(Error):  # the lock becomes free when its lease expires
+                hold.release()
+
+
+def _holds(session: FoundationSession) -> dict[Any, Pid | None]:
+    """Create the session's table of locks with their pids, and of leaderships. The session's end releases them."""
+    holds: dict[Any, Pid | None] = {}
 
     def release() -> None:
         for hold in list(holds):

@@ -28,12 +28,14 @@ class Pid:
         name: Text that identifies the pid in the cluster.
         mailbox: The unread messages, oldest first.
         dropped: The number of messages that a full mailbox has refused.
+        on_crash: The functions that a spawned pid's thread calls when an exception or `exit` has ended it.
     """
 
     def __init__(self, thread: threading.Thread | None, name: str = "") -> None:
         self.name = name or f"<{_origin}.{next(_numbers)}>"
         self.mailbox: collections.deque[Any] = collections.deque()
         self.dropped = 0
+        self.on_crash: set[Callable[[Pid], object]] = set()
         self._thread = thread
         self._changed = threading.Condition()
         self._has_exited = False
@@ -48,6 +50,10 @@ class Pid:
     def is_alive(self) -> bool:
         """Return whether the thread runs, and nobody has called `exit`."""
         return self._thread is not None and not self._has_exited and self._thread.is_alive()
+
+    def _has_ended(self) -> bool:
+        """Return whether this process has run the pid, and the pid has ended."""
+        return self._thread is not None and not self.is_alive()
 
     def send(self, message: Any, limit: int = MAILBOX_MAX, timeout: float = 0) -> bool:
         """Add a message, and return whether it fitted. Waits `timeout` ms while `limit` messages are unread."""
@@ -103,14 +109,19 @@ def spawn(function: Callable[..., object], *arguments: Any) -> Pid:
 
     def run() -> None:
         _local.pid = pid
+        has_crashed = False
         try:
             contextvars.Context().run(function, *arguments)
         except SystemExit:
-            pass  # `Pid.exit` was called
+            has_crashed = pid._has_exited  # by `Pid.exit`; the function's own `sys.exit` is a return
         except Exception:
+            has_crashed = True
             _log.exception("%r has crashed", pid)
         finally:
             pid.exit()
+        if has_crashed:
+            for clean_up in pid.on_crash:
+                clean_up(pid)
 
     thread = threading.Thread(target=run, name="fdn-foundation-pid", daemon=True)
     pid = Pid(thread)
