@@ -5,18 +5,21 @@ The 1.x functions register pids in this process only. The 2.0 functions use the 
 
 import logging
 import queue
+import random
 import time
 from collections.abc import Callable, Collection, Hashable, Mapping
 from typing import Any
 
 from fdn.errors import Overloaded
 from fdn.foundation import process_registry, telemetry
+from fdn.foundation.pid_services import PidServices
 from fdn.foundation.pids import Pid, is_alive, spawn
 from fdn.foundation.process_registry import cleanup_test_namespace, list_services, via_tuple
 from fdn.foundation.process_registry import wait_for as wait_for_service
 from fdn.foundation.results import OK, Err, Ok, Result, failure
 from fdn.foundation.session import SERVICES, available, current, served
 from fdn.registry.instance import Instance
+from fdn.registry.match_expressions import parse_match
 
 __all__ = (
     "cleanup_test_namespace",
@@ -36,6 +39,7 @@ __all__ = (
 )
 
 _log = logging.getLogger(__name__)
+_random = random.Random()  # leaves the sequence of a program's seed alone
 
 
 def register(namespace: Hashable, service: Hashable, pid: Any) -> Result[None]:
@@ -118,18 +122,25 @@ def register_mesh_service(
 ) -> Result[None]:
     """Offer a function, class or pid to the cluster. A pid gets each payload as a message.
 
+    When the pid ends, its instance becomes unhealthy, and another registration may take the name.
     `options` are those of `node.serve`, such as `version` and `labels`.
     """
 
     def deliver(message: Any) -> None:
         if not target.send(message):
-            raise Overloaded(f"the pid of {service} has ended, or its mailbox is full", hint="send more slowly")
+            if target._has_ended():
+                raise Overloaded(f"the pid of {service} has ended", hint="register a new pid under that name")
+            raise Overloaded(f"the mailbox of the pid of {service} is full", hint="send more slowly")
 
     session = current()
     if isinstance(target, Pid):
         options["threads"] = 0  # the node's loop keeps the order of the messages
     capabilities = _names(capabilities)
+    pid_services = session.state(PidServices)
+    pid_services.free(service)
     session.node.serve(service, deliver if isinstance(target, Pid) else target, capabilities=capabilities, **options)
+    if isinstance(target, Pid):
+        pid_services.add(service, target)
     session.on_end(lambda: session.node.withdraw(service))
     return OK
 
@@ -165,12 +176,20 @@ def discover_services(
 
 @served()
 def route_to_best_instance(service: str, context: str | Mapping[str, Any] | None = None) -> Result[Instance]:
-    """Return the least loaded healthy instance. `context` is a match expression, or labels and `capabilities`."""
+    """Return the least loaded healthy instance. Equally good instances are drawn at random, by weight.
+
+    `context` is a match expression, or labels and `capabilities`.
+    """
     if not isinstance(context, str):
         labels = dict(context or {})
         context = " & ".join([*_names(labels.pop("capabilities", ())), *(f"{key}={it}" for key, it in labels.items())])
-    ranked = current().node.registry.instances(service, match=context or "weight>0")
-    return next((Ok(instance) for instance in ranked if instance.is_well), None) or _not_found(service, match=context)
+    match = parse_match(context or "weight>0")
+    ranked = [it for it in current().node.registry.instances(service, match=match.text) if it.is_well]
+    if not ranked:
+        return _not_found(service, match=context)
+    merits = [(match.score(it), it.health, it.load) for it in ranked]
+    best = ranked[: merits.count(merits[0])]
+    return Ok(_random.choices(best, [it.weight for it in best])[0])
 
 
 @served()
