@@ -9,7 +9,6 @@ The methods are `Steps`, which run under a blocking client's lock. So its thread
 import contextlib
 import contextvars
 import functools
-import math
 from typing import Any, Final
 
 from fdn.client.client_operations import Steps
@@ -147,13 +146,16 @@ class WriteSessions:
 
 
 class EphemeralSessions(WriteSessions):
-    """The sessions that own a client's ephemeral keys. Each is renewed through any node, until the client is closed."""
+    """The sessions that own a client's ephemeral keys. Each is renewed through any node, until the client is closed.
+
+    A write opens a new session if the renewals of the current one are overdue, because that session may have expired.
+    """
 
     def _ttl_for(self, timeout_s: float) -> float:
         return self._ttl_s
 
     def _on_opened(self, session: SessionRequests, ttl_s: float) -> None:
-        self._expires_at = math.inf
+        self._expires_at = self._port.steady() + ttl_s
         # Keyed by session, so that `close` ends every session. `_renew` stops when the hook is gone.
         self._operations.close_hooks[session] = functools.partial(self._close, session)
         # In an empty context, because the renewals outlive their caller's deadline and trace.
@@ -174,10 +176,13 @@ class EphemeralSessions(WriteSessions):
     def _renew(self, session: SessionRequests, interval_s: float) -> Steps[bool]:
         """Renew the session, and sleep for one interval. Return whether the session has ended."""
         close_hooks, wanted = self._operations.close_hooks, {"session": session.handle}
+        sent_at = self._port.steady()
         if session not in close_hooks or not (
             yield from call_with_retries(self._port, "fdn.session.renew", wanted, interval_s)
         ):
             return True
+        if session is self._session:
+            self._expires_at = sent_at + self._ttl_s
         yield from self._operations.sleep(interval_s if session in close_hooks else 0.0, self._changed)
         return False
 

@@ -78,6 +78,20 @@ async def test_a_silent_client_loses_its_keys_and_reports_it(caplog):
         await client.kv.put("k", "", ephemeral=True)
 
 
+@virtual
+async def test_a_client_writes_in_a_new_session_before_it_learns_that_its_session_has_expired():
+    async with Cluster(1) as cluster, cluster.client() as client:
+        await client.kv.put("k", "", ephemeral=True)
+        errors = {"fdn.session.renew": fdn.NoQuorum("cut")}
+        intercept(client, lambda request, _: errors.get(request))
+        await cluster[0].kv.wait("k", lambda row: row is None, timeout=20)
+        await client.kv.put("k", "again", ephemeral=True)
+        errors.clear()
+        await asyncio.sleep(40)
+        await client.kv.put("later", "", ephemeral=True)
+        assert (await client.kv.get("k")).session == (await client.kv.get("later")).session
+
+
 def test_the_keys_of_a_blocking_client_end_with_it(agreeing):
     with fdn.sync.Client(agreeing.endpoint, timeout=30) as client:
         client.kv.put("blocking", "1", ephemeral=True)
