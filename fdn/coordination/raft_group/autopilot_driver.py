@@ -61,6 +61,7 @@ class AutopilotDriver:
         self._autopilot = Autopilot(_settings_of(consensus.settings.consensus))
         self._changes = TaskSet()
         self._visitors = frozenset[str]()
+        self._has_volatile_majority = False
         # The candidates, and the state from which they were derived. A view's table of members never changes.
         self._known: dict[NodeId, Candidate] = {}
         self._known_members: Mapping[str, Member] | None = None
@@ -87,10 +88,28 @@ class AutopilotDriver:
         self._timer = self._loop.call_later(_DECISION_INTERVAL_S, self._decide)
         self._before_decision()
         status = self._group.status()
-        plan = self._autopilot.decide(status, self._candidates(status.configuration), self._loop.time())
+        known = self._candidates(status.configuration)
+        self._warn_of_volatile_majority(status.configuration, known)
+        plan = self._autopilot.decide(status, known, self._loop.time())
         if plan is not None:
             _log.info("consensus: %s", plan.reason)
             self._changes.keep(start_task(self._change(plan), self._loop))
+
+    def _warn_of_volatile_majority(self, configuration: Configuration, known: Mapping[NodeId, Candidate]) -> None:
+        """Log one warning when voters without a disk gain the majority of a group that has a stored log."""
+        voters = configuration.voters
+        if configuration.is_joint or not all(node in known and known[node].alive for node in voters):
+            return  # a dead member's kind of storage is unknown
+        volatile = [node for node in voters if known[node].is_volatile]
+        is_stored = any(not (known[node].is_volatile or known[node].is_witness) for node in voters)
+        has_majority = is_stored and 2 * len(volatile) > len(voters)
+        if has_majority and not self._has_volatile_majority:
+            _log.warning(
+                "consensus: %s have no data_dir, and hold most votes; if they are killed together, consensus stops "
+                "until `fdn raft recover`; give each a data_dir, or stateless=True if it is a worker",
+                ", ".join(sorted(self._consensus.members[node].name for node in volatile)),
+            )
+        self._has_volatile_majority = has_majority
 
     def _candidates(self, configuration: Configuration) -> Mapping[NodeId, Candidate]:
         """Return the autopilot's candidates. Deriving them scans all members, so it is done only after a change."""

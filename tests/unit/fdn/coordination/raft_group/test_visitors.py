@@ -126,3 +126,25 @@ async def test_a_serving_visitor_gets_no_vote_alone_or_beside_a_disk(serving, ha
         await server.kv.put("key", "kept")
         await cluster.advance(10)
         assert holders(server) == ["server"]
+
+
+@pytest.mark.parametrize(
+    ("disks", "is_stateless", "warns"), [(1, False, True), (1, True, False), (3, False, False), (0, False, False)]
+)
+@virtual
+async def test_voters_warn_once_if_workers_without_a_disk_can_end_the_stored_log(
+    disks, is_stateless, warns, tmp_path, caplog
+):
+    async with Cluster(consensus=QUICK, data_dir="") as cluster:
+        for number in range(disks):
+            await cluster.start(f"hub{number}", data_dir=str(tmp_path / str(number)))
+        for name in ("web1", "web2"):
+            await cluster.start(name, app, stateless=is_stateless)
+        await cluster.settle()
+        await cluster[0].kv.put("key", "kept")
+        await cluster.advance(12)
+        assert caplog.text.count("have no data_dir, and hold most votes") == (3 if warns else 0)
+        if is_stateless:
+            cluster.kill("web1")
+            cluster.kill("web2")
+            await cluster[0].kv.put("key", "changed")
