@@ -9,6 +9,7 @@ A *durable* voter has a `data_dir`. The first case that applies decides:
   no more failures than one voter fewer.
 - Any other voter gives up its vote, if most of the other voters keep running. A node without `data_dir` never returns
   as the same member.
+- A voter without `data_dir` that the majority needs first removes a dead voter whose name a new member has taken.
 """
 
 import asyncio
@@ -65,7 +66,13 @@ def change_before_stop(me: str, configuration: "Configuration", members: Mapping
             return {}
     # When a whole cluster stops, durable voters keep their votes: any majority of them can then restart it.
     remaining = others & (staying if is_durable else alive.keys())
-    return {"remove": me} if 2 * len(remaining) > len(others) else {}
+    if 2 * len(remaining) > len(others):
+        return {"remove": me}
+    # Any other dead voter may return with a stored log, so it keeps its vote.
+    names = {members[node].name for node in alive}
+    replaced = [node for node in others if (it := members.get(node)) and it.status == "dead" and it.name in names]
+    has_majority = 2 * len(voters & alive.keys()) > len(voters)
+    return {"remove": min(replaced)} if replaced and has_majority and not is_durable else {}
 
 
 async def give_up_vote(
@@ -88,8 +95,9 @@ async def give_up_vote(
                     if change.get("remove") == me:
                         _log.info("consensus: this node has given up its vote")
                         return True
-                except NotFound:
-                    return True  # an earlier attempt has removed this node
+                except NotFound:  # an earlier attempt, or the leader, has removed the node
+                    if change.get("remove") == me:
+                        return True
                 except (BadRequest, Denied):
                     raise
                 except Error as error:  # an election or another change is in progress

@@ -78,3 +78,15 @@ async def test_the_second_of_two_stored_nodes_does_not_depend_on_a_script(order)
             await cluster[name].stop()
         second = await cluster.start("n2", join=[]) if "n2" in order else cluster["n2"]
         assert await second.counter("c").add() == 2
+
+
+@virtual
+async def test_a_stop_soon_after_a_crashed_voters_return_keeps_the_majority():
+    async with Cluster(3, data_dir="") as cluster:
+        await cluster[0].counter("c").add()
+        await until(lambda: voters(cluster[0]) == 3)
+        cluster.kill("n1")
+        await cluster.advance(18)
+        await (await cluster.start("n1", join=[cluster["n2"].endpoint])).counter("c").add()
+        await cluster["n3"].stop()
+        assert await cluster["n2"].counter("c").add() == 3
