@@ -22,6 +22,7 @@ from fdn.sync.node import Node
 __all__ = ("available", "health", "initialize", "node", "shutdown", "start_link", "status", "version")
 
 _SERVICES = {"config": config, "events": events, "telemetry": telemetry}
+_ELECTION_S = 3.0
 
 
 @served()
@@ -78,11 +79,14 @@ def status() -> Result[dict[str, Any]]:
 
 
 def health() -> Result[dict[str, Any]]:
-    """Return `healthy` if all services run, and `degraded` otherwise. `elixir_version` is Python's version."""
+    """Return `healthy` if all services run and consensus has not lost its majority, and `degraded` otherwise.
+
+    `elixir_version` is Python's version.
+    """
     services = status()
     return Ok(
         {
-            "status": "healthy" if services else "degraded",
+            "status": "healthy" if services and not _has_lost_consensus() else "degraded",
             "timestamp": monotonic_timestamp(),
             "services": services.value
             if isinstance(services, Ok)
@@ -92,6 +96,17 @@ def health() -> Result[dict[str, Any]]:
             "otp_release": platform.python_implementation(),
         }
     )
+
+
+def _has_lost_consensus() -> bool:
+    """Return whether consensus has begun, has no leader, and does not answer within the time of an election."""
+    try:
+        statuses = [it.raft_status for it in node().members() if it.status == "alive" and it.raft_status]
+        if any(it.cluster_id for it in statuses) and not any(it.role == "leader" for it in statuses):
+            node().kv.get("foundation/consensus", timeout=_ELECTION_S)
+    except fdn.Error as error:
+        return isinstance(error, fdn.Unreachable | fdn.DeadlineExceeded)
+    return False
 
 
 def version() -> str:

@@ -1,9 +1,13 @@
-"""The 2.0 functions for routing, channels and locks, on one node."""
+"""The 2.0 functions for routing, channels, locks and health, on one node."""
+
+import types
 
 import pytest
 
-from fdn.foundation import OK, Channels, Coordination, Discovery, receive
+import fdn
+from fdn.foundation import OK, Channels, Coordination, Discovery, Foundation, application, receive
 from fdn.registry.instance import Instance
+from fdn.runtime.membership.view import Standing
 
 pytestmark = pytest.mark.usefixtures("services")
 WAIT_MS = 60_000
@@ -26,3 +30,15 @@ def test_releasing_what_is_no_lock_is_invalid_input():
     result = Coordination.acquire_lock("whole", timeout=WAIT_MS)
     assert Coordination.release_lock(result).error.error_type == "invalid_input"
     assert Coordination.release_lock(result[1]) == OK
+
+
+@pytest.mark.parametrize(("answers", "status"), [(True, "healthy"), (False, "degraded")])
+def test_health_is_degraded_if_consensus_has_no_leader_and_does_not_answer(node, monkeypatch, answers, status):
+    def get(*_, **__):
+        if not answers:
+            raise fdn.Unreachable("no majority answers")
+
+    voter = types.SimpleNamespace(status="alive", raft_status=Standing(cluster_id="founded", role="voter"))
+    leaderless = types.SimpleNamespace(members=lambda: [voter], kv=types.SimpleNamespace(get=get))
+    monkeypatch.setattr(application, "node", lambda: leaderless)
+    assert Foundation.health().value["status"] == status
