@@ -78,6 +78,8 @@ class HealingPart(Part):
 
     def on_view(self, view: View) -> None:
         self._start_tasks()
+        for remedy in self._remedies.values():
+            remedy.on_view()
 
     def problems(self) -> Iterator[Problem]:
         yield from self._frozen.problems()

@@ -82,6 +82,9 @@ class Remedy(abc.ABC):
     def on_disabled(self) -> None:  # noqa: B027
         """End this remedy's lasting effects on this node. Called when it is disabled, and when the node stops."""
 
+    def on_view(self) -> None:  # noqa: B027
+        """Adapt this remedy's lasting effects on this node to a changed view. It needs no healer and no majority."""
+
     # -- for subclasses
 
     def step(

@@ -157,6 +157,7 @@ class EjectRemedy(ExperimentRemedy):
             self._restore_timers[action.service] = self.kernel.host.loop.call_later(
                 action.lasts_s, self._restore, action.service
             )
+            self.on_view()
 
     async def _compare(self, action: HealingAction, situation: Situation) -> HealingAction:
         if (member := situation.members.get(action.node)) is None:
@@ -193,6 +194,12 @@ class EjectRemedy(ExperimentRemedy):
     def on_disabled(self) -> None:
         for service in list(self._restore_timers):
             self._restore(service)
+
+    def on_view(self) -> None:
+        """Put back each instance that is the last one. The loss of its siblings may have stopped the healer too."""
+        for service in list(self._restore_timers):
+            if not self._instances(service)[0] - {self.kernel.identity.name}:
+                self._restore(service)
 
     def _masked_outliers(self, situation: Situation) -> Iterator[Problem]:
         """Yield `instance_worse` again for an undone ejection, while its whole service still has a regression.
