@@ -179,6 +179,10 @@ class EjectRemedy(ExperimentRemedy):
         return await self._run(action, [gauge], switch, {0: 1})
 
     async def relapse(self, action: HealingAction, situation: Situation) -> str:
+        later = (it for it in situation.actions if it.enabled and it.number > action.number)
+        is_repeated = any((it.remedy, it.target) == (self.KIND, action.target) for it in later)
+        if is_repeated or situation.now > action.ended_at + action.lasts_s:
+            return ""  # the term is over, so this action is not what keeps the instance out
         symptoms = situation.of_kind(*_REGRESSIONS, "service_gone", "instance_worse", "hot_key")
         # Only while the instance is still ejected can a symptom show that the ejection has not helped.
         for it in symptoms if action.node not in self._instances(action.service)[0] else ():

@@ -62,3 +62,9 @@ async def test_an_ejected_instance_returns_without_a_majority_when_its_last_sibl
         cluster.kill("n1")
         await cluster.advance(15)
         assert await survivor.call("pay", timeout=2) == "n2"
+
+
+@virtual
+async def test_an_ejection_stays_helped_when_the_slow_instance_returns_as_planned():
+    async with shop(2, slow_on_n2, "eject", eject_s=40) as cluster:
+        await reach(cluster[0], "helped", "helped")
