@@ -30,7 +30,7 @@ from fdn.services.healing.healing_store import HealingRecords, HealingStore
 from fdn.services.healing.node_remedies import RepairRemedy, ReplaceRemedy, RestartRemedy, record_restart
 from fdn.services.healing.planning import process_of, summary_of
 from fdn.services.healing.requests import HealingHistory, HealingPlan, HealingPolicy
-from fdn.services.healing.sensors import FrozenReports, PathReaders, callers_of, calls_of, marked_paths
+from fdn.services.healing.sensors import FrozenReports, PathReaders, callers_of, calls_of, handled_calls, marked_paths
 from fdn.services.healing.service_remedies import DriftRemedy, EjectRemedy, RollbackRemedy
 from fdn.services.healing.settings import REMEDY_KINDS, HealingSettings, remedy_kinds
 from fdn.system_requests.retry import any_error, with_retries
@@ -193,6 +193,7 @@ class HealingPart(Part):
             callers={it: callers_of(self.kernel, it) for it in request.services},
             calls=calls_of(self.kernel, request.services),
             process=process_of(self.kernel.control.last_view.members.get(self.kernel.identity.node)),
+            handled={it: handled_calls(self.kernel, it) for it in request.services},
         )
 
     @responds_to(requests.ReportFrozen)

@@ -213,6 +213,8 @@ class NodeFindings(msgspec.Struct, frozen=True):
         callers: For each requested service, the member's services that have called it.
         calls: The requested services' call counters since `process` started, by `in SERVICE` and `out SERVICE`.
         process: The id of the member's current process.
+        handled: For each requested service, the calls that `process` has handled. Every error counts as a bad call,
+            even one that is the caller's fault.
     """
 
     work: str = ""
@@ -222,6 +224,7 @@ class NodeFindings(msgspec.Struct, frozen=True):
     callers: dict[str, list[str]] = {}
     calls: Samples = {}
     process: str = ""
+    handled: dict[str, ComparedCalls] = {}
 
 
 @request("fdn.heal.examine", _READ, "read")

@@ -14,13 +14,22 @@ from fdn.scopes.background import cancel
 from fdn.services.config.canary_analysis import CallSample, Samples, pooled
 from fdn.services.config.requests import ConfigDrift
 from fdn.services.healing.planning import process_of
-from fdn.services.healing.requests import ReportFrozen
+from fdn.services.healing.requests import ComparedCalls, ReportFrozen
 from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
 
-__all__ = ("DriftSensor", "FrozenReports", "PathReaders", "callers_of", "calls_of", "config_tree", "marked_paths")
+__all__ = (
+    "DriftSensor",
+    "FrozenReports",
+    "PathReaders",
+    "callers_of",
+    "calls_of",
+    "config_tree",
+    "handled_calls",
+    "marked_paths",
+)
 
 _DRIFT_EVERY_S: Final = 10.0
 _MEMBERS_PER_S: Final = 10
@@ -59,6 +68,14 @@ def calls_of(kernel: "Kernel", services: Sequence[str]) -> Samples:
             errors = sum(meter.errors_in_share().values())
             found.append({f"{direction} {service}": CallSample(errors, meter.read())})
     return pooled(found)
+
+
+def handled_calls(kernel: "Kernel", service: str) -> ComparedCalls:
+    """Return the calls and casts of `service` that this node has handled. Every error counts as a bad call."""
+    handlers = (it for it in kernel.recorder.meters() if it.activity in ("call.in", "cast.in"))
+    meters = [it for it in handlers if _is_target_of(it.target, service)]
+    errors = sum(sum(it.errors.copy().values()) for it in meters)
+    return ComparedCalls(calls=sum(it.read().count for it in meters), bad=errors)
 
 
 def _is_target_of(target: str, service: str) -> bool:

@@ -23,6 +23,7 @@ A replaced healer therefore stops switching.
 import abc
 import asyncio
 import functools
+import math
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -58,6 +59,8 @@ _SLOW_SHARE: Final = 2 / 3  # share of its window that is slow by the time `serv
 # safety factor on a service's estimated calls, because load balancing learns to avoid a bad instance
 _MARGIN: Final = 1.4
 _REQUEST_ITEMS_MAX: Final = 200  # paths or services in one request
+_MORE_REFUSALS: Final = 0.25  # excess in the siblings' share of unsuccessful calls that forbids an ejection
+_REFUSALS_MIN: Final = 3
 _REGRESSIONS: Final = ("error_budget", "service_slow")
 
 
@@ -121,11 +124,18 @@ class EjectRemedy(ExperimentRemedy):
     def __init__(self, kernel: "Kernel", settings: HealingSettings) -> None:
         super().__init__(kernel, settings)
         self._restore_timers: dict[str, asyncio.TimerHandle] = {}  # timers that end the ejections, by service
+        # the members' findings when this node first saw an outlier, by the problem's id
+        self._first_findings: dict[str, Mapping[str, NodeFindings]] = {}
 
     async def propose_steps(self, situation: Situation) -> list[HealingStep]:
         steps = []
         listed = sorted(situation.of_kind("instance_worse"), key=lambda it: len(it.causes))  # callees first
-        for problem in (*listed, *self._masked_outliers(situation)):
+        outliers = [*listed, *self._masked_outliers(situation)]
+        services = sorted({it.service for it in outliers})[:_REQUEST_ITEMS_MAX]
+        findings = await self._examine_all(services) if services else {}
+        first = self._first_findings
+        self._first_findings = {it.id: first.get(it.id, findings) for it in outliers}
+        for problem in outliers:
             earlier = situation.recent_actions(self.settings.window_s, self.KIND, problem.subject)
             ready, total = self._instances(problem.service)
             if problem.node not in ready or not _is_ongoing(problem, situation):
@@ -133,6 +143,9 @@ class EjectRemedy(ExperimentRemedy):
             lasts_s = self.settings.eject_s * 2 ** min(len(earlier), _DOUBLINGS_MAX)
             # At least half of the instances must stay in service.
             is_needed = 2 * (len(ready) - 1) < total
+            obstacle = f"only {len(ready) - 1} of {total} instances would remain" if is_needed else ""
+            if not obstacle and _do_siblings_refuse(problem, ready, findings, first.get(problem.id, {})):
+                obstacle = "its siblings refuse or fail more calls"
             step = self.step(
                 [problem],
                 situation,
@@ -146,7 +159,7 @@ class EjectRemedy(ExperimentRemedy):
                 within_s=self._within_s(problem),
                 expect=f"the callers of {problem.service} have fewer failed or slow calls",
                 undo="put the instance back at once",
-                obstacle=f"only {len(ready) - 1} of {total} instances would remain" if is_needed else "",
+                obstacle=obstacle,
             )
             steps.append(step)
         return steps
@@ -458,6 +471,27 @@ def _is_ongoing(problem: Problem, situation: Situation) -> bool:
     """Return whether a problem is serious, and had a bad call recently and after the last action ended."""
     is_serious = problem.kind != "error_budget" or problem.level == "critical"
     return is_serious and problem.evidence_age_s <= min(_CONFIRM_S, situation.now - situation.settled_at)
+
+
+def _do_siblings_refuse(
+    outlier: Problem, ready: set[str], findings: Mapping[str, NodeFindings], earlier: Mapping[str, NodeFindings]
+) -> bool:
+    """Return whether far more calls end in an error on the siblings than on the outlier, since the `earlier` findings.
+
+    A refusal such as `Denied` is quick and counts as the caller's fault, so an instance that only refuses looks best.
+    """
+
+    def count(name: str) -> ComparedCalls:
+        found, old = findings.get(name, NodeFindings()), earlier.get(name, NodeFindings())
+        total, before = (it.handled.get(outlier.service, ComparedCalls()) for it in (found, old))
+        if found.process != old.process or total.calls <= before.calls:
+            return total
+        return ComparedCalls(calls=total.calls - before.calls, bad=total.bad - before.bad)
+
+    own = count(outlier.node)
+    siblings = [count(name) for name in ready - {outlier.node}]
+    tolerated = (own.bad / own.calls + _MORE_REFUSALS) * sum(it.calls for it in siblings) if own.calls else math.inf
+    return sum(it.bad for it in siblings) >= max(_REFUSALS_MIN, tolerated)
 
 
 def _ejection_first(situation: Situation) -> str:

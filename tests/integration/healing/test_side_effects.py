@@ -1,6 +1,7 @@
 """A remedy must not make things worse, and its record must say what it did."""
 
 import asyncio
+import collections
 import contextlib
 from typing import Annotated
 
@@ -68,3 +69,23 @@ async def test_an_ejected_instance_returns_without_a_majority_when_its_last_sibl
 async def test_an_ejection_stays_helped_when_the_slow_instance_returns_as_planned():
     async with shop(2, slow_on_n2, "eject", eject_s=40) as cluster:
         await reach(cluster[0], "helped", "helped")
+
+
+@pytest.mark.parametrize("is_everywhere", [False, True])
+@virtual
+async def test_an_instance_is_not_ejected_for_siblings_that_refuse_more_calls(is_everywhere):
+    calls = collections.Counter()
+
+    async def pay(node: fdn.Node) -> None:
+        calls[node.name] += 1
+        await slow_on_n2(node)
+        if calls[node.name] % 2 if is_everywhere else node.name == "n1":
+            raise fdn.Denied("the token is not valid")
+
+    async with shop(2, pay, "eject") as cluster:
+        if is_everywhere:
+            await reach(cluster[0], "helped")
+            return
+        await cluster.advance(40)
+        assert not await cluster[0].healing.history()
+        assert [it.obstacle for it in await cluster[0].healing.plan()] == ["its siblings refuse or fail more calls"]
