@@ -19,6 +19,7 @@ from fdn.services.config.layers import unknown_path_hint
 from fdn.services.config.model import (
     CLUSTER_WIDE,
     DRIFT_REPAIR,
+    HEALER,
     ConfigState,
     MergeConflict,
     ValueChange,
@@ -193,7 +194,8 @@ class ConfigReports:
         if before["drift"]:
             await self._replica.request_members("mend", sorted({it["node"] for it in before["drift"]}))
             report = await self.drift(query)
-        if values := {it["path"]: it["expected"] for it in report["drift"] if it.get("majority")}:
+        rows = [it for it in report["drift"] if request.author != HEALER or not it.get("never_take_back")]
+        if values := {it["path"]: it["expected"] for it in rows if it.get("majority")}:
             why, base = request.why or "mend drift with the value of most nodes", self._replica.state.head.stable.number
             await self._releaser.set(replace(request, values=values, why=why + DRIFT_REPAIR, base=base))
             report = await self.drift(query)
@@ -233,6 +235,7 @@ def _outliers(rows: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
     # local differences do not matter if a release covers the path, or if the field may differ by node
     if any(row["layer"] == "cluster" or row.get("per_node") for row in rows):
         return
+    mark = {"never_take_back": True} if any(row.get("never_take_back") for row in rows) else {}
     rows = [row for row in rows if row["layer"] in _LOCAL]
     texts = [msgspec.json.encode(row["value"], order="sorted") for row in rows]
     for usual, count in collections.Counter(texts).most_common(1):
@@ -246,6 +249,7 @@ def _outliers(rows: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
                     "reason": f"its {row['layer']} ({row['source']}) differs from {count} of {len(rows)} nodes",
                     "layer": row["layer"],
                     "majority": 2 * count > len(rows) and not row["secret"],  # `fix` puts no local secret in the store
+                    **mark,
                 }
 
 

@@ -152,6 +152,7 @@ def _drift_problem(row: Mapping[str, Any]) -> Problem:
     """Return the problem `config_drift` for one row of the drift report. Its `hold_s=None` means `alerts.worse_s`."""
     # The healer cannot fix a differing default, which comes from new code, or a setting, which needs a restart.
     is_mendable = row.get("majority", True) and row.get("layer") != "default" and not row["path"].startswith("fdn.")
+    is_mendable = is_mendable and not row.get("never_take_back")
     sentence = f"{row['node']} runs {row['path']} = {row['running']!r:.60}, and {row['expected']!r:.60} is expected"
     if row["running"] is None and row["expected"] is None:
         sentence, is_mendable = f"{row['node']} cannot read its files for the section {row['path']}", False

@@ -89,3 +89,25 @@ async def test_an_instance_is_not_ejected_for_siblings_that_refuse_more_calls(is
         await cluster.advance(40)
         assert not await cluster[0].healing.history()
         assert [it.obstacle for it in await cluster[0].healing.plan()] == ["its siblings refuse or fail more calls"]
+
+
+async def deploy(cluster, folder, name, text):
+    """Start or restart a node with this text in its file of values."""
+    if name in [it.name for it in cluster.nodes]:
+        await cluster.stop(name)
+    (file := folder / f"{name}.toml").write_text(f"[config.shop]\n{text}")
+    node = await cluster.start(name, parts={"config": {"values_file": str(file)}})
+    return node.config(Shop)
+
+
+@pytest.mark.parametrize("is_edited_later", [False, True])
+@virtual
+async def test_drift_leaves_a_kill_switch_in_one_file(tmp_path, is_edited_later):
+    async with Cluster(2) as cluster:
+        odd = await deploy(cluster, tmp_path, "n3", "" if is_edited_later else "is_on = false")
+        assert [it.config(Shop).now.is_on for it in cluster.nodes] == [True, True, is_edited_later]
+        (tmp_path / "n3.toml").write_text("[config.shop]\nis_on = false")
+        await cluster[0].healing.enable("drift")
+        await cluster.advance(45)
+        assert not odd.now.is_on
+        assert "config_drift:shop.is_on@n3" in [it.id for it in await cluster[0].problems.ls()]
