@@ -111,3 +111,20 @@ async def test_drift_leaves_a_kill_switch_in_one_file(tmp_path, is_edited_later)
         await cluster.advance(45)
         assert not odd.now.is_on
         assert "config_drift:shop.is_on@n3" in [it.id for it in await cluster[0].problems.ls()]
+
+
+@virtual
+async def test_a_drift_repair_follows_the_files_once_no_node_has_its_value(tmp_path):
+    async with Cluster(1) as cluster:
+        configs = [
+            await deploy(cluster, tmp_path, f"w{number}", f"fee = {fee}") for number, fee in enumerate((1, 1, 9))
+        ]
+        assert [it.now.fee for it in configs] == [1, 1, 9]
+        await cluster[0].ask("n1", "fdn.config.fix", {})
+        for name, wanted in (("w0", 1), ("w1", 2)):
+            await deploy(cluster, tmp_path, name, "fee = 2")
+            await cluster.advance(15)
+            assert configs[2].now.fee == wanted
+        await deploy(cluster, tmp_path, "w2", "fee = 2")
+        await cluster.advance(15)
+        assert (await cluster["w2"].config(Shop).history())[0].why == "the local values agree again"
