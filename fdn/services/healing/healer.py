@@ -262,7 +262,7 @@ class HealingLoop:
             return needless if _has_ended(action, situation) else action
         if now - action.ended_at > self._settings.relapse_s or not (fault := await remedy.relapse(action, situation)):
             return action
-        result = f"the fault returned after {rough_duration(now - action.ended_at)}: {fault}"
+        result = f"{remedy.RELAPSE} after {rough_duration(now - action.ended_at)}: {fault}"
         if action.undo and action.remedy in situation.policy.enabled and situation.running is None:
             return replace(action, outcome="undoing", result=result, ended_at=0.0, revised_at=now)
         return replace(action, outcome="failed", result=result, revised_at=now)

@@ -39,6 +39,7 @@ class Remedy(abc.ABC):
     """
 
     KIND: ClassVar[str]
+    RELAPSE: ClassVar[str] = "the fault returned"  # begins the result of an action that `relapse` has revised
 
     def __init__(self, kernel: "Kernel", settings: HealingSettings) -> None:
         self.kernel = kernel

@@ -61,6 +61,7 @@ _MARGIN: Final = 1.4
 _REQUEST_ITEMS_MAX: Final = 200  # paths or services in one request
 _MORE_REFUSALS: Final = 0.25  # excess in the siblings' share of unsuccessful calls that forbids an ejection
 _REFUSALS_MIN: Final = 3
+_HARMED: Final = ", since it runs the value of most nodes"  # ends the result of a `drift` action that did harm
 _REGRESSIONS: Final = ("error_budget", "service_slow")
 
 
@@ -267,11 +268,14 @@ class _ConfigRemedy(Remedy):
         return [self.kernel.identity.name]
 
     async def undo(self, action: HealingAction) -> None:
+        if self._is_newest(action):
+            why = f"action {action.number} did not help"
+            await self.send_request(RollbackConfig(base=self._config.head.stable.number, author=AUTHOR, why=why))
+
+    def _is_newest(self, action: HealingAction) -> bool:
+        """Return whether the action has made the stable release."""
         stable = self._config.head.stable
-        if stable.by.author == AUTHOR and stable.parent == int(action.basis):
-            await self.send_request(
-                RollbackConfig(base=stable.number, author=AUTHOR, why=f"action {action.number} did not help")
-            )
+        return stable.by.author == AUTHOR and stable.parent == int(action.basis)
 
     @property
     def _config(self) -> HealerTrial:
@@ -425,6 +429,7 @@ class DriftRemedy(_ConfigRemedy):
     """Corrects the drift of one path, as `fdn config drift --fix` does."""
 
     KIND = "drift"
+    RELAPSE = "a fault followed"
 
     async def propose_steps(self, situation: Situation) -> list[HealingStep]:
         by_path: dict[str, list[Problem]] = {}
@@ -434,6 +439,7 @@ class DriftRemedy(_ConfigRemedy):
             history = await self._config.history() if by_path else ReleaseHistory([], [])
         except Error:
             return []
+        harmful = {key for it in situation.actions if it.result.endswith(_HARMED) for key in it.problems}
         return [
             self.step(
                 problems,
@@ -452,11 +458,20 @@ class DriftRemedy(_ConfigRemedy):
                 expect=f"all nodes run the expected value of {path}",
                 undo="take that release back",
                 obstacle=""
-                if all(it.numbers.get("mendable") for it in problems) and not history.is_majority_value_revoked(path)
+                if all(it.numbers.get("mendable") and it.id not in harmful for it in problems)
+                and not history.is_majority_value_revoked(path)
                 else "an operator must choose the value",
             )
             for path, problems in by_path.items()
         ]
+
+    async def relapse(self, action: HealingAction, situation: Situation) -> str:
+        """Return a sentence that shows that the drift is back, or that the release has harmed an overruled node."""
+        for it in situation.of_kind("instance_worse"):
+            is_overruled = f"config_drift:{action.path}@{it.node}" in action.problems
+            if is_overruled and 0 <= it.since - action.at <= self.settings.check_s and self._is_newest(action):
+                return it.sentence + _HARMED
+        return await super().relapse(action, situation)
 
     async def act(self, action: HealingAction) -> None:
         # checked again, because a new healer resends the request

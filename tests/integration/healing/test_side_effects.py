@@ -128,3 +128,17 @@ async def test_a_drift_repair_follows_the_files_once_no_node_has_its_value(tmp_p
         await deploy(cluster, tmp_path, "w2", "fee = 2")
         await cluster.advance(15)
         assert (await cluster["w2"].config(Shop).history())[0].why == "the local values agree again"
+
+
+@virtual
+async def test_a_drift_repair_that_breaks_its_node_is_undone_and_not_repeated(tmp_path):
+    async def pay(node: fdn.Node) -> None:
+        if (node.config(Shop).now.fee == 2) != (node.name == "n3"):
+            raise OSError("the wrong schema")
+
+    async with shop(2, pay, "drift") as cluster:
+        canary = await deploy(cluster, tmp_path, "n3", "fee = 2")
+        await reach(cluster[0], "undone")
+        await cluster.advance(60)
+        assert canary.now.fee == 2
+        assert len(await cluster[0].healing.history()) == 1
