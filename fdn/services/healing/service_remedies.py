@@ -300,7 +300,7 @@ class RollbackRemedy(ExperimentRemedy, _ConfigRemedy):
                 return []
         except Error:
             return []
-        steps = [self._step(it, situation) for it in recent.experiments(regressions)]
+        steps = [self._step(it, recent.history, situation) for it in recent.experiments(regressions)]
         proposals = [self._proposal(it, recent.history, situation) for it in recent.proposals(regressions)]
         released_at = {it.number: it.by.at for it in recent.releases}
         return steps + sorted(proposals, key=lambda it: abs(_onset(it) - released_at[it.releases[0]]))
@@ -308,15 +308,15 @@ class RollbackRemedy(ExperimentRemedy, _ConfigRemedy):
     def _proposal(self, found: ReleaseSuspects, history: ReleaseHistory, situation: Situation) -> HealingStep:
         """Return a step that never runs. It calls for an operator at the point where an experiment would begin."""
         (release,) = found.releases
-        step = self._step(found, situation)
+        step = self._step(found, history, situation)
         command = history.command_without(release)
         rule = "a secret" if history.changes_secret(release) else "text, a list or a map for slowness"
         obstacle = f"only an operator takes back {rule}; if {step.target} is a mistake, run `{command}`"
         return replace(step, command=command, obstacle=step.obstacle or obstacle, is_stopped=not step.obstacle, undo="")
 
-    def _step(self, found: ReleaseSuspects, situation: Situation) -> HealingStep:
+    def _step(self, found: ReleaseSuspects, history: ReleaseHistory, situation: Situation) -> HealingStep:
         suspects, blamed, gauges = found
-        fields = _release_fields(suspects)
+        fields = _release_fields(suspects, history)
         stable, trial = self._config.head.stable, self._config.head.trial
         newest = stable if stable.is_rollback else suspects[0]
         fact = (
@@ -409,7 +409,7 @@ class RollbackRemedy(ExperimentRemedy, _ConfigRemedy):
             return action
         await confirm_current()
         await config.keep(base, f"with this release {action.with_remedy}, and without it {action.without_remedy}")
-        return replace(action, **_release_fields([it for it in suspects if it.number in action.releases]))
+        return replace(action, **_release_fields([it for it in suspects if it.number in action.releases], history))
 
     async def _recent(self, regressions: Sequence[Problem]) -> RecentReleases | None:
         """Return the releases near a regression's start or near the present; None if none of them can be reverted."""
@@ -524,10 +524,11 @@ def _onset(action: HealingStep) -> float:
     return action.since - _SLOW_SHARE * action.numbers.get("window_s", 0.0) * ("usual_s" in action.numbers)
 
 
-def _release_fields(releases: Sequence[StoredRelease]) -> dict[str, Any]:
-    """Return the fields of a step that name its releases."""
+def _release_fields(releases: Sequence[StoredRelease], history: ReleaseHistory) -> dict[str, Any]:
+    """Return the fields of a step that name its releases, and the paths that it takes back."""
     target = f"release {', '.join(str(it.number) for it in reversed(releases))}"
     authors = ", ".join(dict.fromkeys(it.by.author or "an unnamed author" for it in releases))
-    paths = list(dict.fromkeys(path_of(change.path) for it in releases for change in it.changes))
+    changed = [change.path for it in releases for change in it.changes]
+    paths = list(dict.fromkeys(map(path_of, history.values_without([it.number for it in releases]) or changed)))
     action = f"take back {target} by {authors} ({', '.join(paths[:3])}{', ...' * bool(paths[3:])})"
     return {"target": target, "action": action, "releases": tuple(it.number for it in releases)}

@@ -142,3 +142,17 @@ async def test_a_drift_repair_that_breaks_its_node_is_undone_and_not_repeated(tm
         await cluster.advance(60)
         assert canary.now.fee == 2
         assert len(await cluster[0].healing.history()) == 1
+
+
+@virtual
+async def test_a_rollback_names_only_the_paths_that_it_takes_back():
+    async def pay(node: fdn.Node) -> None:
+        now = node.config(Shop).now
+        if now.fee and now.batch and not now.is_on:
+            raise OSError("switched off")
+
+    async with shop(1, pay, "rollback") as cluster:
+        await cluster.advance(10)
+        await cluster[0].config(Shop).set(is_on=False, batch=99)
+        await reach(cluster[0], "undone")
+        assert {it.action.rpartition(" (")[2] for it in await cluster[0].healing.history()} == {"shop.batch)"}
