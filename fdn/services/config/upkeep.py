@@ -1,8 +1,8 @@
 """Adapts the released values to what a deployment has changed on the nodes.
 
 A *drift repair* is a value that `fdn config drift --fix` or the healer has released, because the nodes' local values
-differed. It ends when they agree again. Once no node has its value locally, it follows the majority, or ends if there is
-none. A released value whose field has become a secret is sealed in the store.
+differed. It ends when they agree again. Once no node has its value locally, it follows the majority, or ends if there
+is none. A released value whose field has become a secret is sealed in the store.
 """
 
 import contextlib

@@ -10,8 +10,6 @@ import pytest
 import fdn
 from fdn.testing import Cluster, virtual
 
-pytestmark = pytest.mark.long
-
 
 class Shop(fdn.Config):
     fee: int = 1
@@ -45,9 +43,12 @@ async def shop(count, handler, remedy, **healing):
 
 async def reach(node, *outcomes):
     """Wait until the newest actions have these outcomes, the newest first."""
-    async with asyncio.timeout(150):
-        while tuple(it.outcome for it in await node.healing.history())[: len(outcomes)] != outcomes:
-            await asyncio.sleep(1)
+    for _ in range(150):
+        actions = (await node.healing.history()).actions
+        if tuple(it.outcome for it in actions[: len(outcomes)]) == outcomes:
+            return
+        await asyncio.sleep(1)
+    raise AssertionError(actions)
 
 
 async def slow_on_n2(node: fdn.Node) -> str:
@@ -65,6 +66,7 @@ async def test_an_ejected_instance_returns_without_a_majority_when_its_last_sibl
         assert await survivor.call("pay", timeout=2) == "n2"
 
 
+@pytest.mark.long
 @virtual
 async def test_an_ejection_stays_helped_when_the_slow_instance_returns_as_planned():
     async with shop(2, slow_on_n2, "eject", eject_s=40) as cluster:
@@ -115,12 +117,12 @@ async def test_drift_leaves_a_kill_switch_in_one_file(tmp_path, is_edited_later)
 
 @virtual
 async def test_a_drift_repair_follows_the_files_once_no_node_has_its_value(tmp_path):
-    async with Cluster(1) as cluster:
+    async with Cluster(0) as cluster:
         configs = [
             await deploy(cluster, tmp_path, f"w{number}", f"fee = {fee}") for number, fee in enumerate((1, 1, 9))
         ]
         assert [it.now.fee for it in configs] == [1, 1, 9]
-        await cluster[0].ask("n1", "fdn.config.fix", {})
+        await cluster[0].ask("w0", "fdn.config.fix", {})
         for name, wanted in (("w0", 1), ("w1", 2)):
             await deploy(cluster, tmp_path, name, "fee = 2")
             await cluster.advance(15)
@@ -130,6 +132,7 @@ async def test_a_drift_repair_follows_the_files_once_no_node_has_its_value(tmp_p
         assert (await cluster["w2"].config(Shop).history())[0].why == "the local values agree again"
 
 
+@pytest.mark.long
 @virtual
 async def test_a_drift_repair_that_breaks_its_node_is_undone_and_not_repeated(tmp_path):
     async def pay(node: fdn.Node) -> None:
