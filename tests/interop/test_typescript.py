@@ -219,6 +219,15 @@ const next = client.kv.watch("quiet").next();
 await client.close();
 assert.equal((await next).done, true);
 """,
+    "a watch starts at its call": """
+for (let round = 0; round < 20; round++) {
+  const watch = client.kv.watch("early", { signal: AbortSignal.timeout(60_000) });
+  await client.kv.put("early", `${round}`);
+  await client.kv.put("early", "later");
+  const change = (await watch.next()).value;
+  assert.equal(change.now.text, `${round}`);
+}
+""",
     "calls share one listener of their signal": """
 const aborter = new AbortController();
 const { signal } = aborter;

@@ -4,10 +4,11 @@ import type { Connection } from "./connection.js";
 import { FdnError } from "./errors.js";
 import type { Lock } from "./locks.js";
 import { checkOptions, LIMITS } from "./options.js";
-import { type Duration, type Limits, seconds } from "./time.js";
+import { type Duration, deadlineOf, type Limits, seconds, within } from "./time.js";
 import { encode } from "./values.js";
 
 const POLL_S = 20;
+const FOREVER = Number.POSITIVE_INFINITY;
 
 export interface Row {
   key: string;
@@ -40,37 +41,36 @@ export interface WriteOptions extends Limits {
 export interface WatchOptions {
   /** Watch all keys that begin with `key`. */
   prefix?: boolean;
-  /** The first revision wanted. The default is the next one. */
+  /** The first revision wanted. The default is the next one after the call of `watch`. */
   since?: number;
   signal?: AbortSignal;
 }
 
 type WireRow = Omit<Row, "text">;
 type WireChange = { key: string; revision: number; now: WireRow | null; before: WireRow | null };
+type Poll = { changes: WireChange[]; next: number; compacted: number; skip?: number };
 
 const rowOf = (row: WireRow): Row => ({ ...row, text: Buffer.from(row.value).toString() });
 
 /** Linearizable keys. A write is repeated through a failover, and takes effect once. */
 export class Kv {
   readonly #connection: Connection;
+  /** The watches' requests for their first revisions, which no later read or write may overtake. */
+  readonly #starts = new Set<Promise<unknown>>();
 
   constructor(connection: Connection) {
     this.#connection = connection;
   }
 
   async get(key: string, limits?: Limits): Promise<Row | undefined> {
-    return (await this.#connection.ask<{ rows: WireRow[] }>("fdn.kv.get", { key }, limits)).rows.map(rowOf)[0];
+    return (await this.#read({ key }, limits)).rows.map(rowOf)[0];
   }
 
   /** Yields the rows whose keys begin with `prefix`, in order. */
   async *list(prefix: string, limits?: Limits): AsyncGenerator<Row> {
     for (let start = "", isCut = true; isCut; ) {
       const fields = { key: prefix, prefix: true, start };
-      const { rows, count } = await this.#connection.ask<{ rows: WireRow[]; count: number }>(
-        "fdn.kv.get",
-        fields,
-        limits,
-      );
+      const { rows, count } = await this.#read(fields, limits);
       yield* rows.map(rowOf);
       isCut = rows.length > 0 && rows.length < count;
       start = `${rows.at(-1)?.key}\0`;
@@ -91,21 +91,39 @@ export class Kv {
     return (await this.#write({ op: "delete", key }, options)).length > 0;
   }
 
-  /** Yields each change, until the client closes. Rejects with `conflict` if the store has forgotten some. */
-  async *watch(key: string, options: WatchOptions = {}): AsyncGenerator<Change> {
+  /** Yields each change after this call, until the client closes. Rejects with `conflict` if the store has forgotten some. */
+  watch(key: string, options: WatchOptions = {}): AsyncGenerator<Change> {
+    const start = this.#start(key, options);
+    const settled: Promise<unknown> = start.catch(() => {}).finally(() => this.#starts.delete(settled));
+    this.#starts.add(settled);
+    this.#connection.writes.holdUntil(settled);
+    return this.#changes(key, options, start);
+  }
+
+  /** Resolves to the position at which a watch begins. */
+  async #start(key: string, options: WatchOptions): Promise<Pick<Poll, "next">> {
     checkOptions(options, ["prefix", "since", "signal"]);
-    const { prefix = false, since = 0, signal } = options;
-    type Answer = { changes: WireChange[]; next: number; compacted: number; skip?: number };
+    const { prefix = false, since, signal } = options;
+    return since ? { next: since } : this.#poll({ key, prefix, since: 0, wait_s: 0 }, signal);
+  }
+
+  #poll(fields: Record<string, unknown>, signal: AbortSignal | undefined): Promise<Poll> {
+    return this.#connection.ask("fdn.kv.watch", fields, { signal, timeout: FOREVER });
+  }
+
+  async *#changes(key: string, options: WatchOptions, start: Promise<Pick<Poll, "next">>): AsyncGenerator<Change> {
+    const { prefix = false, since, signal } = options;
     const wasOpen = !this.#connection.isClosed;
+    let mayStartLate = !since;
     let page: { skip?: number } = {}; // of a revision that exceeds one message
-    for (let next = since; ; ) {
-      const fields = { key, prefix, since: next, wait_s: next && POLL_S, ...page };
-      let answer: Answer;
+    for (let position: Pick<Poll, "next"> | undefined; ; ) {
+      let answer: Poll;
       try {
-        answer = await this.#connection.ask<Answer>("fdn.kv.watch", fields, {
+        position ??= await start;
+        answer = await this.#poll(
+          { key, prefix, since: position.next, wait_s: position.next && POLL_S, ...page },
           signal,
-          timeout: Number.POSITIVE_INFINITY,
-        });
+        );
       } catch (error) {
         if (wasOpen && this.#connection.isClosed && !signal?.aborted) return;
         if ("skip" in page || !(error instanceof FdnError && error.details.reason === "too_large")) throw error;
@@ -114,15 +132,27 @@ export class Kv {
       }
       page = answer.skip ? { skip: answer.skip } : {};
       if (answer.compacted) {
-        throw new FdnError("conflict", `the changes of ${key} since revision ${next} are forgotten`, {
+        const error = new FdnError("conflict", `the changes of ${key} since revision ${position.next} are forgotten`, {
           hint: "read the key, and watch again",
         });
+        if (!mayStartLate) throw error;
+        this.#connection.events.onWarning(error); // the loop has begun long after the call
+        answer = { changes: [], next: 0, compacted: 0 };
       }
+      mayStartLate = false;
       for (const { now, before, ...change } of answer.changes) {
         yield { ...change, now: now ? rowOf(now) : undefined, before: before ? rowOf(before) : undefined };
       }
-      next = answer.next;
+      position = { next: answer.next };
     }
+  }
+
+  async #read(fields: Record<string, unknown>, limits: Limits = {}): Promise<{ rows: WireRow[]; count: number }> {
+    if (!this.#starts.size) return this.#connection.ask("fdn.kv.get", fields, limits);
+    const { timeout = "30s", signal } = limits;
+    const deadline = deadlineOf(timeout);
+    await within("fdn.kv.get", Promise.all(this.#starts), deadline, signal);
+    return this.#connection.ask("fdn.kv.get", fields, { timeout: Math.max(0, deadline - performance.now()), signal });
   }
 
   async #write(

@@ -75,6 +75,11 @@ export class Writes {
     }
   }
 
+  /** Makes later writes wait for a promise, which must not reject. */
+  holdUntil(settled: Promise<unknown>): void {
+    this.#lastTicket = this.#lastTicket.then(() => settled);
+  }
+
   /** Lets the writes under way finish, and closes the session. After a failure, the session expires. */
   async close(): Promise<void> {
     const close = async () => {
