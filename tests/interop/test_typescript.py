@@ -273,6 +273,31 @@ def test_a_write_outlasts_a_cluster_that_has_forgotten_its_session(project):
         assert program.stdout.readline() == b"1\n"
 
 
+REPLACED = """
+for (let count = 0; count < 20; count++) await client.kv.add("count");
+const watch = client.kv.watch("count");
+await client.kv.add("count");
+console.log((await watch.next()).value.now.text);
+await new Promise((resolve) => client.on("connect", resolve));
+for (let count = 0; count < 60; count++) await client.kv.add("count", 1, { timeout: "60s" });
+console.log(await watch.next().catch((error) => error.code));
+await client.close();
+"""
+
+
+def test_a_watch_fails_when_its_store_is_replaced(project):
+    (project / "replaced.mjs").write_text(PRELUDE + REPLACED)
+    with contextlib.ExitStack() as stack:
+        endpoint = f"tcp://127.0.0.1:{free_port(4)}"
+        first = stack.enter_context(fdn.sync.Node(cluster="test", bind=endpoint))
+        command = ["node", project / "replaced.mjs"]
+        program = stack.enter_context(launch(command, env=environment(first), stdout=subprocess.PIPE))
+        assert program.stdout.readline() == b"21\n"
+        first.close()
+        stack.enter_context(fdn.sync.Node(cluster="test", bind=endpoint))
+        assert program.stdout.readline() == b"conflict\n"
+
+
 OVERSIZED = """
 import { connect } from "fdn-client";
 const client = await connect({ timeout: "60s" });

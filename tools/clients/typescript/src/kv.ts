@@ -48,7 +48,16 @@ export interface WatchOptions {
 
 type WireRow = Omit<Row, "text">;
 type WireChange = { key: string; revision: number; now: WireRow | null; before: WireRow | null };
-type Poll = { changes: WireChange[]; next: number; compacted: number; skip?: number };
+type Poll = { changes: WireChange[]; next: number; compacted: number; skip?: number; nonces?: [Nonce, Nonce] };
+/** Identifies the history up to a revision. It is 0 if unknown, and -1 if the store has not reached the revision. */
+type Nonce = number | bigint;
+/** The next revision of a watch, with the nonce of the revision before it. */
+type Position = { next: number; nonce?: Nonce };
+
+function positionAfter({ next, nonces: [, nonce] = [0, 0] }: Poll, former?: Position): Position {
+  if (nonce > 0) return { next, nonce };
+  return next === former?.next ? former : { next };
+}
 
 const rowOf = (row: WireRow): Row => ({ ...row, text: Buffer.from(row.value).toString() });
 
@@ -101,22 +110,22 @@ export class Kv {
   }
 
   /** Resolves to the position at which a watch begins. */
-  async #start(key: string, options: WatchOptions): Promise<Pick<Poll, "next">> {
+  async #start(key: string, options: WatchOptions): Promise<Position> {
     checkOptions(options, ["prefix", "since", "signal"]);
     const { prefix = false, since, signal } = options;
-    return since ? { next: since } : this.#poll({ key, prefix, since: 0, wait_s: 0 }, signal);
+    return since ? { next: since } : positionAfter(await this.#poll({ key, prefix, since: 0, wait_s: 0 }, signal));
   }
 
   #poll(fields: Record<string, unknown>, signal: AbortSignal | undefined): Promise<Poll> {
     return this.#connection.ask("fdn.kv.watch", fields, { signal, timeout: FOREVER });
   }
 
-  async *#changes(key: string, options: WatchOptions, start: Promise<Pick<Poll, "next">>): AsyncGenerator<Change> {
+  async *#changes(key: string, options: WatchOptions, start: Promise<Position>): AsyncGenerator<Change> {
     const { prefix = false, since, signal } = options;
     const wasOpen = !this.#connection.isClosed;
     let mayStartLate = !since;
     let page: { skip?: number } = {}; // of a revision that exceeds one message
-    for (let position: Pick<Poll, "next"> | undefined; ; ) {
+    for (let position: Position | undefined; ; ) {
       let answer: Poll;
       try {
         position ??= await start;
@@ -131,6 +140,12 @@ export class Kv {
         continue;
       }
       page = answer.skip ? { skip: answer.skip } : {};
+      const [nonce] = answer.nonces ?? [];
+      if (nonce && position.nonce && nonce !== position.nonce) {
+        throw new FdnError("conflict", `the store of ${key} was replaced by an older or empty one`, {
+          hint: "read the key, and watch again",
+        });
+      }
       if (answer.compacted) {
         const error = new FdnError("conflict", `the changes of ${key} since revision ${position.next} are forgotten`, {
           hint: "read the key, and watch again",
@@ -143,7 +158,7 @@ export class Kv {
       for (const { now, before, ...change } of answer.changes) {
         yield { ...change, now: now ? rowOf(now) : undefined, before: before ? rowOf(before) : undefined };
       }
-      position = { next: answer.next };
+      position = positionAfter(answer, position);
     }
   }
 
