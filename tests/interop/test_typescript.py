@@ -228,6 +228,28 @@ for (let round = 0; round < 20; round++) {
   assert.equal(change.now.text, `${round}`);
 }
 """,
+    "a destroyed Readable ends its quiet subscription or stream": """
+const { Readable } = await import("node:stream");
+await client.serve("silent", async function* (_, { signal }) {
+  yield 1;
+  await new Promise((resolve) => signal.addEventListener("abort", resolve));
+});
+const subscription = await client.subscribe("seldom");
+await client.publish("seldom", 1);
+for (const source of [subscription, client.stream("silent")]) {
+  const readable = Readable.from(source);
+  await new Promise((resolve) => readable.on("data", resolve));
+  await new Promise(setImmediate);
+  await new Promise((resolve) => readable.destroy().on("close", resolve));
+}
+""",
+    "a stream reads its input at its call": """
+await client.serve("once", async function* ({ page }) { yield page; });
+const input = { page: 0 };
+const pages = client.stream("once", input);
+input.page = 1;
+assert.equal((await pages.next()).value, 0);
+""",
     "calls share one listener of their signal": """
 const aborter = new AbortController();
 const { signal } = aborter;

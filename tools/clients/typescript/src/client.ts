@@ -7,6 +7,7 @@ import { Connection } from "./connection.js";
 import { isExiting } from "./drops.js";
 import { FdnError, isTransient } from "./errors.js";
 import { type ConsumeOptions, type DurableEvent, Inbox, type SubscribeOptions, type Subscription } from "./events.js";
+import { interruptible } from "./iterators.js";
 import { type Keys, readKeys } from "./keys.js";
 import { Kv } from "./kv.js";
 import type { Link, Queued } from "./link.js";
@@ -22,6 +23,7 @@ import {
   type SendOptions,
 } from "./options.js";
 import { type Context, type Handle, Served, Starter } from "./serving.js";
+import type { Call } from "./session.js";
 import { encodeBody } from "./streams.js";
 import { newTaskId, type SubmitOptions, TaskRun, Tasks } from "./tasks.js";
 import { type Duration, deadlineOf, type Limits, milliseconds, sleep, within } from "./time.js";
@@ -101,6 +103,18 @@ function byName(name: string, input: unknown, parameters: readonly string[]): un
   if (parameters.length < 2 || !Array.isArray(input)) return input;
   if (input.length <= parameters.length) return Object.fromEntries(input.map((value, at) => [parameters[at], value]));
   throw new FdnError("bad_request", `${input.length} arguments do not fit ${name}(${parameters.join(", ")})`);
+}
+
+/** Runs a function now. Returns a function that gives its result, or throws its error. */
+function outcomeOf<T>(run: () => T): () => T {
+  try {
+    const result = run();
+    return () => result;
+  } catch (error) {
+    return () => {
+      throw error;
+    };
+  }
 }
 
 /** A client of a cluster. After losing its node it moves to another, with its subscriptions, services and workers. */
@@ -185,18 +199,36 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
   }
 
   /** Reads a streamed reply, by default without a time limit. Leaving the loop cancels the handler. */
-  async *stream<Name extends keyof A["streams"] & string>(
+  stream<Name extends keyof A["streams"] & string>(
     name: Name,
     ...[input, options = {}]: Arguments<A["streams"][Name]["input"], SendOptions>
   ): AsyncGenerator<A["streams"][Name]["result"]> {
-    checkOptions(options, SEND);
-    const request = this.#request("data", name, input, { timeout: Number.POSITIVE_INFINITY, ...options });
-    const { answer, close } = await this.#connection.open({ ...request, readsStream: true });
-    try {
-      for (let item = await answer.next(); item; item = await answer.next()) yield item.value() as never;
-    } finally {
-      close();
+    const encoded = outcomeOf(() => {
+      checkOptions(options, SEND);
+      return this.#request("data", name, input, options);
+    });
+    const connection = this.#connection;
+    let call: Call | undefined;
+    let isLeft = false;
+    async function* read(): AsyncGenerator<never> {
+      const request = encoded();
+      const { timeout } = { timeout: Number.POSITIVE_INFINITY, ...options };
+      call = await connection.open({
+        ...request,
+        deadline: deadlineOf(timeout ?? connection.timeoutMs),
+        readsStream: true,
+      });
+      try {
+        if (isLeft) return;
+        for (let item = await call.answer.next(); item; item = await call.answer.next()) yield item.value() as never;
+      } finally {
+        call.close();
+      }
     }
+    return interruptible(read(), () => {
+      isLeft = true;
+      call?.close();
+    });
   }
 
   /** Sends a one-way message, at most once. It waits only while the connection or the receiver is full. */

@@ -4,6 +4,7 @@ import type { Connection } from "./connection.js";
 import type { FdnError } from "./errors.js";
 import { Fifo } from "./fifo.js";
 import { Stamps } from "./handover.js";
+import { interruptible } from "./iterators.js";
 import { Offer, type Registration } from "./offer.js";
 import type { Context } from "./serving.js";
 import { type Duration, endsWithin, type Limits } from "./time.js";
@@ -113,7 +114,11 @@ export class Inbox<T> extends Offer implements Subscription<T> {
     this.changes.notify();
   }
 
-  async *[Symbol.asyncIterator](): AsyncIterator<Event<T>> {
+  [Symbol.asyncIterator](): AsyncIterator<Event<T>> {
+    return interruptible(this.#read(), () => void this.stop());
+  }
+
+  async *#read(): AsyncGenerator<Event<T>> {
     this.#readers += 1;
     try {
       while (true) {
