@@ -250,6 +250,14 @@ const pages = client.stream("once", input);
 input.page = 1;
 assert.equal((await pages.next()).value, 0);
 """,
+    "a lock's waiter outlasts a pause beyond its ttl": """
+const holder = await client.lock("paused", { ttl: "1h" });
+const waiter = client.lock("paused", { ttl: "30s" });
+const now = performance.now.bind(performance);
+performance.now = () => now() + 31_000; // stands for a pause
+await holder.release();
+assert.equal((await waiter).signal.aborted, false);
+""",
     "calls share one listener of their signal": """
 const aborter = new AbortController();
 const { signal } = aborter;

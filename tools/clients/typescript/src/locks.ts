@@ -6,6 +6,7 @@ import { checkOptions, LIMITS } from "./options.js";
 import { type Duration, deadlineOf, type Limits, milliseconds, sleep, within } from "./time.js";
 
 const POLL_S = 20;
+const RETRIED_TTL_MS_MIN = 1000; // a shorter session might expire in every attempt
 const EXPIRED = "its session has expired";
 const FOREVER = Number.POSITIVE_INFINITY;
 
@@ -61,6 +62,8 @@ export async function acquire(
     await within("the release", closing, deadlineOf(connection.timeoutMs)).catch(() => {});
   };
   void renew(connection, session, lease, lost.signal).then(lose, (error) => lose(error.message));
+  const hasExpired = () => performance.now() >= lease.confirmedAt + ttlMs;
+  const mustQueueAgain = () => ttlMs >= RETRIED_TTL_MS_MIN && hasExpired();
   let claim: Claim | null;
   try {
     claim = await connection.ask<Claim>("fdn.line.enter", { ...line, session, sequence: 1 }, limits());
@@ -68,14 +71,18 @@ export async function acquire(
       const wait: Record<string, unknown> = { ...line, claim: claim.claim, until: "held", wait_s: POLL_S };
       claim = await connection.ask<Claim | null>("fdn.line.wait", wait, limits());
     }
+    if (mustQueueAgain()) lose(EXPIRED);
     lost.signal.throwIfAborted();
     if (!claim) throw new FdnError("conflict", `the claim on lock ${name} was removed`);
   } catch (error) {
+    // A waiter holds nothing, so a pause or an outage costs it only its place in the queue.
+    const waitsOn = (error as FdnError).code === "conflict" && mustQueueAgain();
     await giveUp();
+    if (waitsOn) return acquire(connection, name, { ...options, ...limits() }, held);
     throw error;
   }
   const signal = checkedSignal(lost.signal, () => {
-    if (!lost.signal.aborted && performance.now() >= lease.confirmedAt + ttlMs) lose(EXPIRED);
+    if (!lost.signal.aborted && hasExpired()) lose(EXPIRED);
   });
   const release = (): Promise<void> => {
     if (signal.reason?.code === "conflict" && !closing) connection.events.onWarning(signal.reason);
