@@ -258,6 +258,13 @@ performance.now = () => now() + 31_000; // stands for a pause
 await holder.release();
 assert.equal((await waiter).signal.aborted, false);
 """,
+    "a submission's timeout names the submission": """
+const { setImmediate } = globalThis;
+globalThis.setImmediate = () => {}; // the batch never leaves
+const submitted = client.submit("late", {}, { timeout: 0 });
+globalThis.setImmediate = setImmediate;
+await assert.rejects(submitted, { code: "deadline_exceeded", message: /no node has confirmed the submission/ });
+""",
     "calls share one listener of their signal": """
 const aborter = new AbortController();
 const { signal } = aborter;

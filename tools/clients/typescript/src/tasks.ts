@@ -121,7 +121,11 @@ export class Tasks {
     };
     if (task.packed.length <= INLINE_BYTES_MAX) {
       const bytes = task.packed.length + (options.headers ? encode(options.headers).length : 0);
-      return this.#submissions.add(name, task, bytes, deadlineOf(timeout), signal);
+      return this.#submissions.add(name, task, bytes, deadlineOf(timeout), signal).catch((cause) => {
+        if (cause.code !== "deadline_exceeded" || signal?.aborted) throw cause;
+        const hint = "the task may be stored or not; submit it again with the same id";
+        throw new FdnError(cause.code, `no node has confirmed the submission of task ${name} in time`, { hint, cause });
+      });
     }
     const body = encode({ name, tasks: [task] });
     const request = {
