@@ -56,6 +56,8 @@ export interface DurableEvent<T = unknown> extends Context {
 }
 
 export interface ConsumeOptions extends Limits {
+  /** The time limit for joining the group. It does not limit a handler. */
+  timeout?: Duration;
   /** The durable group, which keeps its position. Its members share the events. */
   group: string;
   /** The number of handlers at once. The default is 1. */
