@@ -265,6 +265,22 @@ const submitted = client.submit("late", {}, { timeout: 0 });
 globalThis.setImmediate = setImmediate;
 await assert.rejects(submitted, { code: "deadline_exceeded", message: /no node has confirmed the submission/ });
 """,
+    "a close fails no call beside another instance": """
+let former;
+let isDeployed = false;
+const deploy = async () => {
+  const next = await connect({ timeout: "60s" });
+  await next.serve("deployed", () => new Promise((resolve) => setTimeout(resolve, 5)));
+  await former?.close();
+  former = next;
+};
+await deploy();
+const callers = Array.from({ length: 8 }, async () => { while (!isDeployed) await client.call("deployed"); });
+for (let round = 0; round < 10; round++) await deploy();
+isDeployed = true;
+await Promise.all(callers);
+await former.close();
+""",
     "calls share one listener of their signal": """
 const aborter = new AbortController();
 const { signal } = aborter;

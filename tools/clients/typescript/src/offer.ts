@@ -130,6 +130,11 @@ export class Offer {
     this.#end();
   }
 
+  /** Stops for the client's `close`, and resolves when the messages under way are handled. */
+  finish(): Promise<void> {
+    return this.stop();
+  }
+
   /** Ends the offer at once, and counts its backlog. */
   abandon(_reason: string): void {}
 

@@ -15,6 +15,7 @@ import { encode } from "./values.js";
 import { type Incoming, Kind, Meta } from "./wire.js";
 
 const PROGRESS_MS = 100;
+const CLOSING_DRAIN_MS = 1000; // for which a closing client takes the calls that are under way
 const WAITING_MAX = 1024; // jobs beyond the limit of one offer, from a node that has no window for them
 
 /** What every handler knows of its call. */
@@ -211,6 +212,12 @@ export class Served extends Offer implements Handle {
 
   async drain(): Promise<void> {
     await this.drainNodes();
+    await this.stop();
+  }
+
+  override async finish(): Promise<void> {
+    // The node must choose other instances before this one refuses a call.
+    if (this.failsOnUnsubscribe && !this.#isStopping) await endsWithin(this.drainNodes(), CLOSING_DRAIN_MS);
     await this.stop();
   }
 
