@@ -281,6 +281,16 @@ isDeployed = true;
 await Promise.all(callers);
 await former.close();
 """,
+    "a close waits for a subscription's loop": """
+const subscription = await client.subscribe("backlog");
+await client.publish("backlog", 1);
+let closing;
+for await (const _ of subscription) {
+  closing ??= client.close();
+  for (let turn = 0; turn < 5; turn++) await new Promise(setImmediate);
+  await client.cast("math.add", { a: 1, b: 2 });
+}
+""",
     "calls share one listener of their signal": """
 const aborter = new AbortController();
 const { signal } = aborter;

@@ -388,7 +388,7 @@ export class Client<A extends Api = Api> implements AsyncDisposable {
   async #close(deadline: number): Promise<void> {
     const connection = this.#connection;
     const offers = [...connection.backlogs];
-    await within("closing", Promise.all(offers.map((it) => it.stop())), deadline).catch(() => {});
+    await within("closing", Promise.all(offers.map((it) => it.finish())), deadline).catch(() => {});
     for (const offer of offers) if (offer instanceof Served) offer.abandon("the client has closed");
     this.#takesPosts = false;
     // One round trip confirms an idle client. Posts that have waited for room need a further one.

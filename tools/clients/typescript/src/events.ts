@@ -10,6 +10,8 @@ import type { Context } from "./serving.js";
 import { type Duration, endsWithin, type Limits } from "./time.js";
 import { type Incoming, Meta } from "./wire.js";
 
+const CLOSING_PATIENCE_MS = 1000; // short, because the loop's body may itself await `close`
+
 export interface Event<T = unknown> {
   subject: string;
   payload: T;
@@ -145,10 +147,20 @@ export class Inbox<T> extends Offer implements Subscription<T> {
     this.backlog.openWindow(); // END must come although no loop reads
     await this.drainNodes();
     await this.stop();
+    await this.#untilRead(this.connection.timeoutMs);
+  }
+
+  override async finish(): Promise<void> {
+    await this.stop();
+    await this.#untilRead(CLOSING_PATIENCE_MS);
+  }
+
+  /** Resolves when the loops have ended, or have taken no event for `patienceMs`. */
+  async #untilRead(patienceMs: number): Promise<void> {
     const read = this.changes.until(() => !this.#readers);
     for (let before = Number.POSITIVE_INFINITY; this.#events.length < before; ) {
       before = this.#events.length;
-      if (await endsWithin(read, this.connection.timeoutMs)) return;
+      if (await endsWithin(read, patienceMs)) return;
     }
   }
 
