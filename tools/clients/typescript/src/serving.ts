@@ -15,7 +15,7 @@ import { encode } from "./values.js";
 import { type Incoming, Kind, Meta } from "./wire.js";
 
 const PROGRESS_MS = 100;
-const CLOSING_DRAIN_MS = 1000; // for which a closing client takes the calls that are under way
+const CLOSING_DRAIN_SHARE = 0.2; // of the timeout, for which a closing client takes the calls that are under way
 const WAITING_MAX = 1024; // jobs beyond the limit of one offer, from a node that has no window for them
 
 /** What every handler knows of its call. */
@@ -217,7 +217,8 @@ export class Served extends Offer implements Handle {
 
   override async finish(): Promise<void> {
     // The node must choose other instances before this one refuses a call.
-    if (this.failsOnUnsubscribe && !this.#isStopping) await endsWithin(this.drainNodes(), CLOSING_DRAIN_MS);
+    const drainMs = CLOSING_DRAIN_SHARE * this.connection.timeoutMs;
+    if (this.failsOnUnsubscribe && !this.#isStopping) await endsWithin(this.drainNodes(), drainMs);
     await this.stop();
   }
 
