@@ -518,16 +518,14 @@ static void dispatch(connection *from, const envelope *heard)
         on_envelope(from, heard);
 }
 
-/* The first frame is the batch, the others what came beside it. The envelopes after `until` wait for the next turn. */
-static void on_frames(connection *from, const mp_span *frames, uint32_t count, int64_t until)
+/* The envelopes after `until` wait for the next turn. */
+static void read_batch(connection *from, open_batch *open, int64_t until)
 {
-    batch batch;
     envelope heard;
-    if (batch_open(&batch, frames[0]) != BATCH_GOOD)
-        return; /* section 8: dropped, and nothing is answered */
-    while (from->state != CLOSED && batch_next(&batch, &heard)) {
+    from->reading = open;
+    while (from->state != CLOSED && batch_next(&open->rest, &heard)) {
         mp_writer body = {0};
-        if (!inline_body(&heard, frames + 1, count - 1, &body)) {
+        if (!inline_body(&heard, open->frames + 1, open->count - 1, &body)) {
             mp_free(&body);
             continue;
         }
@@ -537,6 +535,21 @@ static void on_frames(connection *from, const mp_span *frames, uint32_t count, i
             dispatch(from, &heard);
         mp_free(&body);
     }
+    from->reading = NULL;
+}
+
+void set_batch_aside(connection *from)
+{
+    if (from->reading)
+        read_batch(from, from->reading, 0);
+}
+
+/* The first frame is the batch, the others what came beside it. Section 8: a malformed batch gets no answer. */
+static void on_frames(connection *from, const mp_span *frames, uint32_t count, int64_t until)
+{
+    open_batch open = {.frames = frames, .count = count};
+    if (batch_open(&open.rest, frames[0]) == BATCH_GOOD)
+        read_batch(from, &open, until);
 }
 
 /* A backlog of slow handlers must not hide a notice on another connection, such as that of a drain. */

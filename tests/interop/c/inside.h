@@ -45,6 +45,21 @@ typedef struct {
     uint64_t left;
 } allowance;
 
+/* A batch whose envelopes are being dispatched. */
+typedef struct {
+    batch rest;
+    const mp_span *frames;
+    uint32_t count;
+} open_batch;
+
+/* A running `event` or `called` handler. */
+typedef struct handler_run {
+    const struct handler_run *outer;
+    uint64_t registration_id;
+    unsigned depth;
+    int64_t began_at;
+} handler_run;
+
 /* One connection: a DEALER for one attempt. */
 typedef struct {
     fdn *client;
@@ -63,6 +78,7 @@ typedef struct {
     bool takes_attachments, has_flows, has_handover, has_subscription_end;
     uint64_t posted_before;                 /* `transmitted` when the previous session ended */
     enum { NAMED, UNNAMED, NAMING } naming; /* of the client's lost connection on this channel */
+    open_batch *reading;
     queue unread;          /* the rest of a batch whose turn has ended */
     queue exempt, waiting; /* what does not need credit goes ahead */
     uint64_t posted, transmitted, settled; /* totals of casts and events, over all nodes: see posts.c */
@@ -130,7 +146,7 @@ typedef struct fdn_call_state call_state;
 /* A registration at one node. */
 typedef struct {
     enum { ABSENT, SUBSCRIBED, CONFIRMED, DRAINING, ENDED } state;
-    queue kept; /* incoming messages that wait for the end of the older legs */
+    queue kept; /* incoming messages that wait for the end of the older legs, or of a handler */
 } leg;
 
 typedef struct {
@@ -187,6 +203,9 @@ struct fdn {
     int64_t read_until;   /* the messages that arrived before this time have been read */
     int64_t behind_since; /* the first poll since then that left messages unread, or 0 */
     int poll_depth;  /* above 0 inside a handler */
+    const handler_run *running; /* the innermost handler */
+    bool awaits_messages;       /* the innermost poll is a handler's, and blocks without an open call */
+    uint64_t kept_delivered;    /* a total */
     bool has_losses; /* of casts or events, since the last `fdn_flush` */
     bool has_kept;   /* whether a leg may have kept messages */
     bool has_due_kept; /* whether their turn has ended before they were delivered */
@@ -233,6 +252,7 @@ bool may_send_waiting(const connection *to);
 void pump(connection *to);
 void limit_unread(connection *of);
 bool receive(connection *from, int frames_max, int64_t until); /* returns whether further envelopes may wait */
+void set_batch_aside(connection *from); /* a nested poll must read the rest of an open batch first */
 void discard_unsent(connection *lost);
 void watch(connection *watched);
 

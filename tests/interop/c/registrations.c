@@ -3,13 +3,16 @@
  * A registration lasts until the program or a node ends it. Its SUBSCRIBE is sent after each WELCOME, and has no
  * deadline, so no outage is too long. The call that the program gets only observes the first answer.
  *
- * A registration has a leg at each session. During a move, a leg keeps its messages until the older legs have ended. */
+ * A registration has a leg at each session. During a move, a leg keeps its messages until the older legs have ended.
+ * A leg also keeps its casts and events while their handler waits for a call. */
 #include "inside.h"
 
 #include <stdlib.h>
 #include <string.h>
 
 #define RESUBSCRIBE_MS 1000
+#define NESTING_MAX 256 /* handlers on the stack, of which each takes about 9 KiB */
+#define CYCLE_MS 1000   /* a handler that waits for this time may wait for a call to its own service */
 #define CONSUMER_PREFIX "fdn.durable."
 #define STOPPED "its subscription or service has stopped"
 
@@ -254,11 +257,51 @@ void end_registrations(fdn *client, session *at)
     }
 }
 
+/* Returns the innermost running handler of a registration, or NULL. */
+static const handler_run *run_of(const fdn *client, const registration *made)
+{
+    const handler_run *run = client->running;
+    while (run && run->registration_id != made->id)
+        run = run->outer;
+    return run;
+}
+
+/* A call re-enters its handler, because that handler may wait for it. The frames of a request stream cannot be kept. */
+static bool waits_for_handler(const fdn *client, const registration *made, int64_t kind)
+{
+    if (kind == CORE || made->takes_stream || run_of(client, made) == NULL)
+        return false;
+    return client->running->depth >= NESTING_MAX || (kind != CALL && !client->awaits_messages);
+}
+
+/* Removes the first call from a queue. Returns NULL if the queue has none. */
+static outgoing *take_call(queue *from)
+{
+    outgoing *call = NULL;
+    for (size_t left = from->size; left > 0; left--) {
+        outgoing *entry = shift(from);
+        if (call == NULL && entry->envelope.kind == CALL)
+            call = entry;
+        else
+            push(from, entry);
+    }
+    return call;
+}
+
+/* Removes the kept message whose handler may run. Returns NULL if there is none. */
+static outgoing *take_due(const fdn *client, const registration *made, queue *kept)
+{
+    if (!waits_for_handler(client, made, kept->first->envelope.kind))
+        return shift(kept);
+    bool may_be_cycle = made->service && now_ms() >= run_of(client, made)->began_at + CYCLE_MS;
+    return may_be_cycle && !waits_for_handler(client, made, CALL) ? take_call(kept) : NULL;
+}
+
 bool keep(connection *from, registration *made, const envelope *heard)
 {
     fdn *client = from->client;
     leg *later = leg_at(client, made, from->session);
-    if (!later->kept.first && !is_behind(client, made, from->session))
+    if (!later->kept.first && !is_behind(client, made, from->session) && !waits_for_handler(client, made, heard->kind))
         return false;
     push(&later->kept, copy_of(*heard)); /* the node's window bounds this queue */
     client->has_kept = true;
@@ -276,7 +319,10 @@ static bool deliver_next(fdn *client)
             client->has_kept |= kept->first != NULL;
             if (kept->first == NULL || is_behind(client, made, at))
                 continue;
-            outgoing *entry = shift(kept);
+            outgoing *entry = take_due(client, made, kept);
+            if (entry == NULL)
+                continue;
+            client->kept_delivered++;
             if (!entry->dropped)
                 deliver(&at->connections[made->channel], made, &entry->envelope);
             forget(entry);

@@ -58,8 +58,12 @@ static bool is_left_to_bye(const fdn *client, const envelope *call)
 
 void deliver(connection *from, registration *made, const envelope *heard)
 {
-    if (made && heard->kind != CORE && from->client->is_draining)
-        from->progress_at = now_ms();
+    fdn *client = from->client;
+    handler_run run = {.outer = client->running, .registration_id = made ? made->id : 0, .began_at = now_ms()};
+    run.depth = run.outer ? run.outer->depth + 1 : 1;
+    client->running = &run;
+    if (made && heard->kind != CORE && client->is_draining)
+        from->progress_at = run.began_at;
     if (heard->kind == CORE)
         on_flow_notice(from, heard);
     else if (made == NULL && heard->kind != CALL)
@@ -68,6 +72,7 @@ void deliver(connection *from, registration *made, const envelope *heard)
         on_event(from->client, heard);
     else if (heard->kind != EVENT && !is_left_to_bye(from->client, heard))
         on_call(from, made, heard);
+    client->running = run.outer;
 }
 
 static void deliver_in_turn(connection *from, const envelope *heard)
@@ -331,7 +336,10 @@ static bool poll_once(fdn *client, int fd, long timeout_ms)
     zmq_pollitem_t items[1 + 2 * CHANNELS * SESSIONS_MAX] = {{.fd = fd, .events = ZMQ_POLLIN}};
     connection *polled[CHANNELS * SESSIONS_MAX];
     int count = 0;
+    uint64_t kept_delivered = client->kept_delivered;
     settle(client);
+    if (client->kept_delivered != kept_delivered) /* the program may wait for these messages */
+        timeout_ms = 0;
     EACH_CONNECTION (open, client) {
         if (open->state == CLOSED)
             continue;
@@ -364,11 +372,26 @@ static bool poll_once(fdn *client, int fd, long timeout_ms)
     return items[0].revents != 0; /* the end of a pipe is readable too */
 }
 
+static bool awaits_answer(const fdn *client)
+{
+    for (const call_state *call = client->calls; call; call = call->next)
+        if (!call->call.served && !call->over)
+            return true;
+    return false;
+}
+
 bool fdn_poll(fdn *client, int fd, long timeout_ms)
 {
+    bool outer_awaits_messages = client->awaits_messages;
+    if (client->poll_depth > 0) {
+        client->awaits_messages = timeout_ms != 0 && !awaits_answer(client);
+        EACH_CONNECTION (each, client)
+            set_batch_aside(each);
+    }
     client->poll_depth++;
     bool is_readable = poll_once(client, fd, timeout_ms);
     client->poll_depth--;
+    client->awaits_messages = outer_awaits_messages;
     client->polled_at = now_ms();
     return is_readable;
 }

@@ -8,6 +8,7 @@
  *
  * Use a client from one thread. The client works inside `fdn_poll`, which calls the `fdn_handlers`. A program that serves
  * or subscribes calls `fdn_poll` in a loop. A program that only calls, casts and publishes needs no such loop.
+ * A handler may wait for a call. Its further casts and events then wait in order, while calls and other handlers run.
  * The client reports lost messages and refusals on standard error.
  *
  * Bodies are spans of encoded MessagePack; an empty span is nil. What a function takes it copies; what a handler is
