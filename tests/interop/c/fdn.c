@@ -31,6 +31,7 @@ static void on_call(connection *from, const registration *made, const envelope *
         call->deadline_at = now_ms() + (int64_t)heard->deadline_ms;
     memcpy(call->window, REQUEST_WINDOW, sizeof call->window);
     call->sends = true;
+    call->is_held = !client->has_over_handler;
     call->allowed[0] = call->allowed[1] = UNLIMITED;
     read_pair(mp_find_integer(heard->meta, META_WINDOW), 0, call->allowed);
     if (made == NULL)
@@ -223,6 +224,7 @@ fdn *fdn_open(const char *cluster, const char *name, const char *const *endpoint
     size_t size = strlen(name) + 18;
     client->context = zmq_ctx_new();
     client->handlers = with_all(handlers ? *handlers : (fdn_handlers){0});
+    client->has_over_handler = handlers && handlers->over;
     client->user = user;
     client->cluster = text_copy(cluster, strlen(cluster));
     client->name = text_copy(name, strlen(name));

@@ -64,10 +64,9 @@ static bool has_said_everything(fdn *client)
 
 static void free_client(fdn *client)
 {
-    while (client->calls) {
-        client->calls->dead = true;
-        sweep(client);
-    }
+    for (call_state *call = client->calls; call; call = call->next)
+        call->dead = true;
+    sweep(client);
     for (size_t i = 0; i < SESSIONS_MAX; i++)
         release(&client->sessions[i].identity);
     for (int i = 0; i < CHANNELS; i++)

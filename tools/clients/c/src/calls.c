@@ -4,6 +4,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#define EXPIRED_BYTES_MAX ((size_t)64 << 20) /* bounds a program that never answers */
 #define YEAR_MS (INT64_C(365) * 86400000) /* the deadline that the node gets for a stream without one */
 
 /* What still waits to be sent for this call: dropped, or sent without it. */
@@ -72,6 +73,31 @@ static void free_call(call_state *call)
     free(call);
 }
 
+static size_t bytes_of_call(const call_state *call)
+{
+    return sizeof *call + call->call.body.size + call->call.headers.size + call->received[1] - call->read[1];
+}
+
+static void add_expired(fdn *client, call_state *call)
+{
+    call->next = NULL;
+    *(client->expired ? &client->last_expired->next : &client->expired) = call;
+    client->last_expired = call;
+    call->expired_bytes = bytes_of_call(call);
+    client->expired_bytes += call->expired_bytes;
+}
+
+static void sweep_expired(fdn *client)
+{
+    call_state *call;
+    while ((call = client->expired) &&
+           (!call->is_held || client->is_closing || client->expired_bytes > EXPIRED_BYTES_MAX)) {
+        client->expired = call->next;
+        client->expired_bytes -= call->expired_bytes;
+        free_call(call);
+    }
+}
+
 void sweep(fdn *client)
 {
     for (call_state **at = &client->calls; *at;) {
@@ -82,8 +108,12 @@ void sweep(fdn *client)
         }
         *at = call->next;
         disown(call, false);
-        free_call(call);
+        if (call->is_held)
+            add_expired(client, call);
+        else
+            free_call(call);
     }
+    sweep_expired(client);
 }
 
 static void arrived(call_state *call)
@@ -131,8 +161,20 @@ void leave(call_state *call, bool tell)
         return;
     disown(call, tell);
     call->over = call->dead = true;
+    if (call->is_held) /* a later `fdn_wait` must end */
+        fail_with(call, "cancelled", "the caller waits no longer", false);
     if (tell)
         call->call.client->handlers.over(&call->call);
+}
+
+static void answer_with_failure(call_state *call, const char *code, const char *message, const char *hint)
+{
+    mp_span body = failure_body(code, text_span(message), hint, false);
+    /* ERROR may overtake items, so it is only for a call that has sent none. */
+    if (call->call.wants_answer && !call->over)
+        send_for(call, call->sent[0] > 0 ? END : ERROR, "", body);
+    release(&body);
+    leave(call, false);
 }
 
 void renew(call_state *call)
@@ -151,7 +193,7 @@ void late(call_state *call)
         const fdn_handlers handlers = served->client->handlers;
         handlers.over(served);
         if (!call->dead)
-            fdn_fail(served, "deadline_exceeded", "the deadline of the call has passed", NULL);
+            answer_with_failure(call, "deadline_exceeded", "the deadline of the call has passed", NULL);
         return;
     }
     if (call->limits_silence && call->first && !call->flaw) { /* the sender may wait for this program */
@@ -186,7 +228,7 @@ void came(call_state *call, mp_span body, bool counted)
         arrived(call);
     } else if (call->call.served) {
         call->call.client->handlers.over(&call->call);
-        fdn_fail(&call->call, "bad_request", "an item of the request beyond the window", NULL);
+        answer_with_failure(call, "bad_request", "an item of the request beyond the window", NULL);
     } else {
         cancel(call);
         fail_with(call, "bad_request", "an item of the reply beyond the window", false);
@@ -242,6 +284,7 @@ void fdn_done(fdn_call *call)
 {
     cancel(call->state);
     call->state->dead = true;
+    call->state->is_held = false;
 }
 
 static bool limits_silence(const fdn_request *request)
@@ -319,7 +362,7 @@ void fdn_end(fdn_call *call)
 {
     if (!call->state->over)
         send_for(call->state, END, call->served ? "" : "request", (mp_span){0});
-    call->state->sends = false;
+    call->state->sends = call->state->is_held = false;
     if (call->served)
         leave(call->state, false);
 }
@@ -327,23 +370,22 @@ void fdn_end(fdn_call *call)
 void fdn_fail(fdn_call *call, const char *code, const char *message, const char *hint)
 {
     call_state *state = call->state;
-    mp_span body = failure_body(code, text_span(message), hint, false);
-    if (!call->served) {
-        if (!state->over)
-            send_for(state, END, "request", body);
-        state->sends = false;
-    } else {
-        /* ERROR may overtake items, so it is only for a call that has sent none. */
-        if (call->wants_answer)
-            send_for(state, state->sent[0] > 0 ? END : ERROR, "", body);
-        leave(state, false);
+    state->is_held = false;
+    if (call->served) {
+        answer_with_failure(state, code, message, hint);
+        return;
     }
+    mp_span body = failure_body(code, text_span(message), hint, false);
+    if (!state->over)
+        send_for(state, END, "request", body);
+    state->sends = false;
     release(&body);
 }
 
 void fdn_reply(fdn_call *call, mp_span body)
 {
-    if (call->wants_answer)
+    call->state->is_held = false;
+    if (call->wants_answer && !call->state->over)
         send_for(call->state, REPLY, "", body);
     leave(call->state, false);
 }

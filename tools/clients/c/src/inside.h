@@ -126,6 +126,8 @@ struct fdn_call_state {
     int64_t deadline_at;
     bool over;   /* the far side expects and sends nothing more */
     bool dead;   /* swept at the end of the turn */
+    bool is_held; /* the program has no `over` handler, and has yet to answer this served call */
+    size_t expired_bytes;
     bool is_internal; /* the program does not know this call */
     bool is_sent;     /* its CALL has left, so a lost connection fails it */
     const char *flaw;  /* of its CALL or of an item, for which the next poll fails it */
@@ -197,6 +199,9 @@ struct fdn {
     lost_connection lost[CHANNELS];
     bool deaf[CHANNELS];
     call_state *calls;
+    call_state *expired, *last_expired; /* dead calls that the program may still answer, the oldest first */
+    size_t expired_bytes;
+    bool has_over_handler;
     registration *registrations;
     uint64_t last_id, last_epoch, monitors;
     int64_t polled_at;

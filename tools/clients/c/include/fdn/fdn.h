@@ -46,7 +46,10 @@ typedef struct {
 
 /* One call: of ours, from `fdn_begin` until `fdn_done`; or to a service of ours, from `called` until it is answered
  * with `fdn_reply`, `fdn_fail` or `fdn_end`, or `over`. Either side may have a stream of items to read and one to
- * send. The fields in front are for reading, but for `user`, which is yours. */
+ * send. The fields in front are for reading, but for `user`, which is yours.
+ *
+ * Without an `over` handler, a served call lives until its answer, and a late answer does nothing. Beyond 64 MiB of
+ * calls that have expired, the client frees the oldest. */
 struct fdn_call {
     void *user;
     fdn *client;
