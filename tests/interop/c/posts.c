@@ -73,6 +73,7 @@ static void send_down_to(fdn *client, int channel, mp_span target, size_t bytes,
 
 static void post(fdn *client, int channel, envelope sent, mp_span headers)
 {
+    see_to_fork(client);
     bool is_in_handler = client->poll_depth > 0;
     bool may_poll = !is_in_handler && !awaits_input(client);
     if (may_poll && now_ms() >= client->polled_at + SLICE_MS) /* the node may have said that it stops */
@@ -126,6 +127,7 @@ static bool confirm(connection *of, uint64_t timeout_ms)
 
 bool fdn_flush(fdn *client, uint64_t timeout_ms)
 {
+    see_to_fork(client);
     for (uint64_t number = client->oldest; number <= client->newest; number++)
         for (int channel = DATA; channel <= EVENTS; channel++)
             if (!confirm(&session_at(client, number)->connections[channel], timeout_ms ? timeout_ms : STALL_MS))

@@ -115,6 +115,7 @@ void repeat_registrations(fdn *client)
 
 static fdn_call *add_registration(fdn *client, registration fresh)
 {
+    see_to_fork(client);
     registration *made = mp_room(sizeof *made);
     *made = fresh;
     made->id = ++client->last_id;
@@ -234,6 +235,14 @@ void on_registration_error(connection *from, registration *made, mp_span failure
     fdn_withdraw(client, id);
     if (!is_awaited)
         client->handlers.withdrawn(client->user, id, failure);
+}
+
+void forget_kept(fdn *client)
+{
+    for (registration *made = client->registrations; made; made = made->next)
+        for (leg *each = made->legs; each < made->legs + SESSIONS_MAX; each++)
+            while (each->kept.first)
+                forget(shift(&each->kept));
 }
 
 bool has_registrations(fdn *client, const session *at)

@@ -309,6 +309,39 @@ void lose(connection *lost, const char *why)
     end_calls(client, ended, true, text);
 }
 
+/* Forgets a connection of the parent process without touching its sockets. The parent still has all its messages. */
+static void disinherit(connection *inherited)
+{
+    fdn *client = inherited->client;
+    if (inherited->state != CLOSED)
+        free(inherited->endpoint);
+    inherited->state = CLOSED;
+    while (inherited->unread.first)
+        forget(shift(&inherited->unread));
+    return_held(inherited);
+    discard(client, &inherited->waiting, "they were queued before a fork, so only the parent process sends them");
+    inherited->posted = inherited->settled = inherited->transmitted;
+    release(&client->lost[inherited->channel].node);
+}
+
+void leave_inherited_sessions(fdn *client)
+{
+    static const char why[] = "the process has forked, and the parent keeps the connection";
+    bool was_up = current(client)->up;
+    EACH_CONNECTION (each, client)
+        disinherit(each);
+    forget_kept(client);
+    for (uint64_t number = client->oldest; number <= client->newest + 1; number++)
+        end_session(session_at(client, number), why);
+    client->seeks_candidate = false;
+    client->tried = 0;
+    client->redial_at = now_ms();
+    repeat_registrations(client);
+    for (call_state *call = client->calls; call; call = call->next)
+        call->is_orphan |= call->call.served || !find_registration(client, call->call.id);
+    end_calls(client, current(client), was_up, why);
+}
+
 bool is_session_confirmed(const session *of)
 {
     return is_confirmed(&of->connections[DATA]) && is_confirmed(&of->connections[EVENTS]);

@@ -42,6 +42,7 @@ static bool is_drained(fdn *client)
 
 bool fdn_drain(fdn *client)
 {
+    see_to_fork(client);
     /* UNSUBSCRIBE needs no credit, so it would overtake this client's messages for its own services. */
     EACH_CONNECTION (each, client)
         each->drains_after = each->posted;
@@ -90,6 +91,7 @@ void fdn_close(fdn *client)
         return;
     client->handlers = with_all((fdn_handlers){0}); /* the program may have freed their state */
     client->is_closing = true;
+    see_to_fork(client);
     EACH_CONNECTION (each, client)
         pump(each);
     for (call_state *call = client->calls; call; call = call->next)

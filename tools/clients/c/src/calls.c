@@ -342,6 +342,7 @@ fdn_call *begin_call(connection *through, const fdn_request *request)
 
 fdn_call *fdn_begin(fdn *client, const fdn_request *request)
 {
+    see_to_fork(client);
     return begin_call(&current(client)->connections[channel_of(request->channel)], request);
 }
 

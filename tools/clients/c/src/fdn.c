@@ -7,6 +7,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <time.h>
+#include <unistd.h>
 #include <zmq.h>
 
 #define RECEIVE_TURN 256 /* frames of one connection before another has its turn */
@@ -216,20 +217,37 @@ fdn_handlers with_all(fdn_handlers given)
     };
 }
 
+static void begin_in_process(fdn *client)
+{
+    size_t size = strlen(client->name) + 18;
+    client->process_id = getpid();
+    client->context = zmq_ctx_new();
+    free(client->node);
+    client->node = mp_room(size);
+    snprintf(client->node, size, "%s-%016" PRIx64, client->name, chance());
+}
+
+/* A child lacks libzmq's threads, so it can neither use nor close the inherited context. */
+void see_to_fork(fdn *client)
+{
+    if (client->process_id == getpid())
+        return;
+    begin_in_process(client);
+    if (client->monitors > 0) /* the parent has dialled */
+        leave_inherited_sessions(client);
+}
+
 fdn *fdn_open(const char *cluster, const char *name, const char *const *endpoints, const fdn_handlers *handlers, void *user)
 {
     if (endpoints == NULL || endpoints[0] == NULL)
         return NULL;
     fdn *client = mp_room(sizeof *client);
-    size_t size = strlen(name) + 18;
-    client->context = zmq_ctx_new();
     client->handlers = with_all(handlers ? *handlers : (fdn_handlers){0});
     client->has_over_handler = handlers && handlers->over;
     client->user = user;
     client->cluster = text_copy(cluster, strlen(cluster));
     client->name = text_copy(name, strlen(name));
-    client->node = mp_room(size);
-    snprintf(client->node, size, "%s-%016" PRIx64, name, chance());
+    begin_in_process(client);
     use_endpoints(client, endpoints);
     client->drops_due_at = NEVER;
     client->pause = REDIAL_MS_MIN;
@@ -253,6 +271,7 @@ void fdn_use_keys(fdn *client, const uint8_t *own, const uint8_t *secret, const 
 
 void fdn_listen(fdn *client, const char *channel, bool listening)
 {
+    see_to_fork(client);
     client->deaf[channel_of(channel)] = !listening;
     EACH_CONNECTION (each, client)
         limit_unread(each);
@@ -384,6 +403,7 @@ static bool awaits_answer(const fdn *client)
 
 bool fdn_poll(fdn *client, int fd, long timeout_ms)
 {
+    see_to_fork(client);
     bool outer_awaits_messages = client->awaits_messages;
     if (client->poll_depth > 0) {
         client->awaits_messages = timeout_ms != 0 && !awaits_answer(client);

@@ -180,6 +180,7 @@ typedef struct registration {
 
 struct fdn {
     void *context;
+    long process_id; /* that owns the context */
     fdn_handlers handlers;
     void *user;
     char *cluster, *name, *node;
@@ -326,6 +327,7 @@ void send_registrations(fdn *client); /* queues each SUBSCRIBE and UNSUBSCRIBE t
 void repeat_registrations(fdn *client);
 bool has_registrations(fdn *client, const session *at);
 void end_registrations(fdn *client, session *at);
+void forget_kept(fdn *client);
 void on_registration_reply(connection *from, registration *made);
 void on_registration_end(connection *from, registration *made);
 /* With `is_awaited`, the registration's call tells the program of the failure. */
@@ -352,10 +354,12 @@ void on_members(connection *from, mp_span members);
 bool is_leaving(session *of); /* whether only the confirmation and the BYE remain */
 bool is_session_confirmed(const session *of);
 void end_session(session *ended, const char *why); /* every end of a session passes here */
+void leave_inherited_sessions(fdn *client);
 void lose(connection *lost, const char *why);      /* leaves the node after the end of one connection */
 
 /* fdn.c: the client as a whole */
 fdn_handlers with_all(fdn_handlers given);
+void see_to_fork(fdn *client); /* gives a forked child its own context and id; precedes each use of a socket or queue */
 void on_envelope(connection *from, const envelope *heard);
 void deliver(connection *from, registration *made, const envelope *heard); /* a CALL, CAST, EVENT or mark */
 
