@@ -229,3 +229,33 @@ def test_a_call_passes_the_casts_for_a_hung_receiver(home: Path, tmp_path: Path)
         node.serve("free", lambda: is_free.set())
         assert shell(f"./a.out {node.endpoint}", tmp_path, home) == "0 1 1"
         eventually("every cast begins in order", lambda: begun == [*range(1000)])
+
+
+@pytest.fixture(scope="module")
+def waits(home: Path) -> Path:
+    """The program of `programs/waits.c`."""
+    shell(PKG_CONFIG.replace("c++ shop.cpp", f"cc $CFLAGS '{HERE}/programs/waits.c'"), home, home)
+    return home / "shop"
+
+
+def run_case(program: Path, case: str) -> None:
+    with fdn.sync.Node(cluster="test", bind="tcp://127.0.0.1:0") as node:
+        shell(f"LD_LIBRARY_PATH=~/.local/lib '{program}' {case} {node.endpoint}", program.parent, program.parent)
+
+
+@pytest.mark.parametrize("case", ["events", "casts"])
+def test_a_handler_that_waits_gets_a_burst_in_order(waits: Path, case: str) -> None:
+    run_case(waits, case)
+
+
+@pytest.mark.parametrize("case", ["calls", "cycle", "poll"])
+def test_a_handler_gets_the_messages_that_it_may_wait_for(waits: Path, case: str) -> None:
+    run_case(waits, case)
+
+
+def test_a_late_answer_needs_no_over_handler(waits: Path) -> None:
+    run_case(waits, "late")
+
+
+def test_a_forked_child_and_its_parent_both_use_the_client(waits: Path) -> None:
+    run_case(waits, "fork")
