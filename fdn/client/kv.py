@@ -112,6 +112,8 @@ class ClientKv(KvMethods[ClientRow, RowList[ClientRow], ClientChange, ClientTxnR
             if ttl_s is not None and unknown_field(refusal) == "ttl_s":
                 raise VersionMismatch("the connected node is too old for ttl=", hint="upgrade that node") from refusal
             raise
+        if done.pop("dropped_expiry", False) and ttl is None:
+            self._warn_of_dropped_expiry()
         return ClientTxnResult(done, rows=[[*map(ClientRow, rows)] for rows in done["rows"]])
 
     async def _next_revision(self, key: str, prefix: bool) -> int:

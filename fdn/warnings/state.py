@@ -108,7 +108,7 @@ KEY_SPANS_STREAMS: Final = WarningKind(
 )
 UPDATE_DROPS_EXPIRY: Final = WarningKind(
     id="update_drops_expiry",
-    harm="`kv.update` without `ttl` makes an expiring key permanent.",
+    harm="`kv.update` or `fdn.Add` without `ttl` makes an expiring key permanent.",
     remedy="pass ttl=, or ttl=math.inf for a permanent key",
 )
 EPHEMERAL_KEY_MADE_PERMANENT: Final = WarningKind(

@@ -5,6 +5,7 @@ leader deletes it, on condition that it still has the revision of that record. S
 """
 
 import asyncio
+import contextlib
 import heapq
 import math
 from collections.abc import Callable
@@ -33,7 +34,7 @@ from fdn.errors import Error
 if TYPE_CHECKING:
     from fdn.coordination.raft_group.raft_driver import RaftDriver
 
-__all__ = ("ExpirySweeper", "with_expiry", "without_expiry")
+__all__ = ("ExpirySweeper", "added_entries", "has_dropped_expiry", "with_expiry", "without_expiry")
 
 _BATCH_KEYS: Final = 64  # each takes two of a transaction's 128 operations
 _FOLLOWER_DELAY_S: Final = 1.0  # a follower acts only if the leader does not, such as a leader of version 0.1.0
@@ -64,6 +65,26 @@ def without_expiry(txn: Txn, result: TxnResult) -> TxnResult:
     """Return the result of `with_expiry(txn)` as the result of `txn`."""
     count = len(txn.then if result.succeeded else txn.otherwise)
     return TxnResult(result.succeeded, result.rows[:count], result.revision)
+
+
+def added_entries(txn: Txn, result: TxnResult) -> list[KeyValue]:
+    """Return the entries of users' keys that existed before an `Add` of `txn` changed them."""
+    branch = txn.then if result.succeeded else txn.otherwise
+    added = [rows[0] for step, rows in zip(branch, result.rows, strict=False) if isinstance(step, Add) and rows]
+    return [entry for entry in added if entry.version > 1 and not entry.key.startswith("fdn.")]
+
+
+def has_dropped_expiry(group: "RaftDriver", written: KeyValue) -> bool:
+    """Return whether the write of this entry has made an expiring key permanent. A lagging replica may miss that."""
+    machine = group.machine
+    if not (expiries := machine.get(Get(EXPIRY_PREFIX + written.key))):
+        return False
+    earlier = list(machine.get(Get(written.key)))  # this replica may not have applied the write yet
+    with contextlib.suppress(Compacted):
+        changes = machine.history.since(written.modified, written.key)
+        earlier += [change.before for change in changes if change.key == written.key and change.before is not None]
+    expiring = (written.created, written.version - 1, expiries[0].modified)
+    return any((entry.created, entry.version, entry.modified) == expiring for entry in earlier)
 
 
 class ExpirySweeper:

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from fdn.consensus.machine import Get, Guard, KeyChange, KeyValue, Put, Txn, TxnResult
-from fdn.coordination.key_value.expiry import without_expiry
+from fdn.coordination.key_value.expiry import added_entries, without_expiry
 from fdn.coordination.key_value.idle_watches import IdleWatch, IdleWatchPoller
 from fdn.coordination.key_value.kv_requests import read_kind, transaction_of
 from fdn.coordination.key_value.kv_validation import guard_of, ttl_seconds
@@ -76,7 +76,11 @@ class Kv(KvMethods[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
         return self._execute(Txn(then=(Put(key, value, ephemeral),), guards=_guards(guard)), timeout, ttl)
 
     async def _commit(self, steps: dict[str, Any], ttl: Any, guard: Any, timeout: Duration | None) -> TxnResult:
-        return await self._execute(transaction_of(steps, _guards(guard)), timeout, ttl)
+        operation = transaction_of(steps, _guards(guard))
+        result = await self._execute(operation, timeout, ttl)
+        if ttl is None and (added := added_entries(operation, result)) and await self._bridge.drops_expiry(added):
+            self._warn_of_dropped_expiry()
+        return result
 
     async def _execute(self, operation: Txn, timeout: Duration | None, ttl: Duration | None = None) -> TxnResult:
         timeout_s = self._timeout(timeout)

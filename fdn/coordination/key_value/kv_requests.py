@@ -30,7 +30,7 @@ from fdn.consensus.machine import (
     Txn,
     TxnResult,
 )
-from fdn.coordination.key_value.expiry import without_expiry
+from fdn.coordination.key_value.expiry import added_entries, without_expiry
 from fdn.coordination.key_value.kv_validation import is_shown
 from fdn.coordination.key_value.reserved_keys import covers_reserved_keys, spare_reserved_keys
 from fdn.coordination.requests.awaiting import execute_operation, send_request
@@ -136,6 +136,7 @@ class KvRequests:
     Args:
         sessions_max: The number of sessions that clients may open here. One client may open half of them.
         expiring: Returns a transaction whose keys expire after the given seconds.
+        drops_expiry: Returns whether the write of one of the given entries has made an expiring key permanent.
     """
 
     def __init__(
@@ -144,7 +145,9 @@ class KvRequests:
         loop: asyncio.AbstractEventLoop,
         sessions_max: int,
         expiring: Callable[[Txn, float], Txn],
+        drops_expiry: Callable[[list[KeyValue]], bool] = lambda _: False,
     ) -> None:
+        self._drops_expiry = drops_expiry
         self._expiring = expiring
         self._requester = requester
         self._loop = loop
@@ -194,12 +197,15 @@ class KvRequests:
         else:
             result = await self._commit(fields, operation)
         result = without_expiry(requested, result)
-        return {
+        reply = {
             "succeeded": result.succeeded,
             "rows": list(map(_entry_maps, result.rows)),
             "count": sum(result.totals),
             "revision": result.revision,
         }
+        if fields.ttl_s is None and self._drops_expiry(added_entries(requested, result)):
+            reply["dropped_expiry"] = True
+        return reply
 
     async def _commit(self, fields: _Txn, operation: Txn) -> TxnResult:
         if not fields.session:

@@ -33,7 +33,7 @@ from fdn.system_requests.reason_codes import reason_of
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.raw_values import valid_text
 from fdn.values.tables import AttributeDict
-from fdn.warnings.state import EPHEMERAL_KEY_MADE_PERMANENT, TXN_ALWAYS_TRUE
+from fdn.warnings.state import EPHEMERAL_KEY_MADE_PERMANENT, TXN_ALWAYS_TRUE, UPDATE_DROPS_EXPIRY
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -481,6 +481,9 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
         with contextlib.suppress(Denied):  # a writer need not have the right to read
             if any(entry.session for entry in (await self._read({"key": key}, timeout))["rows"]):
                 report_permanence(self._port.warnings, method)
+
+    def _warn_of_dropped_expiry(self) -> None:
+        self._port.warnings.warn(UPDATE_DROPS_EXPIRY, "fdn.Add", "an expiring key has become permanent")
 
     def _timeout(self, timeout: Duration | None) -> float:
         return self._port.timeout_s if timeout is None else to_seconds("timeout", timeout)

@@ -10,7 +10,7 @@ import functools
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from fdn.consensus.machine import Operation, Txn
+from fdn.consensus.machine import KeyValue, Operation, Txn
 from fdn.coordination.requests.messages import ConsensusReply, ConsensusRequestKind
 from fdn.errors import Error
 from fdn.runtime.loops.plane_thread import PlaneHost
@@ -99,6 +99,11 @@ class ConsensusBridge:
         """Return `txn` with an expiry of `ttl_s` for its keys, as `ConsensusMember.expiring` builds it."""
         member = await self._host.run(self._consensus.member())
         return await self._host.call(lambda: member.expiring(txn, ttl_s))
+
+    async def drops_expiry(self, written: list[KeyValue]) -> bool:
+        """Return the result of `ConsensusMember.drops_expiry`."""
+        member = self._consensus.started_member
+        return member is not None and await self._host.call(lambda: member.drops_expiry(written))
 
     @property
     def is_confirmed(self) -> bool:

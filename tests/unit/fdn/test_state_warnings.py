@@ -98,6 +98,19 @@ async def test_an_update_warns_that_it_ends_an_expiry(is_client, caplog):
             assert await kv.update("k", int, lambda count: count + 1) == 6
 
 
+@faces
+@pytest.mark.parametrize("index", range(3))
+@virtual
+async def test_an_addition_warns_that_it_ends_an_expiry(is_client, index, caplog):
+    async with Cluster(3) as cluster:
+        kv = (cluster.client() if is_client else cluster[index]).kv
+        for ttl in (None, None, "1m", math.inf, None, "1m", "1m"):
+            await kv.txn(then=[fdn.Add("k")], ttl=ttl)
+        await asyncio.sleep(1)  # every replica applies the writes
+        with warns(caplog, "update_drops_expiry"):
+            await kv.txn(then=[fdn.Add("k")])
+
+
 @modes
 @pytest.mark.parametrize("option", [{"rate": "1/s"}, {"concurrency": 1}, {"retries": 2}, {"slots": 1}])
 @virtual

@@ -184,6 +184,11 @@ export class Kv {
     const answer = await this.#connection.writes.commit(encode(fields), options);
     const { succeeded, rows } = answer as { succeeded: boolean; rows: WireRow[][] };
     if (!succeeded) throw new FdnError("conflict", `the key ${key} does not have version ${ifVersion}`);
+    if ((answer as { dropped_expiry?: boolean }).dropped_expiry) {
+      const message = `kv.add without ttl has made the expiring key ${key} permanent`;
+      const hint = "pass ttl to each add, or use put for a permanent key";
+      this.#connection.events.onWarning(new FdnError("bad_request", message, { hint }));
+    }
     return (rows[0] ?? []).map(rowOf);
   }
 }
