@@ -75,7 +75,8 @@ class ConfigUpkeep:
         earlier, self._agreed_at = self._agreed_at, {}
         if missing.keys() & {self._replica.name, *self._replica.records()}:
             return
-        ended, renewed = {}, {}
+        ended: dict[str, Any] = {}
+        renewed: dict[str, Any] = {}
         for path, repair in repairs.items():
             if (value := _repair_value(replies.values(), path, repair.value)) is not repair.value:
                 since = self._agreed_at[path, repair.release] = earlier.get((path, repair.release), now)
