@@ -46,8 +46,9 @@ from fdn.messages.observers import Observer
 from fdn.messages.offers import Interest
 from fdn.messages.retries_argument import valid_retries
 from fdn.messages.route_directory import BalancingPolicy
+from fdn.messages.subject_matching import PatternTrie
 from fdn.runtime.data.data_plane import DataPlane, Handler, NoTicket, Origin, Ticket
-from fdn.runtime.membership.view import View
+from fdn.runtime.membership.view import EMPTY_VIEW, View
 from fdn.scopes.background import cancel, start_task
 from fdn.scopes.context import DEADLINE_S_MAX, scope_var
 from fdn.settings import Settings
@@ -161,6 +162,7 @@ class Events:
             self.gate,
         )
         plane.protocols[MISSED_EVENTS] = lambda *notice: self.publisher.get_backlogs().missed.on_notice(*notice)
+        self._view = EMPTY_VIEW
         self._broken_links: list[str] = []  # the nodes whose open link the newest view has closed
         plane.links.on_events_link_forgotten = self._broken_links.append
         # Announcements that have not begun, by timeout. None is for changes that no caller awaits.
@@ -284,6 +286,9 @@ class Events:
         silent = list(self.silent.by_node)
         self.silent.on_view(view)
         self._report_gaps(view, silent)
+        former, self._view = self._view, view
+        if self.gate.sink is not None and _has_lost_member(former, view):
+            self._report_stored_gaps(self.gate.sink.subjects())
         self._interests.on_view(view)
         self._interests.set_silent(self.silent.by_node)
         self._trees.set_neighbours(view.broadcast_peers)
@@ -297,6 +302,15 @@ class Events:
         ended = (view.members.get(node) for node in were_silent if node not in self.silent.by_node)
         if any(it.status in ("alive", "suspect") for it in ended if it is not None):
             for subscription in self._local:
+                subscription._on_gap()
+
+    def _report_stored_gaps(self, stored_patterns: list[str]) -> None:
+        """Report the events that a dead member has stored and not sent. A publisher's retry only finds a duplicate."""
+        stored: PatternTrie[str] = PatternTrie()
+        for pattern in stored_patterns:
+            stored.add(pattern, pattern)
+        for subscription in self._local:
+            if stored.overlapping(subscription.pattern):
                 subscription._on_gap()
 
     def on_event(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
@@ -544,6 +558,17 @@ class Events:
         await yield_to_loop()
         del self._announcements[timeout_s]  # later changes need a new announcement
         return await self._announce(timeout_s)
+
+
+def _has_lost_member(former: View, view: View) -> bool:
+    """Return whether a member has died or restarted between two views, without leaving."""
+    for node in view.changed_since(former):
+        before, after = former.members.get(node), view.members.get(node)
+        if before is None or before.status not in ("alive", "suspect"):
+            continue
+        if after is None or after.status == "dead" or after.incarnation[0] != before.incarnation[0]:
+            return True
+    return False
 
 
 def _retrieve_exception(task: "asyncio.Task[Any]") -> None:
