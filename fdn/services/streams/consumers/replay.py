@@ -10,7 +10,7 @@ import functools
 import heapq
 import logging
 import math
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -32,6 +32,7 @@ from fdn.services.streams.consumers.requests import (
 )
 from fdn.system_requests.retry import with_retries
 from fdn.system_requests.typed import Port
+from fdn.system_requests.watch_iterator import WatchIterator
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -173,7 +174,7 @@ async def _later_streams(port: Port, pattern: str, cursors: list[ReplayCursor]) 
         return []
 
 
-async def replay(
+def replay(
     port: Port,
     pattern: str = ">",
     *,
@@ -186,6 +187,8 @@ async def replay(
     payload: "TypeForm[Decoded] | None" = None,
 ) -> AsyncIterator[DurableEvent[Decoded]]:
     """Iterate over stored events, up to the end that each stream has when the iteration starts.
+
+    The replay survives a cancelled read, such as a timeout of `asyncio.wait_for`.
 
     Args:
         pattern: A subject or pattern. The events of several streams are merged by time.
@@ -202,61 +205,84 @@ async def replay(
         NotFound: No stream stores `pattern`, or retention has removed the next event.
         BadRequest: An argument is invalid, or a payload does not fit.
     """
-    valid_pattern(pattern)
-    if from_sequence is not None and (type(from_sequence) is not int or from_sequence < 1):
-        raise BadRequest(f"from_sequence={from_sequence!r}", hint="expected a whole number, 1 or more")
-    if speed is not None and (type(speed) not in (int, float) or not speed > 0):
-        raise BadRequest(f"speed={speed!r}", hint="expected a number above 0; 1 is real time, and None is full speed")
-    decoder = PLAIN if payload is None else decoder_for(payload)  # type: ignore[arg-type]
-    since_at = 0.0 if since is None else await resolve_moment("since", since, port)
-    until_at = math.inf if until is None else await resolve_moment("until", until, port)
-    former = [] if stream or from_sequence else await find_former_streams(port, pattern)
-    names = [stream] if stream else await find_streams(port, pattern, former=former)
-    if from_sequence and len(names) > 1:
-        raise BadRequest(f"from_sequence is ambiguous: {pattern!r} spans {len(names)} streams", hint="pass stream=")
-    cursors = [
-        (_FormerCursor if name in former else ReplayCursor)(port, name, pattern, from_sequence or 0, since_at)
-        for name in names
-    ]
-    outage_s, origin = math.inf if follow else _OUTAGE_S, None
-    # Events carry the cluster's time, so `until` is compared with this clock plus the difference.
-    skew_s = await port.cluster_time() - port.wall() if follow and until is not None else 0.0
-    finds_at = math.inf if stream or from_sequence else port.steady() + POLL_S
-    while True:
-        is_last = not follow or port.wall() + skew_s > until_at
-        # A heap of each cursor's next event: its time, and the cursor's index.
-        heads = [
-            (cursor.events[0].time, place)
-            for place, cursor in enumerate(cursors)
-            if await cursor.fill(wait=not is_last and len(cursors) == 1, outage_s=outage_s)
+    # The position is outside the generator, because a cancelled read ends a generator.
+    cursors: list[ReplayCursor] | None = None
+    since_at, until_at = 0.0, math.inf
+    skew_s = finds_at = 0.0
+    origin: tuple[float, float] | None = None
+    is_last: bool | None = None  # None between two rounds
+    outage_s = math.inf if follow else _OUTAGE_S
+
+    async def open_cursors() -> list[ReplayCursor]:
+        nonlocal since_at, until_at, skew_s, finds_at
+        if since is not None and not since_at:
+            since_at = await resolve_moment("since", since, port)
+        if until is not None and until_at == math.inf:
+            until_at = await resolve_moment("until", until, port)
+        former = [] if stream or from_sequence else await find_former_streams(port, pattern)
+        names = [stream] if stream else await find_streams(port, pattern, former=former)
+        if from_sequence and len(names) > 1:
+            raise BadRequest(f"from_sequence is ambiguous: {pattern!r} spans {len(names)} streams", hint="pass stream=")
+        found = [
+            (_FormerCursor if name in former else ReplayCursor)(port, name, pattern, from_sequence or 0, since_at)
+            for name in names
         ]
-        heapq.heapify(heads)
-        while heads and heads[0][0] <= until_at:
-            at, place = heapq.heappop(heads)
-            cursor = cursors[place]
-            if speed:
-                # The first event's stored time, and the loop time at which it was replayed.
-                origin = origin or (at, loop_time())
-                await port.sleep(max(0.0, origin[1] + (at - origin[0]) / speed - loop_time()))
-            stored = cursor.events.popleft()
-            try:
-                event = decode_event(cursor.stream, stored, decoder)
-            except BadRequest as error:
-                hint = "narrow the pattern, or omit payload="
-                raise BadRequest(
-                    f"event {stored.sequence} of stream {cursor.stream}: {error.message}", hint=hint
-                ) from None
-            yield event
-            if cursor.events or await cursor.fill(outage_s=outage_s):
-                heapq.heappush(heads, (cursor.events[0].time, place))
-        if is_last:
-            return
-        cursors = [cursor for cursor in cursors if not cursor.has_failed]
-        if port.steady() >= finds_at:
-            finds_at = port.steady() + POLL_S
-            later = await _later_streams(port, pattern, cursors)
-            cursors += [_LateCursor(port, name, pattern, 0, since_at) for name in later]
-        for cursor in cursors:
-            cursor.end = None
-        if heads or len(cursors) != 1:
-            await port.sleep(_FOLLOW_INTERVAL_S)
+        # Events carry the cluster's time, so `until` is compared with this clock plus the difference.
+        skew_s = await port.cluster_time() - port.wall() if follow and until is not None else 0.0
+        finds_at = math.inf if stream or from_sequence else port.steady() + POLL_S
+        return found
+
+    async def events() -> AsyncGenerator[DurableEvent[Decoded], None]:
+        nonlocal cursors, finds_at, origin, is_last
+        valid_pattern(pattern)
+        if from_sequence is not None and (type(from_sequence) is not int or from_sequence < 1):
+            raise BadRequest(f"from_sequence={from_sequence!r}", hint="expected a whole number, 1 or more")
+        if speed is not None and (type(speed) not in (int, float) or not speed > 0):
+            raise BadRequest(
+                f"speed={speed!r}", hint="expected a number above 0; 1 is real time, and None is full speed"
+            )
+        decoder = PLAIN if payload is None else decoder_for(payload)  # type: ignore[arg-type]
+        if cursors is None:
+            cursors = await open_cursors()
+        while True:
+            if is_last is None:
+                is_last = not follow or port.wall() + skew_s > until_at
+            # A heap of each cursor's next event: its time, and the cursor's index.
+            heads = [
+                (cursor.events[0].time, place)
+                for place, cursor in enumerate(cursors)
+                if await cursor.fill(wait=not is_last and len(cursors) == 1, outage_s=outage_s)
+            ]
+            heapq.heapify(heads)
+            while heads and heads[0][0] <= until_at:
+                at, place = heapq.heappop(heads)
+                cursor = cursors[place]
+                if speed:
+                    # The first event's stored time, and the loop time at which it was replayed.
+                    origin = origin or (at, loop_time())
+                    await port.sleep(max(0.0, origin[1] + (at - origin[0]) / speed - loop_time()))
+                stored = cursor.events.popleft()
+                try:
+                    event = decode_event(cursor.stream, stored, decoder)
+                except BadRequest as error:
+                    hint = "narrow the pattern, or omit payload="
+                    raise BadRequest(
+                        f"event {stored.sequence} of stream {cursor.stream}: {error.message}", hint=hint
+                    ) from None
+                yield event
+                if cursor.events or await cursor.fill(outage_s=outage_s):
+                    heapq.heappush(heads, (cursor.events[0].time, place))
+            if is_last:
+                return
+            cursors = [cursor for cursor in cursors if not cursor.has_failed]
+            if port.steady() >= finds_at:
+                finds_at = port.steady() + POLL_S
+                later = await _later_streams(port, pattern, cursors)
+                cursors += [_LateCursor(port, name, pattern, 0, since_at) for name in later]
+            for cursor in cursors:
+                cursor.end = None
+            is_last = None
+            if heads or len(cursors) != 1:
+                await port.sleep(_FOLLOW_INTERVAL_S)
+
+    return WatchIterator(events, port.is_closed)

@@ -93,3 +93,21 @@ async def test_the_datetime_of_an_event_selects_exactly_that_event():
             at = datetime.datetime.fromtimestamp(event.at, datetime.UTC)
             assert [it.payload async for it in node.replay(since=at, until=at)] == [event.payload]
             assert event.payload not in [it.payload async for it in node.replay(since=at + tick)]
+
+
+@pytest.mark.parametrize("options", [{"follow": True}, {"speed": 0.1}])
+@pytest.mark.parametrize("is_client", [False, True])
+@virtual
+async def test_a_replay_goes_on_after_a_cancelled_read(is_client, options):
+    async with ordering() as cluster, cluster.client() as client:
+        for number in range(3):
+            await cluster[0].publish("orders.new", number)
+            await cluster.advance(1)
+        events, seen = (client if is_client else cluster[0]).replay("orders.>", **options), []
+        while len(seen) < (4 if "follow" in options else 3):
+            try:
+                seen.append((await asyncio.wait_for(anext(events), 1)).payload)
+            except TimeoutError:
+                await cluster[0].publish("orders.new", 3)
+        assert seen == [0, 1, 2, 3][: len(seen)]
+        assert "follow" in options or [it async for it in events] == []
