@@ -186,6 +186,7 @@ class Subscription(Generic[I_co]):
         self._warnings = recorder.warnings
         self._reported: object = None  # the receipt of the last event that a new `async for` found unhandled
         self._has_looped = False  # whether the program has begun an `async for`
+        self._has_waited = False  # whether a reader has waited for an event
         self._meters = recorder.tables["event.in"]
         self.pattern = valid_pattern(pattern)
         warn_of_mqtt(pattern, lambda: recorder.warnings)
@@ -448,6 +449,13 @@ class Subscription(Generic[I_co]):
             self._unhandled.pop(reader).give_back()
         self._drop_waiting("the subscription was closed")
 
+    def _close_abandoned(self) -> None:
+        """Close a subscription that the program has dropped, unless a task may still work on its last event."""
+        self.mark_handled()
+        if not self._unhandled:
+            self._leave()
+            self._drop_waiting("the subscription was closed")
+
     def _drop_waiting(self, reason: str) -> None:
         """Drop and count the events that wait to be read."""
         self._discard(self._queue.items, reason)
@@ -596,6 +604,7 @@ class Subscription(Generic[I_co]):
     async def _wait(self, waiters: list[asyncio.Future[None]]) -> None:
         waiter = self._loop.create_future()
         waiters.append(waiter)
+        self._has_waited = True
         try:
             await waiter
         finally:
