@@ -247,15 +247,20 @@ class ClientStops:
         return any(not job.number for job in self._running_jobs()) or any(it.is_handling() for it in inboxes)
 
     def wait_confirmed(self) -> Steps[None]:
-        """Wait until every link is confirmed. Give up after the client's timeout without progress."""
+        """Wait until every link is confirmed, and events are stored. Give up after the timeout without progress."""
         core, changed = self._core, Signal()
         core.is_closing = True
         pings: dict[ClientLink, list[Confirmation]] = {}
         rounds: collections.Counter[ClientLink] = collections.Counter()
         progress, acknowledged = self._progress(), -1
         ends_at, repeats_at = self._clock() + self._operations.timeout_s, self._clock() + _REPEAT_S
+        storing = core.events_being_stored()
+        for event in storing:
+            event.signal.add(changed.fire)
         while True:
-            now, is_waiting = self._clock(), False
+            while storing and not core.is_pending(storing[-1]):
+                storing.pop()
+            now, is_waiting = self._clock(), bool(storing) and self._has_node()
             for link in core.links():
                 queue, sent = link.send_queue, pings.get(link, ())
                 if not link.ready:

@@ -457,6 +457,15 @@ class Core(CoreJobs, ConnectionListener):
                 self.stream_changes += self.connection.links[channel].has_streams
                 self.receivers.on_ready(channel)
 
+    def events_being_stored(self) -> list[Pending]:
+        """Return the events that wait only for a durable stream, and not for a full receiver."""
+        events = ((it, it.outgoing.meta or {}) for it in self._calls.values() if it.channel == "events" and it.outgoing)
+        return [it for it, meta in events if Meta.DEDUP_ID in meta and Meta.DELIVERY not in meta]
+
+    def is_pending(self, request: Pending) -> bool:
+        """Return whether a caller still waits for the reply to a request."""
+        return request.number in self._calls
+
     def awaits_replies(self) -> bool:
         """Return whether a sent call on the `data` channel still waits for its reply."""
         return any(pending.sent and pending.channel == "data" for pending in self._calls.values())
