@@ -135,6 +135,7 @@ class Core(CoreJobs, ConnectionListener):
         self._services = self.receivers.services
         self._held = self.receivers.held
         self.moves = ClientMoves(self, rand)
+        self.receivers.on_subscription_waits = self.moves.poll_soon
         self.casts = 0
         self.overtaken = ""
         self.lossy_channels: set[str] = set()

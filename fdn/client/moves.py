@@ -11,6 +11,7 @@ The client leaves a live node in three ways:
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
+from fdn.client.addresses import usable_endpoint
 from fdn.client.codec import encode
 from fdn.client.connection import Phase
 from fdn.client.pending import Pending
@@ -28,6 +29,7 @@ _MEMBERS_TIMEOUT_S: Final = 5.0
 _ALONE_EVERY_S: Final = 0.5  # the first interval between two polls for the members, while the node has no peers
 _ALONE_GROWTH: Final = 1.1  # the factor by which that interval grows
 _WEDGED_EVERY_S: Final = 1.0  # between two polls for the members, while the node is wedged
+_REFUSED_EVERY_S: Final = 2.0  # between two polls for the members, while a refused subscription waits
 _FORMERS_MAX: Final = 4  # former nodes whose connections are still open
 _STAY_S: Final = 4.0  # after a move, a drain notice of the same node is ignored for this time
 
@@ -59,6 +61,8 @@ class ClientMoves:
         self._moves_with_gap = False  # whether an older member keeps the subscriptions from moving seamlessly
         self._left_node = ""  # the id of the node that the client has left last
         self._left_at = 0.0
+        self._usable: dict[str, str] = {}  # the endpoints in the last member list, by node id
+        self._newcomer = ""  # the id of the member that has become usable last
         self._wedge: WedgeFailover | None = None
         self.wedged_members: list[Any] = []
         self.pause: RestartPause | None = None
@@ -77,6 +81,10 @@ class ClientMoves:
         if not receivers.held and now >= self._left_at + _MEMBERS_EVERY_S:
             for inbox in receivers.inboxes.values():
                 inbox.forget_old_stamps()
+
+    def poll_soon(self, now: float) -> None:
+        """Look for a new member, which has space for a refused subscription."""
+        self.polls_at = min(self.polls_at, now + _REFUSED_EVERY_S)
 
     def on_connected(self, now: float) -> None:
         """Forget the previous node, and ask the new one for the members."""
@@ -177,6 +185,8 @@ class ClientMoves:
             connection = self._core.connection
             connection.addresses.on_members(members)
             connection.known_cluster.on_members(members)
+            if isinstance(members, list):
+                self._retry_at_newcomer(members, now)
             # The cluster may be starting, so poll again soon.
             if len(connection.addresses.remembered) == 1 or connection.known_cluster.is_in_doubt:
                 self.polls_at = min(self.polls_at, now + self._alone_every_s)
@@ -188,6 +198,21 @@ class ClientMoves:
             # A client that connects during a partition has missed the node's notice.
             if not self._core.failover.due_at and isinstance(members, list) and any(map(_is_lost, members)):
                 self._core.failover.on_notice(now)
+
+    def _retry_at_newcomer(self, members: list[Any], now: float) -> None:
+        """End the backoff of the refused subscriptions if a member has joined or returned, and move there first."""
+        connection, receivers = self._core.connection, self._core.receivers
+        known = self._usable
+        self._usable = {str(it.get("node")): endpoint for it in members if (endpoint := usable_endpoint(it))}
+        self._newcomer = next((node for node in self._usable if known and node not in known), self._newcomer)
+        if not receivers.subscribe_retry_at:
+            return
+        self.poll_soon(now)
+        endpoint = self._usable.get(self._newcomer)
+        if endpoint in connection.addresses.remembered and self._newcomer != connection.node.get("node"):
+            connection.addresses.prefer(endpoint)
+            receivers.subscribe_retry_at = now
+        self._newcomer = ""
 
 
 def _is_lost(member: Any) -> bool:

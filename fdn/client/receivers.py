@@ -56,6 +56,7 @@ class ReceiverTable:
         held: By id, the messages that wait for those of a former node, for a subscription or service.
         offer_retry_at: The end of the backoff after a node has refused a service or a worker; 0 without one.
         subscribe_retry_at: The end of the backoff after a node has refused a subscription; 0 without one.
+        on_subscription_waits: Called with the time when that backoff begins.
         checks_grace_at: The time at which the core must call `check_grace`; 0 without a grace period.
     """
 
@@ -82,6 +83,7 @@ class ReceiverTable:
         self.subscribe_retry_at = 0.0
         self._refused: set[int] = set()  # the ids of the subscriptions that wait for that time
         self.checks_grace_at = 0.0
+        self.on_subscription_waits: Callable[[float], object] = bool
 
     def all(self) -> list[Inbox | ServedName]:
         """Return the subscriptions and services."""
@@ -329,6 +331,7 @@ class ReceiverTable:
             self._notices.warn(f"{inbox.title} is refused, and tries again: {error}")
         self._refused.add(inbox.number)
         self.subscribe_retry_at = now + _SUBSCRIBE_BACKOFF.delay_s(inbox.refusals)
+        self.on_subscription_waits(now)
 
     def _on_refused(self, service: ServedName, error: Error, now: float) -> None:
         """Handle a node's refusal of a service: end the service, or schedule a retry with backoff."""
