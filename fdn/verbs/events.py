@@ -13,7 +13,6 @@ from fdn.errors import ConfigError
 from fdn.events.delivery.guarantees import DeliveryClass, DeliveryGuarantees, delivery_guarantees
 from fdn.events.handler_options import SubscribeOptions, check_latest, limited_handler
 from fdn.events.handler_subscriptions import OrderedBy
-from fdn.events.held_subscription import HeldSubscription
 from fdn.events.queue import Gap
 from fdn.events.subscriptions import Event, Subscription
 from fdn.handlers.injection import inject
@@ -369,6 +368,8 @@ class NodeEventMethods(PoolOwner):
         if pool:
             self._pools.close_with(subscription, pooled)
         if handler is None and isinstance(subscription, Subscription):
+            from fdn.events.held_subscription import HeldSubscription  # imported late, to keep the start short
+
             return HeldSubscription(subscription)
         return subscription
 
