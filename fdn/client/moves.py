@@ -208,7 +208,7 @@ class ClientMoves:
         if not receivers.subscribe_retry_at:
             return
         self.poll_soon(now)
-        endpoint = self._usable.get(self._newcomer)
+        endpoint = self._usable.get(self._newcomer, "")
         if endpoint in connection.addresses.remembered and self._newcomer != connection.node.get("node"):
             connection.addresses.prefer(endpoint)
             receivers.subscribe_retry_at = now

@@ -31,7 +31,7 @@ class HeldSubscription(Subscription[Any]):
     # The node knows only the original, and must not refer to this object.
 
     @property
-    def _on_more(self) -> Callable[[], None]:  # type: ignore[override]
+    def _on_more(self) -> Callable[[], None]:
         return self._original._on_more
 
     def _leave(self) -> None:
