@@ -54,7 +54,7 @@ def plan_service(
     minutes = [
         recent[max(0, end - _MINUTE_STEPS) : end] for end in range(min(_MINUTE_STEPS, len(recent)), len(recent) + 1)
     ]
-    rates = [sum(it.value for it in steps) / max(1.0, sum(it.seconds for it in steps)) for steps in minutes]
+    rates = [sum(map(_count_within, steps)) / max(1.0, sum(it.seconds for it in steps)) for steps in minutes]
     peak = max(week.peak, *rates)
     known = sorted((it for it in nodes if it.knee_per_s), key=lambda it: it.knee_per_s or 0)
     median = known[(len(known) - 1) // 2] if known else nodes[0]
@@ -84,3 +84,8 @@ def plan_service(
         notes=notes,
         nodes=sorted(nodes, key=lambda it: it.node),
     )
+
+
+def _count_within(step: MetricPoint) -> float:
+    """Return the count within a step. Its `value` can include all the time before a node's history began."""
+    return step.value if step.rate is None else step.rate * step.seconds

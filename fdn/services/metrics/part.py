@@ -158,7 +158,7 @@ class MetricsPart(Part):
             raise BadRequest(own.detail)
 
         def merge() -> MetricsResult:
-            merger, stale = SeriesMerger(), {}
+            merger, stale = SeriesMerger(query.step_s), {}
             for name, reply in result.answers.items():
                 try:
                     found = msgspec.msgpack.decode(reply, type=list[MetricSeries])

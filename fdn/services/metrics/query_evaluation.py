@@ -29,19 +29,35 @@ class MetricsInterval(NamedTuple):
     readings: Readings
 
 
+class _FirstInterval(NamedTuple):
+    """A node's first interval, which can be longer than a step. `covered_s` has the node's seconds in each step."""
+
+    start: float
+    end: float
+    rate: float
+    covered_s: dict[float, float]
+
+
 class SeriesMerger:
     """Adds up series with equal name, labels and kind. It takes ownership of the series that it is given.
 
     A rate is the sum of the counts divided by the period, also if a node ran for only a part of that period.
+
+    A node that begins its history late has one point for all earlier time. With `step_s`, the mean rate of that point
+    also counts in the steps that the other nodes report for that time. Otherwise the sum would dip there.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, step_s: float | None = None) -> None:
         self.series: dict[_Key, MetricSeries] = {}
+        self._step_s = step_s or 0.0
+        self._first_intervals: list[tuple[MetricSeries, _FirstInterval]] = []
 
     def add(self, more: Iterable[MetricSeries]) -> "SeriesMerger":
         """Merge `more`, and return this merger."""
         for series in more:
             existing = self.series.setdefault((series.name, tuple(sorted(series.labels.items())), series.kind), series)
+            if self._step_s and (first := _long_first_interval(series)):
+                self._first_intervals.append((existing, first))
             if existing is series:
                 continue
             _add(existing, series)
@@ -62,6 +78,8 @@ class SeriesMerger:
             seconds[at] = max(seconds.get(at, 0.0), point.seconds)
         for at, point in points:
             _rescale_rate(point, seconds[at])
+        while self._first_intervals:
+            _spread(*self._first_intervals.pop(), self._step_s)
         return [self.series[key] for key in sorted(self.series)]
 
 
@@ -150,6 +168,28 @@ def select(
 
 def _matches(value: str, pattern: str) -> bool:
     return value == pattern or fnmatch.fnmatchcase(value, pattern)
+
+
+def _long_first_interval(series: MetricSeries) -> _FirstInterval | None:
+    """Return the time that the first point of a node's series stands for, if it begins before the point's step."""
+    first = series.points[0] if series.points else None
+    if first is None or not first.rate or not first.seconds:
+        return None
+    end = series.at + first.value / first.rate
+    if not series.at < first.at < end:
+        return None
+    return _FirstInterval(
+        start=series.at, end=end, rate=first.rate, covered_s={it.at: it.seconds for it in series.points}
+    )
+
+
+def _spread(merged: MetricSeries, first: _FirstInterval, step_s: float) -> None:
+    """Add the mean rate of a node's first interval to the parts of steps that the node's own points leave out."""
+    for point in merged.points:
+        overlap_s = min(first.end, point.at + step_s) - max(first.start, point.at)
+        lacking_s = min(overlap_s, point.seconds - first.covered_s.get(point.at, 0.0))
+        if lacking_s > 0 and point.rate is not None:
+            point.rate += first.rate * lacking_s / point.seconds
 
 
 def _rescale_rate(point: MetricPoint, seconds: float) -> None:

@@ -108,3 +108,30 @@ def test_the_knee_follows_a_deployment_that_changes_the_handlers_time(handler_s,
     before, after = [LoadSample(10, 400, 8.0, 0, 0.1)] * 4, [LoadSample(10, calls, calls * handler_s, 0, 0.1)] * 3
     found = find_knee(current_samples(before + after, after), InstanceResources(4))
     assert found.rate == pytest.approx(knee, rel=0.1)
+
+
+@pytest.mark.parametrize("is_joined", [False, True], ids=["first query", "new node"])
+@virtual
+async def test_a_history_that_begins_late_gives_the_true_rate(is_joined) -> None:
+    app = fdn.App()
+
+    @app.service("pay")
+    async def pay() -> None:
+        pass
+
+    async def load(seconds: int) -> None:
+        for _ in range(4 * seconds):
+            await asyncio.gather(cluster.advance(0.25), cluster[0].call(f"pay@{names[-1]}"))
+
+    names = ["first"]
+    async with Cluster(0) as cluster:
+        await cluster.start("first", app)
+        if is_joined:
+            await cluster[0].metrics.query()
+            await load(20)
+            await cluster.start("second", app)
+            await cluster.settle()
+            names.append("second")
+        await load(70)
+        (service,) = (await cluster[0].capacity()).services
+        assert (service.rate_per_s, service.peak_per_s) == pytest.approx((4, 4), rel=0.1)

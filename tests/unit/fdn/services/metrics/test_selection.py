@@ -1,3 +1,5 @@
+import itertools
+
 import pytest
 
 from fdn.metrics.query import MetricsQuery
@@ -22,3 +24,17 @@ def test_rates_are_grouped_and_merged(fields, expected):
 
     merged = SeriesMerger().add(of("a")).add(of("b")).sorted()
     assert [(each.labels, each.rate, [point.rate for point in each.points]) for each in merged] == expected
+
+
+@pytest.mark.parametrize("first_query_at", [40, 43, 47])
+def test_a_history_that_begins_late_leaves_no_dip_in_the_summed_rate(first_query_at):
+    def of(*times):
+        intervals = [
+            MetricsInterval(start, end, {"hits": MetricValues("counter", {(): end - start})})
+            for start, end in itertools.pairwise(times)
+        ]
+        return select(MetricsQuery(step_s=10), intervals, lambda name, labels: {})
+
+    (merged,) = SeriesMerger(10).add(of(*range(0, 61, 10))).add(of(15, first_query_at, 50, 60)).sorted()
+    assert [it.rate for it in merged.points] == pytest.approx([1, 1.5, 2, 2, 2, 2])
+    assert sum(it.value for it in merged.points) == merged.value
