@@ -27,6 +27,9 @@ _FUTURE_POINTS: Final = 8
 _PAST_POINTS: Final = 60
 _PAST_HORIZONS: Final = 3
 _LEVEL_STEPS_MIN: Final = 3  # steps needed after an outlier to call it a change of level
+_EARLIER_DAYS: Final = 7  # days with which a value is compared at its time of day
+_DEPARTURE_FACTOR: Final = 2  # a value has departed if it differs by this factor from all of those days
+_OUTAGE_LENGTHS: Final = 4  # an outage is expected to be over after this many times its length so far
 
 
 def period_for(ahead_s: float) -> tuple[float, float]:
@@ -60,16 +63,21 @@ def forecast_of(series: SignalSeries, step_s: float, ahead_s: float, *, peak: bo
         # thin out to at most `_PAST_POINTS`, counting from the newest point so that it stays
         past=past[:: -(1 + (len(past) - 1) // _PAST_POINTS)][::-1],
     )
-    values = resample(
-        (MetricPoint(at=at, value=it) for at, it in zip(series.times, series.values, strict=True)), step_s
-    )
-    found = forecast(values, step_s, ahead_s, peak=peak) if series.history_s >= result.needed_s else None
+    values = _evenly_spaced(series, step_s)
+    usual = [] if series.is_gauge else _usual_during_departure(values, step_s, is_fall=True)
+
+    def history_for(horizon_steps: int) -> list[float]:
+        # Most rules start from the latest values, and would carry a short outage into the next day.
+        is_over = horizon_steps >= _OUTAGE_LENGTHS * len(usual)
+        return values[: len(values) - len(usual)] + usual if is_over else values
+
+    found = forecast(history_for(steps), step_s, ahead_s, peak=peak) if series.history_s >= result.needed_s else None
     if found is None:
         return result
     future = []
     count = max(_FUTURE_POINTS, round(2 * ahead_s / DAY_S))  # at least two points a day, to show day and night
     for step in sorted({max(1, round(steps * (it + 1) / count)) for it in range(count)}):
-        nearer = found if step == steps else forecast(values, step_s, step * step_s, peak=peak) or found
+        nearer = found if step == steps else forecast(history_for(step), step_s, step * step_s, peak=peak) or found
         # each point is (time, median, high)
         future.append((series.times[-1] + step * step_s, max(0.0, nearer.median), max(0.0, nearer.high)))
     figures = msgspec.structs.asdict(found) | {"median": future[-1][1], "high": future[-1][2]}
@@ -77,8 +85,16 @@ def forecast_of(series: SignalSeries, step_s: float, ahead_s: float, *, peak: bo
 
 
 def anomaly_of(series: SignalSeries, step_s: float, since: float) -> Anomaly | None:
-    """Replay a series through a detector, and return its largest anomaly after the time `since`, if any."""
+    """Replay a series through a detector, and return its largest anomaly after the time `since`, if any.
+
+    An earlier anomaly counts too while the series has not returned, because a detector reports only its beginning.
+    """
     times, values = series.times, series.values
+    if times[-1] > since - step_s:
+        spaced = _evenly_spaced(series, step_s)
+        if lasted := max(len(_usual_during_departure(spaced, step_s, is_fall=it)) for it in (True, False)):
+            # one more step, in whose course the departure may have begun
+            since = min(since, times[-1] - (lasted + 1) * step_s)
     detector = SeriesDetector(step_s, series.signal.floor)
     # Date each step by its middle, so that an unfinished step gets the same time of day as a finished one.
     deviations = (
@@ -148,3 +164,20 @@ def sibling_anomalies(by_signal: Iterable[Sequence[SignalSeries]], now: float) -
                 value=values[node],
                 usual=deviation.usual,
             )
+
+
+def _evenly_spaced(series: SignalSeries, step_s: float) -> list[float]:
+    return resample((MetricPoint(at=at, value=it) for at, it in zip(series.times, series.values, strict=True)), step_s)
+
+
+def _usual_during_departure(values: Sequence[float], step_s: float, *, is_fall: bool) -> list[float]:
+    """Return the usual value for each of the last steps that lie far below, or far above, all earlier days."""
+    day = round(DAY_S / step_s)
+    usual: list[float] = []
+    for index in reversed(range(day, len(values))):
+        earlier = values[index - day :: -day][:_EARLIER_DAYS]
+        lower, higher = (values[index], min(earlier)) if is_fall else (max(earlier), values[index])
+        if _DEPARTURE_FACTOR * lower >= higher:
+            break
+        usual.append(statistics.median(earlier))
+    return usual[::-1]

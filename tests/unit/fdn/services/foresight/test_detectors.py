@@ -3,7 +3,7 @@ import random
 
 import pytest
 
-from fdn.services.foresight.analysis import anomaly_of
+from fdn.services.foresight.analysis import anomaly_of, forecast_of
 from fdn.services.foresight.detectors import SeriesDetector, sibling_outliers
 from fdn.services.foresight.signals import CLUSTER_SIGNALS, SignalSeries
 
@@ -79,3 +79,20 @@ def test_a_missing_value_is_no_departure_and_memory_stays_bounded():
 )
 def test_a_sibling_is_odd_beyond_the_others_spread(values, odd):
     assert [name for name, _ in sibling_outliers(dict(enumerate(values)), floor=2)] == odd
+
+
+def load_of(levels):
+    times = [STEP_S * (step + 1.0) for step in range(len(levels))]
+    return SignalSeries(CLUSTER_SIGNALS[0], "orders", {}, times, levels, times[-1], None)
+
+
+@pytest.mark.parametrize(("today", "is_listed"), [([0] * 3, True), ([0] * 12, True), ([0] * 3 + [100] * 6, False)])
+def test_an_outage_is_listed_while_it_lasts(today, is_listed):
+    track = load_of(office(5)[: 4 * 48 + 20] + today)
+    assert bool(anomaly_of(track, STEP_S, track.times[-1] - 900)) == is_listed
+
+
+@pytest.mark.parametrize(("idle_steps", "expected"), [(1, 100), (4, 100), (48, 0)])
+def test_only_a_long_outage_lowers_the_forecast_for_tomorrow(idle_steps, expected):
+    track = load_of(noisy(office(5)[: 4 * 48 + 20]) + [0] * idle_steps)
+    assert forecast_of(track, STEP_S, 48 * STEP_S, peak=False).median == pytest.approx(expected, abs=5)
