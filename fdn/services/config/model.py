@@ -49,6 +49,9 @@ ROLLBACK_TO: Final = "rollback to release "  # prefix of a rollback's `why`
 ROLLED_BACK_BY: Final = "rolled back by "  # prefix of the `evidence` of a trial that a rollback has ended
 DRIFT_REPAIR: Final = "; until the local values agree"  # suffix of the `why` of a release against drift
 DRIFT_ENDED: Final = "the local values agree again"  # the `why` of the release that ends a drift repair
+TUNED_PATHS: Final = "fdn_tuning."  # prefix of the paths that self-tuning releases
+TUNER_REASON: Final = "self-tuning "  # part of the `why` of each release by self-tuning
+DISPLACED: Final = "displaced by an operator's change"  # the `evidence` of an automatic trial that has given way
 CLUSTER_WIDE: Final = "/all"  # suffix of the id of an override that also covers the nodes that have not answered
 
 
@@ -152,6 +155,12 @@ class StoredRelease(msgspec.Struct, frozen=True):
     def is_rollback(self) -> bool:
         """Whether a rollback has made this release."""
         return self.by.why.startswith(ROLLBACK_TO)
+
+    @property
+    def is_by_tuner(self) -> bool:
+        """Whether self-tuning has made this release."""
+        is_tuned = all(it.path.startswith(TUNED_PATHS) for it in self.changes)
+        return is_tuned and TUNER_REASON in self.by.why and not self.is_rollback
 
     @property
     def is_rolled_back(self) -> bool:
@@ -352,7 +361,7 @@ def end_trial(head: ConfigHead, keep: bool, evidence: str) -> tuple[ConfigHead, 
     """Promote or revert the trial. Returns the new head, and the releases to store."""
     assert head.trial is not None
     ended = replace(head.trial.release, state="stable" if keep else "reverted", evidence=evidence)
-    if not keep and head.trial.experiment is None:
+    if not keep and head.trial.experiment is None and (ended.is_rolled_back or not ended.is_by_tuner):
         head = replace(head, reverted=(ended.number, head.stable.number))
     head = replace(head, trial=None)
     if not keep:

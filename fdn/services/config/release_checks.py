@@ -1,11 +1,11 @@
-"""Checks whether a change of the live configuration undoes another writer's work, and whether a node runs it. Pure."""
+"""Checks whether a change of the live configuration undoes another writer's work, and whether a node runs it."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final
 
 from msgspec import UNSET
 
-from fdn.errors import Conflict
+from fdn.errors import Conflict, NotFound
 from fdn.keys.sealed_secrets import unseal
 from fdn.services.config.model import HEALER, ROLLBACK_TO, ROLLED_BACK_BY, ConfigHead, StoredRelease
 from fdn.services.config.replica import masked_text
@@ -16,6 +16,7 @@ __all__ = (
     "is_retried_release",
     "is_retried_rollback",
     "just_reverted",
+    "recent_below_tuner",
     "refuse_after_revert",
     "refuse_overlap",
     "refuse_second_rollback",
@@ -83,6 +84,21 @@ def just_reverted(head: ConfigHead, wall: float) -> int:
     trial, stable = (0, 0) if head.reverted is UNSET else head.reverted
     written_at = head.version / 1000  # the wall time of the last write, in ms; any later write clears `reverted`
     return trial if stable == head.stable.number and wall - written_at < _RECENT_S else 0
+
+
+async def recent_below_tuner(
+    head: ConfigHead, read: Callable[[int], Awaitable[StoredRelease]], wall: float
+) -> StoredRelease | None:
+    """Return the recent release that only self-tuning has followed, if there is one. `read` fetches a release."""
+    if not (head.trial.release if head.trial else head.stable).is_by_tuner:
+        return None
+    release = head.stable
+    try:
+        while (release.is_by_tuner or release.by.is_drift_end) and wall - release.by.at < _RECENT_S:
+            release = await read(release.parent)
+    except NotFound:  # the history ends
+        return None
+    return release if release.number and wall - release.by.at < _RECENT_S else None
 
 
 def have_one_value(replies: Iterable[Mapping[str, Any]], path: str) -> bool:

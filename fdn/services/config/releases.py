@@ -20,6 +20,7 @@ A rollback undoes what the operator has seen, so it treats the head as follows:
 - Without a number, a rollback with the author and reason of the recent one is a retry, and returns that release.
 - Without a number, it is a `Conflict` if fdn or another author has just reverted an operator's trial.
 - Without a number, a release that has a reason is undone together with its retries.
+- Without a number, a recent release is undone even if self-tuning has followed it. The tuned values stay.
 - The healer undoes exactly its own release, which `base` names.
 - The end of a drift repair does not count as the thing to undo. A repair returns only while the local values differ,
   and stays a repair.
@@ -30,6 +31,7 @@ from which the members pull them.
 
 import contextlib
 import dataclasses
+import functools
 import math
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, Final, TypeAlias
@@ -55,9 +57,11 @@ from fdn.services.config.layers import unknown_path_hint
 from fdn.services.config.merge import merge_edits
 from fdn.services.config.model import (
     CLUSTER_WIDE,
+    DISPLACED,
     HEALER,
     ROLLBACK_TO,
     ROLLED_BACK_BY,
+    TUNED_PATHS,
     Authorship,
     ConfigHead,
     ConfigOverride,
@@ -80,6 +84,7 @@ from fdn.services.config.release_checks import (
     is_retried_release,
     is_retried_rollback,
     just_reverted,
+    recent_below_tuner,
     refuse_after_revert,
     refuse_overlap,
     refuse_second_rollback,
@@ -96,7 +101,6 @@ DEFAULT_WATCH_S: Final = 600.0
 # limits a trial's control group, and the members that are asked for a hint about an unknown path
 _CONTROLS_MAX: Final = 32
 _IDLE_RELEASES_MAX: Final = 16  # read in the search for the last release that has changed a value
-_DISPLACED: Final = "displaced by an operator's change"
 HeadUpdate: TypeAlias = tuple[ConfigHead, Sequence[StoredRelease]]  # the next head, and the releases to store with it
 
 
@@ -200,7 +204,7 @@ class Releaser:
                 # in `end_trial`, False reverts the trial, and True promotes it
                 if request.release == head.stable.number:
                     return end_trial(head, False, evidence)
-                head, ended = end_trial(head, False, _DISPLACED)
+                head, ended = end_trial(head, False, DISPLACED)
             newest = (head.trial.release if head.trial else head.stable).number
             first_seen.append((head.stable.number, newest))
             is_overtaken = request.release is None and first_seen[0] != first_seen[-1]
@@ -212,9 +216,13 @@ class Releaser:
             if not head.last:
                 raise NotFound("there is no release to undo")
             head = replace(head, learning=None)
+            below_tuner = None
+            if request.release is None and request.author != HEALER:
+                read = functools.partial(self.read_release, timeout_s=request.timeout_s)
+                below_tuner = await recent_below_tuner(head, read, self._port.wall())
             if head.trial is not None:
-                head, ended = end_trial(head, False, evidence)
-                if request.release in (None, head.stable.number):
+                head, ended = end_trial(head, False, DISPLACED if below_tuner else evidence)
+                if request.release in (None, head.stable.number) and not below_tuner:
                     return head, ended
             number = request.release
             if number is None and request.author == HEALER and request.base == head.stable.number:
@@ -229,7 +237,7 @@ class Releaser:
                     if stable := head.stable.number:
                         hint = f"to restore it, run `fdn config rollback {stable}`"
                         notes.append(f"the trial was already reverted, so release {stable} is undone; {hint}")
-                undone = head.stable
+                undone = below_tuner or head.stable
                 while undone.by.is_drift_end:
                     undone = await self.read_release(undone.parent, request.timeout_s)
                 if is_retried_rollback(undone, request.author, request.why, self._port.wall()):
@@ -240,6 +248,9 @@ class Releaser:
                 notes.extend(await self._undo_notes(undone, request.timeout_s))
                 number = undone.parent
             changes, repairs = await self._changes_back(head.stable, number, request.timeout_s)
+            if below_tuner:
+                own = {it.path for it in below_tuner.changes}
+                changes = {key: it for key, it in changes.items() if key in own or not key.startswith(TUNED_PATHS)}
             await self._validate(head, changes, validation, is_stored=True)
             why = f"{ROLLBACK_TO}{number}: {request.why}".removesuffix(": ")
             # use the values as the members' current classes have converted them
@@ -265,6 +276,8 @@ class Releaser:
 
     async def _undo_notes(self, undone: StoredRelease, timeout_s: float) -> list[str]:
         """Return the notes for a rollback without a number that may miss its author's intent."""
+        if undone.is_by_tuner:
+            return [f"release {undone.number} was made by self-tuning; `fdn config history` shows the other releases"]
         if undone.changes_values:
             hint = f"to restore it, run `fdn config rollback {undone.number}`"
             return [f"release {undone.number} was a rollback too, and is undone; {hint}"] if undone.is_rollback else []
@@ -686,15 +699,17 @@ def _displace_automation(head: ConfigHead, keys: Collection[str], is_staged: boo
     """End the automatic activity that an operator's change of `keys` displaces.
 
     A change of the tuned path stops learning, and an operator's trial displaces an experiment. Any change displaces the
-    healer's trial.
+    healer's trial. An operator's trial also displaces that of self-tuning.
     """
     if head.learning is not None and head.learning.path in keys:
         head = replace(head, learning=None)
     trial = head.trial
+    if trial is not None and trial.release.is_by_tuner and is_staged:
+        return end_trial(head, False, DISPLACED)
     if (
         trial is not None
         and trial.experiment is not None
         and (is_staged or head.learning is None or trial.is_by_healer)
     ):
-        return end_trial(head, False, _DISPLACED)
+        return end_trial(head, False, DISPLACED)
     return head, []
