@@ -3,8 +3,9 @@
 A *load* is a mix of kinds of work, for which the tuner remembers its own values. A *measurement* is a series of
 samples. A setting is *pressed* if a node reports that it may be holding that node back.
 
-Self-tuning cannot oscillate under one load: a setting only ever moves away from its default, and a rejected value is
-not tried again for `tuning.retry_s`. When loads alternate, each switch of the values doubles the wait before the next.
+Self-tuning cannot oscillate under one load: only a rise of failures moves a setting back to its default, and a rejected
+value is not tried again for `tuning.retry_s`.
+When loads alternate, each switch of the values doubles the wait before the next.
 """
 
 import collections
@@ -21,10 +22,12 @@ __all__ = (
     "ClusterActivity",
     "TuningVerdict",
     "compare_measurements",
+    "failure_shares",
     "load_for",
     "may_switch_in_s",
     "merge_activity",
     "next_move",
+    "risen_failures",
 )
 
 _COUNT_MIN: Final = 100  # operations that a measurement needs to identify a load or to show a gain
@@ -36,6 +39,8 @@ _LOSS_PAIRS_MIN: Final = 0.8  # share of all pairs of samples that is enough to 
 _INCONCLUSIVE_FACTOR: Final = 2.0
 # The share of failures is worse if it exceeds 1.5 times the former share by this much.
 _FAILURES_MORE: Final = 0.01
+# The same margin for a kept value. It is wider, because a check of that value interrupts its gain.
+_FAILURES_RISEN: Final = 0.05
 _SIMILAR: Final = 0.5
 # The kinds of work that a load's mix lists.
 _MIX_MAX: Final = 16
@@ -120,25 +125,32 @@ def compare_measurements(
         if all(speeds):
             took, takes = (format_duration(1 / statistics.median(side)) for side in speeds)
             figures.append((speeds, f"{name}: {takes} each, against {took}"))
+        can_gain = total >= _COUNT_MIN and now > 0  # faster failures are no gain
         for (olds, news), text in figures:
             # With the sides swapped, a gain is a loss.
             if _relative_gain(news, olds, _LOSS_PAIRS_MIN) >= gain_min:
                 return TuningVerdict(0.0, f"worse: {text}")
-            if (
-                total >= _COUNT_MIN
-                and (gain := _relative_gain(olds, news, _GAIN_PAIRS_MIN)) >= gain_min
-                and not best.gain
-            ):
+            if can_gain and (gain := _relative_gain(olds, news, _GAIN_PAIRS_MIN)) >= gain_min and not best.gain:
                 best = TuningVerdict(gain, text)
-            elif (
-                total >= _COUNT_MIN
-                and not best.gain
-                and _relative_gain(olds, news, 0.0) >= _INCONCLUSIVE_FACTOR * gain_min
-            ):
+            elif can_gain and not best.gain and _relative_gain(olds, news, 0.0) >= _INCONCLUSIVE_FACTOR * gain_min:
                 best = TuningVerdict(0.0, f"no clear gain: {text}", is_inconclusive=True)
             elif best.evidence == "no clear gain":
                 best = TuningVerdict(0.0, f"no clear gain: {text}")
     return best
+
+
+def failure_shares(samples: Sequence[ClusterActivity]) -> dict[str, float]:
+    """Return the share of failures of each kind of work that has enough operations."""
+    return {
+        name: sum(it.work[name].failed for it in samples if name in it.work) / total
+        for name, total in _counts(samples).most_common()
+        if total >= _LOSS_COUNT_MIN
+    }
+
+
+def risen_failures(before: Mapping[str, float], after: Mapping[str, float]) -> list[str]:
+    """Return the kinds of work whose share of failures has clearly risen. A kind that `before` lacks had none."""
+    return [name for name, share in after.items() if share > 1.5 * before.get(name, 0.0) + _FAILURES_RISEN]
 
 
 def load_for(samples: Sequence[ClusterActivity], known: Sequence[KnownLoad]) -> KnownLoad | None:

@@ -14,18 +14,12 @@ STEP: Final = 4  # the factor between two values
 
 
 class Knob(NamedTuple):
-    """One tunable setting, with its default and bounds.
-
-    Attributes:
-        is_pool: Whether work demonstrably waits for this limit while it is saturated. A gain then needs no second check
-            against the old value.
-    """
+    """One tunable setting, with its default and bounds."""
 
     setting: str
     default: int
     low: int
     high: int
-    is_pool: bool
 
     @property
     def field(self) -> str:
@@ -33,17 +27,17 @@ class Knob(NamedTuple):
         return self.setting.replace(".", "_")
 
 
-def _knob(setting: str, steps_down: int, steps_up: int, *, is_pool: bool = False) -> Knob:
+def _knob(setting: str, steps_down: int, steps_up: int) -> Knob:
     default = int(value_of(Settings(), setting))
-    return Knob(setting, default, default // STEP**steps_down, default * STEP**steps_up, is_pool)
+    return Knob(setting, default, default // STEP**steps_down, default * STEP**steps_up)
 
 
 KNOBS: Final = {
     knob.setting: knob
     for knob in (
-        _knob("calls.concurrency", 0, 2, is_pool=True),
-        _knob("tasks.slots", 0, 2, is_pool=True),
-        _knob("tasks.threads", 0, 2, is_pool=True),
+        _knob("calls.concurrency", 0, 2),
+        _knob("tasks.slots", 0, 2),
+        _knob("tasks.threads", 0, 2),
         _knob("calls.stream_window_bytes", 0, 2),
         _knob("calls.stream_window_items", 0, 2),
         _knob("data.sends_per_pass_max", 2, 1),

@@ -11,13 +11,16 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest, Conflict, Error
+from fdn.services.config.model import DISPLACED
 from fdn.services.tuning.decisions import (
     ClusterActivity,
     TuningVerdict,
     compare_measurements,
+    failure_shares,
     load_for,
     may_switch_in_s,
     next_move,
+    risen_failures,
 )
 from fdn.services.tuning.knobs import KNOBS
 from fdn.services.tuning.requests import KnownLoad, TuningAttempt
@@ -65,6 +68,8 @@ class LimitTuner:
     ) -> None:
         self._kernel, self._store, self._config, self._sample = kernel, store, config, sample
         self._settings: TuningSettings = kernel.settings.section("tuning")
+        # the share of failures of each kind of work that the kept values are known not to cause
+        self._usual_failures: dict[str, float] = {}
 
     async def run(self) -> None:
         """Run rounds until cancelled."""
@@ -102,6 +107,9 @@ class LimitTuner:
             await store.write()
             self._journal("tuning", "self-tuning stops", cause=state.stopped, level="warning")
             return False
+        if state.values and self._have_failures_risen(samples):
+            await self._check_kept_values(state.loads[0], samples)
+            return True
         if (load := load_for(samples, state.loads)) is None:
             return await self._set_summary("There is too little work to measure.")
         if load.values != state.values:
@@ -149,12 +157,15 @@ class LimitTuner:
             # measure again, because a rejection lasts for `retry_s`
             if (verdict := compare_measurements(before, after, gain_min)).is_inconclusive:
                 verdict = compare_measurements(before, after := await self._measure(), gain_min)
-            # The offered load may have risen meanwhile, so measure the old value again.
-            # Work demonstrably waits for a saturated pool, so a pool's gain needs no such check.
-            if verdict.gain and not KNOBS[setting].is_pool:
+            # The load may have risen meanwhile, or a database may have got faster, so measure the old value again.
+            if verdict.gain:
                 await self._release(state.values, f"self-tuning checks the gain of {setting}")
+                if (check := compare_measurements(await self._measure(), after, gain_min)).is_inconclusive:
+                    check = compare_measurements(await self._measure(), after, gain_min)
                 # Verdicts are tuples that begin with the gain, so this takes the smaller gain.
-                verdict = min(verdict, compare_measurements(await self._measure(), after, gain_min))
+                verdict = min(verdict, check)
+            if verdict.gain:
+                self._usual_failures = failure_shares(after)
         attempt = TuningAttempt(self._kernel.wall(), setting, old, tried, bool(verdict.gain), verdict.evidence)
         load.attempts = [*load.attempts, attempt][-_ATTEMPTS_MAX:]
         if verdict.gain:
@@ -164,6 +175,39 @@ class LimitTuner:
         state.summary = f"{text.capitalize()}."
         await self._reconcile(text)
         self._journal(setting, text, cause=verdict.evidence)
+
+    def _have_failures_risen(self, samples: Sequence[ClusterActivity]) -> bool:
+        """Return whether some work fails more than usual. The usual share follows a falling share."""
+        shares, usual = failure_shares(samples), self._usual_failures
+        for name in usual.keys() & shares.keys():
+            usual[name] = min(usual[name], (usual[name] + shares[name]) / 2)
+        return bool(risen_failures(usual, shares))
+
+    async def _check_kept_values(self, load: KnownLoad, tuned: Sequence[ClusterActivity]) -> None:
+        """Measure the defaults after a rise of failures. The kept values stay only if they still do better."""
+        state = self._store.state
+        state.is_changing, state.summary = True, f"Trying the defaults, because the load ({load.name}) fails more."
+        await self._store.write()
+        await self._release({}, "self-tuning checks its values after failures")
+        untuned = await self._measure()
+        verdict = compare_measurements(untuned, tuned, self._settings.gain_min)
+        with_values, with_defaults = failure_shares(tuned), failure_shares(untuned)
+        cured = [name for name in risen_failures(with_defaults, with_values) if name in with_defaults]
+        if not cured and (verdict.gain or risen_failures(with_values, with_defaults)):
+            self._usual_failures |= with_values
+            text, cause = "self-tuning keeps its values", "the defaults do worse"
+        else:
+            text, cause = "self-tuning returns to the defaults", verdict.evidence
+            # Values that have only lost their gain are not rejected, so the tuner may try them again at once.
+            for setting, value in state.values.items() if cured else ():
+                default = KNOBS[setting].default if setting in KNOBS else value
+                attempt = TuningAttempt(self._kernel.wall(), setting, default, value, False, cause)
+                load.attempts = [*load.attempts, attempt][-_ATTEMPTS_MAX:]
+            state.values = {}
+            load.values, load.gain = {}, 0.0
+        state.summary = f"{text.capitalize()}."
+        await self._reconcile(text)
+        self._journal("tuning", text, cause=cause)
 
     async def _stage(self, setting: str, value: int, why: str) -> str:
         """Roll a value out to some nodes, and then to all. Return the evidence if the trial was reverted."""
@@ -177,6 +221,8 @@ class LimitTuner:
             await asyncio.sleep(self._settings.sample_s / 2)
             await self._store.check()
             release = next((it for it in await self._config.history(3) if it.number == release.number), release)
+        if release.evidence == DISPLACED:  # says nothing about the value, so it is no rejection
+            raise Conflict("a value is on trial")
         return release.evidence if release.state == "reverted" else ""
 
     async def _reconcile(self, why: str) -> None:

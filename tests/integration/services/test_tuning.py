@@ -100,7 +100,7 @@ async def test_a_gain_is_kept_remembered_for_its_load_and_undone_by_the_switch()
         assert (load.name, load.values, concurrency()) == ("calls of slow", {"calls.concurrency": 256}, [256, 64])
         assert load.gain == pytest.approx(1.5, abs=0.2)
         history = await caller.ask("caller", "fdn.config.history")
-        assert [(it["state"], bool(it["evidence"])) for it in history] == [("stable", True)]
+        assert [(it["state"], bool(it["evidence"])) for it in history] == [("stable", False)] * 2 + [("stable", True)]
         async with calling(caller, "chosen"):
             await until(caller, "Nothing can be gained for the load (calls of chosen): no tunable limit")
         assert concurrency() == [64, 64]
@@ -136,3 +136,81 @@ async def test_self_tuning_is_off_by_default() -> None:
         assert (await cluster[0].tuning.status()).state == "off"
         with pytest.raises(fdn.ConfigError, match="no running node"):
             await cluster[0].tuning.on()
+
+
+class Shop(fdn.Config):
+    fee: int = 1
+
+
+class Database:
+    """A service `query` with the default concurrency, in front of a pool and a limit on connections."""
+
+    def __init__(self, pool: int = 1000) -> None:
+        self.app = fdn.App()
+        self.query_s = 4.0
+        self.connections_max = 1000
+        self._open = 0
+        self._pool = asyncio.Semaphore(pool)
+        self.app.service("query")(self.query)
+
+    async def query(self) -> None:
+        self._open += 1
+        try:
+            if self._open > self.connections_max:
+                await asyncio.sleep(2)
+                raise fdn.Overloaded("too many connections")
+            async with self._pool:
+                await asyncio.sleep(self.query_s)
+        finally:
+            self._open -= 1
+
+
+SLOW_PARTS = {"tuning": {"enabled": True, "sample_s": 4}}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("connections_max", "kept"), [(100, [True, False]), (0, [True])], ids=["rush", "outage"])
+@virtual
+async def test_failures_reject_a_kept_value_only_if_the_defaults_cure_them(connections_max, kept) -> None:
+    database = Database()
+    async with Cluster(1, app=database.app, parts=SLOW_PARTS) as cluster, calling(cluster[0], "query"):
+        await until(cluster[0], "keeps calls.concurrency = 256")
+        database.connections_max = connections_max
+        (load,) = (await until(cluster[0], "returns to the defaults")).loads
+        assert (load.values, load.gain, [it.kept for it in load.attempts]) == ({}, 0, kept)
+
+
+@pytest.mark.long
+@virtual
+async def test_a_gain_from_outside_keeps_no_value() -> None:
+    database = Database(pool=20)
+    database.query_s = 1.0
+    async with Cluster(1, app=database.app, parts=SLOW_PARTS) as cluster, calling(cluster[0], "query"):
+        await until(cluster[0], "Trying")
+        database.query_s = 0.5
+        assert "rejects" in (await until(cluster[0], "Self-tuning")).summary
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("moment", "tuned"), [("keeps", 256), ("Trying", 64)])
+@virtual
+async def test_a_rollback_undoes_the_operators_recent_release_below_the_tuners(moment, tuned) -> None:
+    async with Cluster(2, app=app, parts=SLOW_PARTS) as cluster, calling(cluster[0], "slow"):
+        config = cluster[0].config(Shop)
+        await config.set(fee=2)
+        await until(cluster[0], moment)
+        await cluster.advance(1)
+        await config.rollback()
+        explained = await cluster[0].ask("n1", "fdn.config.explain", {"path": "fdn_tuning.calls_concurrency"})
+        assert (config.now.fee, explained["value"]) == (1, tuned)
+
+
+@virtual
+async def test_an_operators_trial_displaces_the_tuners_without_rejecting_its_value() -> None:
+    async with Cluster(2, app=app, parts=SLOW_PARTS) as cluster, calling(cluster[0], "slow"):
+        config, _ = (node.config(Shop) for node in (cluster[0], cluster[1]))
+        await until(cluster[0], "Trying")
+        await cluster.advance(1)
+        assert (await config.set(fee=3, first=0.5, watch=20)).state == "trial"
+        await cluster.advance(15)
+        assert not (await cluster[0].tuning.status()).loads[0].attempts
