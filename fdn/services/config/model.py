@@ -160,7 +160,7 @@ class StoredRelease(msgspec.Struct, frozen=True):
     def is_by_tuner(self) -> bool:
         """Whether self-tuning has made this release."""
         is_tuned = all(it.path.startswith(TUNED_PATHS) for it in self.changes)
-        return is_tuned and TUNER_REASON in self.by.why and not self.is_rollback
+        return is_tuned and TUNER_REASON in self.by.why and not self.is_rollback and self.by.author != HEALER
 
     @property
     def is_rolled_back(self) -> bool:
