@@ -11,7 +11,7 @@ from fdn.coordination.locks.claims import Hold
 from fdn.coordination.locks.election import Election
 from fdn.coordination.locks.lease import LeaseState
 from fdn.errors import Error
-from fdn.scopes.background import start_task, stop_task
+from fdn.scopes.background import cancel, start_task, stop_task
 from fdn.system_requests.retry import any_error, with_retries
 
 __all__ = ("SingletonTimer",)
@@ -37,12 +37,20 @@ class SingletonTimer:
         self._election = election
         self._is_draining = is_draining
         self._hold: Hold | None = None
+        self._won: Hold | None = None  # set before `_hold`, which waits for the take-over
         self._campaign: asyncio.Task[None] | None = None
         self._runs: set[asyncio.Task[Any]] = set()
 
     def begin(self, take_over: Callable[[Hold], Awaitable[None]] | None = None) -> None:
         """Start campaigning. After each win, no run begins until `take_over` has returned."""
         self._campaign = start_task(self._lead(take_over), name=f"fdn-singleton-timer-{self._name}")
+
+    def resign(self) -> None:
+        """Stop campaigning, and release the lease in the background. The caller has waited for the last run."""
+        cancel(self._campaign)
+        if (hold := self._won) is not None:
+            self._end_term()
+            hold._ticket.release_in_background()
 
     async def close(self) -> None:
         """Stop campaigning. Idempotent."""
@@ -75,15 +83,13 @@ class SingletonTimer:
     async def _lead(self, take_over: Callable[[Hold], Awaitable[None]] | None) -> None:
         async def serve_terms() -> None:
             while True:
-                hold = await self._election().acquire()
+                hold = self._won = await self._election().acquire()
                 _log.info("this node now runs the singleton timer %s", self._name)
                 if take_over is not None:
                     await take_over(hold)
                 self._hold = hold
                 await hold.wait_lost()
-                self._end_runs()
-                text = "this node no longer runs the singleton timer %s; another node may take over"
-                _log.log(logging.INFO if self._is_draining() else logging.WARNING, text, self._name)
+                self._end_term()
                 await hold.release()
 
         def on_failure(error: Error) -> None:
@@ -92,7 +98,12 @@ class SingletonTimer:
 
         await with_retries(serve_terms, _BACKOFF_S, when=any_error, on_retry=on_failure)
 
+    def _end_term(self) -> None:
+        self._end_runs()
+        text = "this node no longer runs the singleton timer %s; another node may take over"
+        _log.log(logging.INFO if self._is_draining() else logging.WARNING, text, self._name)
+
     def _end_runs(self) -> None:
-        self._hold = None
+        self._hold = self._won = None
         for task in self._runs:
             task.cancel()

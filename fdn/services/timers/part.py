@@ -1,14 +1,14 @@
 """The part `timers`, which runs the functions that an app declares on a schedule. The first timer loads it."""
 
 import dataclasses
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.declarations import DeclaredTimer
 from fdn.parts import PartOf
 from fdn.runtime.parts.part import Part
 from fdn.runtime.parts.part_stats import TimersStats
-from fdn.services.timers.timer_scheduler import Timers
+from fdn.services.timers.timer_scheduler import Timers, _Timer
 from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ class TimersPart(Part):
         self._timers = Timers(
             identity.name, identity.node, kernel.loop, kernel.wall, kernel.rng, kernel.injected, kernel.recorder.spans
         )
-        self._singletons: list[tuple[SingletonTimer, Callable[[Any], Awaitable[None]] | None]] = []
+        self._singletons: list[tuple[SingletonTimer, _Timer]] = []
 
     async def declare(self, declarations: Sequence[DeclaredTimer]) -> tuple[()]:
         for timer in declarations:
@@ -57,7 +57,7 @@ class TimersPart(Part):
             )
             options |= {"progress": progress, "may_wait": leader.is_held}
         timer = self._timers.add(name, **options)
-        self._singletons.append((leader, timer.take_over if timer.progress else None))
+        self._singletons.append((leader, timer))
 
     def idle_s(self) -> float:
         return self._timers.idle_s()
@@ -67,10 +67,13 @@ class TimersPart(Part):
 
     def on_ready(self) -> None:
         self._timers.start()
-        for leader, take_over in self._singletons:
-            leader.begin(take_over)
+        for leader, timer in self._singletons:
+            leader.begin(timer.take_over if timer.progress else None)
 
     async def drain(self) -> None:
+        for leader, timer in self._singletons:
+            # A callback, because a run may outlast the drain's timeout.
+            timer.stop_and_then(leader.resign)
         await self._timers.drain()
 
     def unfinished(self) -> int:

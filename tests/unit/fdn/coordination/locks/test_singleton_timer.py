@@ -111,3 +111,27 @@ async def test_an_orderly_stop_of_the_timers_node_logs_no_warning(caplog) -> Non
         await until(lambda: runs, "it runs")
         await cluster.stop(0)
     assert [it.levelname for it in caplog.records if "no longer runs" in it.message] == ["INFO"]
+
+
+@pytest.mark.parametrize("run_s", [0, 4])  # the longer run outlasts the drain
+@virtual
+async def test_a_drained_holder_hands_the_timer_over_after_its_run(run_s) -> None:
+    app, log = fdn.App(), []
+
+    @app.every(1, singleton=True)
+    async def tick(node: fdn.Node) -> None:
+        log.append(f"+{node.name}")
+        await asyncio.sleep(run_s)
+        log.append(f"-{node.name}")
+
+    async with Cluster(1, app=app, drain_timeout_s=2) as cluster:
+        await until(lambda: log, "it runs")
+        standby = await cluster.start("n2")
+        await cluster.start("n3")
+        await cluster.advance(2)
+        await standby.drain()
+        log.clear()
+        await until(lambda: "+n1" in log, "a run begins")
+        await cluster[0].drain()
+        await cluster.advance(8)
+        assert log[log.index("+n1") :][:3] == ["+n1", "-n1", "+n3"]
