@@ -9,6 +9,8 @@ __all__ = (
     "AWAIT_DROPPED",
     "CANCELLED_STEP_RUNS",
     "CHANGE_AFTER_DELETE",
+    "CHILD_LEFT_BEHIND",
+    "CHILD_NAME_CONFLICT",
     "CHILD_SPAWNED_AGAIN",
     "DELAY_UNCONFIRMED",
     "DJANGO_IMPORT_FAILED",
@@ -37,6 +39,7 @@ __all__ = (
     "STEP_SKIPPED",
     "TASK_ID_REUSED",
     "TASK_OUTLIVES_CHILD",
+    "TIMER_NAME_CONFLICT",
     "UNIQUE_KEY_CHANGED",
     "UNLOADING_IGNORED",
     "WORKFLOW_CONCURRENCY",
@@ -74,6 +77,16 @@ DJANGO_IMPORT_FAILED: Final = WarningKind(
     id="django_import_failed",
     harm="A Django worker cannot import the views, a middleware or template tags. It lacks their receivers and tasks.",
     remedy="give the worker the packages and settings of the web process",
+)
+CHILD_LEFT_BEHIND: Final = WarningKind(
+    id="child_left_behind",
+    harm="A supervised child has moved to another node. Its services and event handlers go on at the former node.",
+    remedy="end them in the child's `finally`, or start shared ones in a lifespan",
+)
+CHILD_NAME_CONFLICT: Final = WarningKind(
+    id="child_name_conflict",
+    harm="Nodes declare different functions under one child's name. A tree may run any of them with its arguments.",
+    remedy='give each function its own name, as in @app.child("billing.consumer")',
 )
 DUE_RUN_DROPPED: Final = WarningKind(
     id="due_run_dropped",
@@ -204,6 +217,11 @@ TASK_OUTLIVES_CHILD: Final = WarningKind(
     id="task_outlives_child",
     harm="A supervised child has created an asyncio task that outlives its run. The task goes on beside the next run.",
     remedy="create the task in an asyncio.TaskGroup, or open a shared pool in a lifespan",
+)
+TIMER_NAME_CONFLICT: Final = WarningKind(
+    id="timer_name_conflict",
+    harm="Nodes declare different singleton timers under one function name. Only the timer of one node runs.",
+    remedy="rename one of the functions",
 )
 UNIQUE_KEY_CHANGED: Final = WarningKind(
     id="unique_key_changed",

@@ -2,23 +2,20 @@
 
 import dataclasses
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from fdn.declarations import DeclaredTimer
 from fdn.parts import PartOf
 from fdn.runtime.parts.part import Part
 from fdn.runtime.parts.part_stats import TimersStats
-from fdn.services.timers.timer_scheduler import Timers, _Timer
+from fdn.services.timers.timer_scheduler import Timers
 from fdn.warnings.problems import Problem
 
 if TYPE_CHECKING:
     from fdn.assembly.kernel import Kernel
-    from fdn.coordination.locks.singleton_timer import SingletonTimer
+    from fdn.services.timers.singleton_group import SingletonGroup
 
 __all__ = ("TimersPart",)
-
-# A more frequent timer stores no progress: the writes would dominate, and it soon runs again anyway.
-_PROGRESS_PERIOD_S_MIN: Final = 2.0
 
 
 class TimersPart(Part):
@@ -30,7 +27,7 @@ class TimersPart(Part):
         self._timers = Timers(
             identity.name, identity.node, kernel.loop, kernel.wall, kernel.rng, kernel.injected, kernel.recorder.spans
         )
-        self._singletons: list[tuple[SingletonTimer, _Timer]] = []
+        self._singletons: dict[str, SingletonGroup] = {}
 
     async def declare(self, declarations: Sequence[DeclaredTimer]) -> tuple[()]:
         for timer in declarations:
@@ -39,25 +36,16 @@ class TimersPart(Part):
 
     def _add(self, name: str, singleton: bool, catch_up: bool = True, **options: Any) -> None:
         """Add a timer before the node is ready. The arguments are the fields of `fdn.app.DeclaredTimer`."""
-        options["handler"] = self.kernel.runner.wrap_for_loop("timer", name, options["handler"], has_node=True)
+        function = options["handler"]
+        options["handler"] = self.kernel.runner.wrap_for_loop("timer", name, function, has_node=True)
         if not singleton:
             self._timers.add(name, **options)
             return
-        from fdn.coordination.locks.singleton_timer import SingletonTimer  # imported late: it loads consensus
-        from fdn.services.timers.singleton_progress import TimerProgress
+        from fdn.services.timers.singleton_group import SingletonGroup  # imported late: it loads consensus
 
-        kernel, schedule = self.kernel, options["schedule"]
-        leader = SingletonTimer(name, lambda: kernel.node.election(f"fdn.every/{name}"), lambda: kernel.node._draining)
-        options |= {"handler": leader.bound(options["handler"]), "may_run": leader.may_run}
-        due = schedule.first(kernel.wall())
-        # `first(t)` is the next due time after `t`, so the difference spans two periods.
-        if catch_up and schedule.first(schedule.first(due)) - due >= 2 * _PROGRESS_PERIOD_S_MIN:
-            progress = TimerProgress(
-                name, str(schedule), lambda: kernel.node.kv, lambda: kernel.identity.may_write("0.2.0"), kernel.warnings
-            )
-            options |= {"progress": progress, "may_wait": leader.is_held}
-        timer = self._timers.add(name, **options)
-        self._singletons.append((leader, timer))
+        if name not in self._singletons:
+            self._singletons[name] = SingletonGroup(name, self.kernel, self._timers)
+        self._singletons[name].add(function, catch_up, options)
 
     def idle_s(self) -> float:
         return self._timers.idle_s()
@@ -67,21 +55,20 @@ class TimersPart(Part):
 
     def on_ready(self) -> None:
         self._timers.start()
-        for leader, timer in self._singletons:
-            leader.begin(timer.take_over if timer.progress else None)
+        for group in self._singletons.values():
+            group.begin()
 
     async def drain(self) -> None:
-        for leader, timer in self._singletons:
-            # A callback, because a run may outlast the drain's timeout.
-            timer.stop_and_then(leader.resign)
+        for group in self._singletons.values():
+            group.resign_when_idle()
         await self._timers.drain()
 
     def unfinished(self) -> int:
         return self.stats().running
 
     async def close(self) -> None:
-        for leader, _ in self._singletons:
-            await leader.close()
+        for group in self._singletons.values():
+            await group.leader.close()
         await self._timers.close()
 
     def problems(self) -> Iterable[Problem]:

@@ -285,14 +285,6 @@ class _Timer:
         self.stop_waiting()
         return self.task is not None
 
-    def stop_and_then(self, on_idle: Callable[[], None]) -> None:
-        """Start no further run, and call `on_idle` as soon as no run is in progress."""
-        self.stop()
-        if self.task is None:
-            on_idle()
-        else:
-            self.task.add_done_callback(lambda _: on_idle())
-
     def missed(self) -> int:
         """Return the number of runs that the run in progress has displaced so far."""
         # `Schedule.after` returns the next due time, and the number of runs that were missed.

@@ -1,0 +1,89 @@
+"""A node's singleton timers of one name, such as the closures of a loop. They share the election `fdn.every/NAME`."""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
+
+from fdn.coordination.locks.claims import Hold
+from fdn.coordination.locks.singleton_timer import SingletonTimer
+from fdn.runner.origins import origin_of
+from fdn.services.timers.singleton_progress import TimerProgress
+from fdn.services.timers.timer_scheduler import Timers, _Timer
+from fdn.warnings.work import TIMER_NAME_CONFLICT
+
+if TYPE_CHECKING:
+    from fdn.assembly.kernel import Kernel
+
+__all__ = ("SingletonGroup",)
+
+# A more frequent timer stores no progress: the writes would dominate, and it soon runs again anyway.
+_PROGRESS_PERIOD_S_MIN: Final = 2.0
+_VALUE_BYTES_MAX: Final = 400
+
+
+class SingletonGroup:
+    """Runs all timers of one name while this node leads their election.
+
+    The election's name holds no module or app. So nodes of all releases exclude one another, also after a module's
+    renaming. Each candidate publishes the origins of its functions, which reveals a conflict.
+    """
+
+    def __init__(self, name: str, kernel: "Kernel", scheduler: Timers) -> None:
+        self._name = name
+        self._kernel = kernel
+        self._scheduler = scheduler
+        self._declared: list[tuple[Callable[..., Any], str]] = []  # each timer's function and schedule
+        self._timers: list[_Timer] = []
+        self._origins = b""
+        self.leader = SingletonTimer(
+            name,
+            lambda: kernel.node.election(f"fdn.every/{name}", value=self._origins),
+            lambda: kernel.node._draining,
+            self._warn_of_conflict,
+        )
+
+    def add(self, function: Callable[..., Any], catch_up: bool, options: dict[str, Any]) -> None:
+        """Add a timer, unless the group has this function with this schedule. `options` go to `Timers.add`."""
+        kernel, schedule = self._kernel, options["schedule"]
+        if (function, str(schedule)) in self._declared:
+            return
+        self._declared.append((function, str(schedule)))
+        options |= {"handler": self.leader.bound(options["handler"]), "may_run": self.leader.may_run}
+        due = schedule.first(kernel.wall())
+        # `first(t)` is the next due time after `t`, so the difference spans two periods.
+        if catch_up and schedule.first(schedule.first(due)) - due >= 2 * _PROGRESS_PERIOD_S_MIN:
+            progress = TimerProgress(
+                f"{self._name}#{len(self._declared)}" if self._timers else self._name,
+                str(schedule),
+                lambda: kernel.node.kv,
+                lambda: kernel.identity.may_write("0.2.0"),
+                kernel.warnings,
+            )
+            options |= {"progress": progress, "may_wait": self.leader.is_held}
+        self._timers.append(self._scheduler.add(self._name, **options))
+
+    def begin(self) -> None:
+        """Start campaigning."""
+        origins = {origin_of(function, self._kernel.node._apps) for function, _ in self._declared}
+        self._origins = " and ".join(sorted(origins)).encode(errors="replace")[:_VALUE_BYTES_MAX]
+        self.leader.begin(self._take_over)
+
+    def resign_when_idle(self) -> None:
+        """Start no further run, and resign after the last one. That run may outlast the drain's timeout."""
+        runs = [timer.task for timer in self._timers if timer.stop() and timer.task is not None]
+        if runs:
+            runs[0].add_done_callback(lambda _: self.resign_when_idle())
+        else:
+            self.leader.resign()
+
+    async def _take_over(self, hold: Hold) -> None:
+        for timer in self._timers:
+            if timer.progress is not None:
+                await timer.take_over(hold)
+
+    def _warn_of_conflict(self, candidates: dict[str, bytes]) -> None:
+        for node, origins in candidates.items():
+            if origins and origins != self._origins:  # a node of version 0.5.0 publishes none
+                own, other = (it.decode(errors="replace") for it in (self._origins, origins))
+                detail = f"this node has it from {own}, and {node} from {other}; only one of them runs"
+                self._kernel.warnings.warn(TIMER_NAME_CONFLICT, f"timer {self._name}", detail)
+                return
