@@ -108,6 +108,7 @@ class NodeServiceMethods(NodeWorkerPoolMethods, NodeConfigMethods):
         self._own_services.end(name)
         if (owner := current_owner()) is not None:
             owner.served.discard(name)
+            owner.services.pop(name, None)
         await removal
         self._announcer.service_changed(name)
         if "_pools" in vars(self):

@@ -24,17 +24,20 @@ from fdn.services.supervision.declaration import ChildFunction
 from fdn.services.supervision.leftovers import Leftovers, track_task
 from fdn.services.supervision.local_run import LocalRun
 from fdn.services.supervision.messages import ChildRun, HostReport, RunEnd
+from fdn.services.supervision.requests import ChildInfo
 from fdn.services.supervision.settings import SupervisionSettings
+from fdn.system_requests.retry import is_outage
 from fdn.values.process_hooks import ProcessHooks
 from fdn.values.request_ids import first_sequence_number
 from fdn.warnings.kinds import Warn
 from fdn.warnings.problems import Problem
-from fdn.warnings.work import TASK_OUTLIVES_CHILD
+from fdn.warnings.work import CHILD_LEFT_BEHIND, TASK_OUTLIVES_CHILD
 
 __all__ = ("ChildHost",)
 
 _log = logging.getLogger("fdn.services.supervision.host")
 _RETRY_S: Final = 0.5
+_MOVE_CHECK_S: Final = 5.0
 _DRAINED: Final = "its node has drained"
 _decode_reply: Final = msgspec.msgpack.Decoder(dict[int, ChildRun] | None).decode
 
@@ -46,6 +49,7 @@ class ChildHost:
         generation: Returns the node's generation, which rises with each restart.
         started_at: The node's start time, from which the reports are numbered.
         send_request: Sends a message to the leader, with a timeout in seconds.
+        find_child: Returns the leader's entry for a child's path, or None.
 
     Attributes:
         functions: The registered functions, by name.
@@ -60,7 +64,9 @@ class ChildHost:
         send_request: Callable[[bytes, float], Awaitable[bytes]],
         runner: Runner,
         warn: Warn,
+        find_child: Callable[[str], Awaitable[ChildInfo | None]],
     ) -> None:
+        self._find_child = find_child
         self._warn = warn
         self._runner = runner
         self._generation, self._settings, self._injected, self._send_request = (
@@ -209,6 +215,27 @@ class ChildHost:
             straggler.add_done_callback(self._stragglers.pop)
         if not run.leftovers.is_empty:
             self._leftovers[run.wanted.path] = run.leftovers
+            self._closers.spawn(self._warn_of_move(run))
+
+    async def _warn_of_move(self, run: LocalRun) -> None:
+        """Warn if the child's next run begins on another node, while this run's services or handlers go on."""
+        path = run.wanted.path
+        while True:
+            await asyncio.sleep(_MOVE_CHECK_S)
+            if self._is_draining or self._leftovers.get(path) is not run.leftovers or not run.leftovers.receivers():
+                return
+            try:
+                child = await self._find_child(path)
+            except Error as error:
+                if is_outage(error):
+                    continue
+                return
+            if child is None or child.state in ("ended", "failed"):
+                return
+            if child.state == "running" and self._leftovers.get(path) is run.leftovers:
+                detail = f"it runs on {child.node}, and this node keeps {', '.join(run.leftovers.receivers())}"
+                self._warn(CHILD_LEFT_BEHIND, f"the child {run.wanted.function}", detail)
+                return
 
     def _warn_of_tasks(self, run: LocalRun) -> None:
         if (name := run.leftovers.repeated_task()) and not self._is_draining:

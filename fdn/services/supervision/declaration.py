@@ -39,7 +39,8 @@ class ChildFunction:
         ConfigError: The function cannot be a child.
     """
 
-    def __init__(self, function: Callable[..., Any], name: str, *, isolated: bool) -> None:
+    def __init__(self, function: Callable[..., Any], name: str, *, isolated: bool, is_named: bool = False) -> None:
+        self.is_named = is_named  # a program may give different functions one explicit name on purpose
         self.function, self.name = function, valid_name(name)
         self.is_isolated = isolated or not is_async_handler(function)
         parameters = annotations.signature(function).parameters.values()
@@ -93,9 +94,9 @@ class ChildFunction:
         return {name: context if kind is ChildContext else injected[kind] for name, kind in self._injected.items()}
 
 
-def declare_child(function: Any, name: str, *, isolated: bool) -> ChildFunction:
+def declare_child(function: Any, name: str, *, isolated: bool, is_named: bool = False) -> ChildFunction:
     """Check a function, and mark it so that `spawn` finds its name."""
-    declared = function._fdn_child = ChildFunction(function, name, isolated=isolated)
+    declared = function._fdn_child = ChildFunction(function, name, isolated=isolated, is_named=is_named)
     return declared
 
 

@@ -36,7 +36,7 @@ def child(self: AppContents, name: "str | H" = "", /, *, isolated: bool = False)
         if any(it.name == chosen for it in (*kept, *self.services)):
             hint = "give each child and service its own name"
             raise ConfigError(f"the app {self.name!r} declares {chosen!r} twice", hint=hint)
-        self.children[:] = [*kept, declare_child(function, chosen, isolated=isolated)]
+        self.children[:] = [*kept, declare_child(function, chosen, isolated=isolated, is_named=chosen == name)]
         return function
 
     return declare if isinstance(name, str) else declare(name)

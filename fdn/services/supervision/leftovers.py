@@ -57,6 +57,14 @@ class Leftovers(Owner):
         tasks = _running([*self.tasks, *self._earlier_tasks])
         return not (tasks or self.services or _open(self._subscriptions) or _open(self._inherited))
 
+    def receivers(self) -> list[str]:
+        """Describe the services and handlers that still take messages."""
+        purposes = _open({**self._inherited, **self._subscriptions}).values()
+        return [
+            *(f"the service {name}" for name in sorted(self.services)),
+            *sorted({f"the subscription to {it.pattern}" for it in purposes if it.has_handler}),
+        ]
+
     def add_task(self, task: "asyncio.Task[Any]") -> None:
         """Add a task that the running task has created."""
         self.tasks[task] = None

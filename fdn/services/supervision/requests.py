@@ -75,7 +75,7 @@ class ChildInfo(msgspec.Struct, frozen=True, kw_only=True):
         state: `waiting`, `starting`, `running`, `stopping`, `ended`, or `failed` for a supervisor that has given up.
         node: The name of the node that runs the child, or empty.
         restarts: The number of restarts after its own deaths.
-        reason: The reason of the last death, or empty.
+        reason: The reason of the last death, or empty. While the node is wedged, a sentence that says so.
     """
 
     path: str

@@ -140,6 +140,9 @@ class TreeStore:
         """Record the children of dead nodes as lost, so that their supervisors restart them."""
         self._hosts = {node: report for node, report in self._hosts.items() if node in alive}
         gone = [child for node in sorted(self._assigned.keys() - alive) for child in self._assigned.pop(node).values()]
+        for name, count in collections.Counter(it.record.node_name for it in gone).items():
+            text = "node %s has gone with %s; if it is only cut off, a replaced child may run twice for %g s"
+            _log.warning(text, name, counted(count, "run"), self._settings.silence_s)
         for child in gone:
             self._tree_of(child).on_node_death(child, f"node {child.record.node_name} has gone", self._wall())
         self._advance(*map(_name_of, gone))

@@ -135,3 +135,58 @@ async def test_a_drained_holder_hands_the_timer_over_after_its_run(run_s) -> Non
         await cluster[0].drain()
         await cluster.advance(8)
         assert log[log.index("+n1") :][:3] == ["+n1", "-n1", "+n3"]
+
+
+@virtual
+async def test_timers_of_one_name_in_one_node_all_run_on_the_holder(caplog) -> None:
+    app, other, runs = fdn.App("a"), fdn.App("b"), []
+    for _ in range(2):
+
+        @app.every(5, singleton=True)
+        async def clean(node: fdn.Node) -> None:
+            runs.append(node.name)
+
+    other.every(5, singleton=True)(clean)  # the same timer again
+    async with Cluster(2, app=[app, other]) as cluster:
+        await until(lambda: runs, "it runs")
+        await cluster.advance(2)
+        runs.clear()
+        await cluster.advance(10)
+        assert (len(runs), len(set(runs))) == (4, 1)
+        assert "name_conflict" not in caplog.text
+
+
+def app_of_module(module: str, name: str, source: str) -> fdn.App:
+    """Return the app of a module that has this source after its line `app = fdn.App(name)`."""
+    namespace = {"__name__": module, "app": fdn.App(name)}
+    exec(source, namespace)
+    return namespace["app"]
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "is_conflict"), [("main", "billing", False), ("main", "mail", True), ("mail", "billing", True)]
+)
+@virtual
+async def test_different_functions_under_one_name_get_a_warning(module, name, is_conflict, caplog) -> None:
+    source = "@app.every(3, singleton=True)\nasync def cleanup(): pass\n@app.child\nasync def consumer(): pass"
+    async with Cluster() as cluster:
+        await cluster.start("n1", app_of_module("main", "billing", source))
+        await cluster.start("n2", app_of_module(module, name, source))
+        await cluster.advance(10)
+        assert ("timer_name_conflict" in caplog.text, "child_name_conflict" in caplog.text) == (is_conflict,) * 2
+
+
+@virtual
+async def test_apps_that_share_a_function_get_no_warning(caplog) -> None:
+    async with Cluster() as cluster:
+        for name in ("billing", "mail"):
+            app = fdn.App(name)
+            app.every(3, singleton=True)(_shared)
+            app.child(_shared)
+            await cluster.start(name, app)
+        await cluster.advance(10)
+        assert "name_conflict" not in caplog.text
+
+
+async def _shared() -> None:
+    pass

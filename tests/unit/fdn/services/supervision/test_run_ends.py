@@ -404,3 +404,31 @@ def test_an_exit_with_status_0_is_a_return():
         for child in (plain, isolated, on_loop):
             trees = [node.spawn(child, status, restart="temporary") for status in (None, 0, 3)]
             assert [death.kind for tree in trees for death in tree.monitor()] == ["returned", "returned", "raised"]
+
+
+@pytest.mark.parametrize("cleans_up", [False, True])
+@virtual
+async def test_a_child_that_moves_and_leaves_a_service_or_handler_gets_a_warning(cleans_up, caplog):
+    app = fdn.App("a")
+
+    @app.child
+    async def child(node: fdn.Node):
+        node.serve("ids", lambda: 1)
+        subscription = await node.subscribe("order", lambda number: None)
+        try:
+            await forever()
+        finally:
+            if cleans_up:
+                await node.withdraw("ids")
+                await subscription.close()
+
+    async with Cluster(2, app=app) as cluster:
+        tree = await cluster[0].spawn(fdn.Supervisor("t", fdn.Child(child, on="n1")))
+        await cluster.advance(2)
+        await tree.change(fdn.Supervisor("t", fdn.Child(child, on="n2")))
+        await cluster.advance(12)
+        await tree.stop()
+        await cluster.advance(12)
+        found = [it for it in caplog.messages if "child_left_behind" in it]
+        assert len(found) == (not cleans_up)
+        assert all("the service ids, the subscription to order" in it and "n2" in it for it in found)

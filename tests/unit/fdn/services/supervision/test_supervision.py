@@ -14,8 +14,9 @@ import fdn
 from fdn.scopes.context import current_scope
 from fdn.services.supervision.worker_lease import WorkerLease
 from fdn.settings import ConsensusSettings
-from fdn.testing import Cluster, virtual
+from fdn.testing import Cluster, until, virtual
 from tests.unit.fdn.services.federation.bridges import World
+from tests.unit.fdn.test_stalls import unwedge, wedge
 
 _CALM = ConsensusSettings(heartbeat_interval_s=0.4, election_timeout_s=0.9)  # fewer messages to simulate
 
@@ -437,3 +438,21 @@ def test_the_command_restarts_a_failed_tree_with_its_counts_and_headers(caplog):
 
 async def _collect(tree):
     return [each async for each in tree.monitor()]
+
+
+@virtual
+async def test_the_list_names_a_wedged_node_and_the_log_a_possible_overlap(caplog):
+    crew = Crew()
+    async with Cluster(1, consensus=_CALM) as cluster:
+        host = await cluster.start("n2", crew.app, stateless=True)
+        await host.spawn(crew.worker, name="t")
+        tree = cluster[0].children.tree("t")
+        await cluster.advance(2)
+        wedge(host)
+        await cluster.advance(20)
+        assert (await tree.children())[1].reason == "the event loop of n2 is blocked; restart that node"
+        unwedge(host)
+        await cluster.advance(2)
+        assert (await tree.children())[1].reason == ""
+        cluster.partition(["n1"], ["n2"])
+        await until(lambda: "may run twice" in caplog.text, "the leader logs the overlap")
