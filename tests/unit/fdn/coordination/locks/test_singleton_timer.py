@@ -159,7 +159,7 @@ async def test_timers_of_one_name_in_one_node_all_run_on_the_holder(caplog) -> N
 def app_of_module(module: str, name: str, source: str) -> fdn.App:
     """Return the app of a module that has this source after its line `app = fdn.App(name)`."""
     namespace = {"__name__": module, "app": fdn.App(name)}
-    exec(source, namespace)
+    exec(source, namespace)  # noqa: S102
     return namespace["app"]
 
 
