@@ -19,7 +19,7 @@ from fdn.consensus.storage.database import IN_MEMORY
 from fdn.errors import BadRequest, Corrupt, Error, NotFound, NotLeader, Overloaded, Unreachable, to_wire
 from fdn.parts import PartOf
 from fdn.runtime.control.request_dispatch import responds_to
-from fdn.runtime.membership.view import View
+from fdn.runtime.membership.view import NodeState, View
 from fdn.runtime.membership.visitors import visitors
 from fdn.runtime.parts.hand_over import StopSafety
 from fdn.services.log.disk import damage_for_caller
@@ -41,7 +41,7 @@ from fdn.services.partitions.messages import (
     TenantRequests,
 )
 from fdn.services.partitions.partition_leader import WRITE_BYTES_MAX, PartitionLeader
-from fdn.services.partitions.placement import adjusted_health
+from fdn.services.partitions.placement import adjusted_health, stranded_replicas
 from fdn.services.partitions.problems import replica_problems, tenant_problems
 from fdn.services.partitions.read_watchdog import PartitionReadWatchdog, stuck_problems
 from fdn.services.partitions.requests import (
@@ -68,6 +68,7 @@ if TYPE_CHECKING:
 __all__ = ("PartitionStats", "PartitionsPart")
 
 _INFO_S: Final = 3.0
+_HAND_OVER_POLL_S: Final = 0.05
 _GONE: Final = ("dead", "left")
 _WINDOW_BYTES: Final = 8 * 1024 * 1024  # of unanswered requests for one partition; further requests wait
 
@@ -380,7 +381,16 @@ class PartitionsPart(LogsPart[PartitionLeader]):
         return _shows_new_cluster(view, self.kernel.settings) and not may_have_missed
 
     def _adjust_health(self, health: ReplicaHealth, view: View) -> ReplicaHealth:
-        return adjusted_health(health, self.all_metadata(), self.dead_nodes(), visitors(view.members))
+        return adjusted_health(health, self.all_metadata(), self.dead_nodes(), visitors(view.members), _draining(view))
+
+    async def leave(self) -> None:
+        """Wait until a member that stays has each partition in memory that would end with the draining nodes."""
+        ends_at = self._loop.time() + self.kernel.settings.stop_timeout_s / 2
+        while self.health.fit - {self.store} and self._loop.time() < ends_at:
+            stranded = stranded_replicas(self.all_metadata(), self.dead_nodes(), _draining(self.kernel.view()))
+            if self._node not in map(node_of, stranded):
+                return
+            await asyncio.sleep(_HAND_OVER_POLL_S)
 
     def on_view(self, view: View) -> None:
         super().on_view(view)
@@ -468,3 +478,7 @@ def _shows_new_cluster(view: View, settings: Settings) -> bool:
         return False
     has_seeds = bool(settings.join or settings.discovery.looks)
     return not has_seeds or len(living) > 1 or any(it.founds for it in living)
+
+
+def _draining(view: View) -> set[str]:
+    return {node for node, it in view.members.items() if it.state is NodeState.DRAINING and it.status not in _GONE}

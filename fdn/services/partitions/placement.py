@@ -9,7 +9,13 @@ from fdn.services.log.placement import REPLICAS_DEFAULT, ReplicaHealth, is_major
 from fdn.services.log.records import LogMetadata, StreamPolicy, node_of
 from fdn.services.partitions.store import is_volatile
 
-__all__ = ("adjusted_health", "has_lost_volatile_majority", "initial_metadata", "next_leader_transfer")
+__all__ = (
+    "adjusted_health",
+    "has_lost_volatile_majority",
+    "initial_metadata",
+    "next_leader_transfer",
+    "stranded_replicas",
+)
 
 
 def initial_metadata(former: LogMetadata, uid: str, stores: Collection[str], replica_count: int) -> LogMetadata:
@@ -23,13 +29,17 @@ def initial_metadata(former: LogMetadata, uid: str, stores: Collection[str], rep
 
 
 def adjusted_health(
-    health: ReplicaHealth, records: Sequence[LogMetadata], dead: Collection[str], visitors: Collection[str] = ()
+    health: ReplicaHealth,
+    records: Sequence[LogMetadata],
+    dead: Collection[str],
+    visitors: Collection[str] = (),
+    draining: Collection[str] = (),
 ) -> ReplicaHealth:
-    """Return the health for partitions, given the ids of the dead nodes and of the visitors.
+    """Return the health for partitions, given the ids of the dead nodes, the visitors and the draining nodes.
 
     A store in memory retires as soon as a disk can replace it. A visitor's store takes no replica, and retires as soon
     as any store can replace it. A dead replica is lost at once if it cannot return. So is one of only two replicas,
-    because nothing commits while it is listed.
+    because nothing commits while it is listed. The `stranded_replicas` retire too.
     """
     listed = {replica for metadata in records for replica in metadata.copies}
     in_pairs = {replica for metadata in records if len(metadata.copies) == 2 for replica in metadata.copies}
@@ -39,8 +49,19 @@ def adjusted_health(
     visiting = frozenset(replica for replica in health.up if node_of(replica) in visitors)
     fit = health.fit - replaced - visiting
     if fit:
-        replaced |= visiting
+        replaced |= visiting | stranded_replicas(records, dead, draining)
     return replace(health, fit=fit, lost=health.lost | gone | replaced, retiring=health.retiring | replaced)
+
+
+def stranded_replicas(records: Sequence[LogMetadata], dead: Collection[str], draining: Collection[str]) -> set[str]:
+    """Return the draining replicas of each partition in memory whose other replicas are all dead or draining."""
+    return {
+        replica
+        for metadata in records
+        if all(is_volatile(it) and (node_of(it) in dead or node_of(it) in draining) for it in metadata.copies)
+        for replica in metadata.copies
+        if node_of(replica) in draining
+    }
 
 
 def has_lost_volatile_majority(metadata: LogMetadata, dead: Collection[str]) -> bool:
