@@ -6,14 +6,12 @@ from collections.abc import Callable, Iterable
 from pathlib import PurePath
 from typing import Any, Final
 
-from fdn.declarations import AppContents
-
 __all__ = ("origin_of",)
 
 _ORIGIN_CHARACTERS_MAX: Final = 200
 
 
-def origin_of(function: Callable[..., Any], apps: Iterable[AppContents]) -> str:
+def origin_of(function: Callable[..., Any], apps: Iterable[Any]) -> str:
     """Return the function's module, and the name of the app if that module holds one of `apps`.
 
     Two programs may each have a module `main`. Several apps may also share the function of a library.

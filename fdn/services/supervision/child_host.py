@@ -26,7 +26,7 @@ from fdn.services.supervision.local_run import LocalRun
 from fdn.services.supervision.messages import ChildRun, HostReport, RunEnd
 from fdn.services.supervision.requests import ChildInfo
 from fdn.services.supervision.settings import SupervisionSettings
-from fdn.system_requests.retry import is_outage
+from fdn.system_requests.retry import with_retries
 from fdn.values.process_hooks import ProcessHooks
 from fdn.values.request_ids import first_sequence_number
 from fdn.warnings.kinds import Warn
@@ -220,22 +220,22 @@ class ChildHost:
     async def _warn_of_move(self, run: LocalRun) -> None:
         """Warn if the child's next run begins on another node, while this run's services or handlers go on."""
         path = run.wanted.path
-        while True:
+
+        def is_left() -> bool:
+            is_latest = self._leftovers.get(path) is run.leftovers
+            return is_latest and not self._is_draining and bool(run.leftovers.receivers())
+
+        with contextlib.suppress(Error):  # the tree has expired, or this node may not read it
             await asyncio.sleep(_MOVE_CHECK_S)
-            if self._is_draining or self._leftovers.get(path) is not run.leftovers or not run.leftovers.receivers():
-                return
-            try:
-                child = await self._find_child(path)
-            except Error as error:
-                if is_outage(error):
-                    continue
-                return
-            if child is None or child.state in ("ended", "failed"):
-                return
-            if child.state == "running" and self._leftovers.get(path) is run.leftovers:
-                detail = f"it runs on {child.node}, and this node keeps {', '.join(run.leftovers.receivers())}"
-                self._warn(CHILD_LEFT_BEHIND, f"the child {run.wanted.function}", detail)
-                return
+            while is_left():
+                child = await with_retries(lambda: self._find_child(path), _MOVE_CHECK_S)
+                if child is None or child.state in ("ended", "failed"):
+                    return
+                if child.state == "running" and is_left():
+                    detail = f"it runs on {child.node}, and this node keeps {', '.join(run.leftovers.receivers())}"
+                    self._warn(CHILD_LEFT_BEHIND, f"the child {run.wanted.function}", detail)
+                    return
+                await asyncio.sleep(_MOVE_CHECK_S)
 
     def _warn_of_tasks(self, run: LocalRun) -> None:
         if (name := run.leftovers.repeated_task()) and not self._is_draining:
