@@ -1,5 +1,6 @@
 """Checks whether a change of the live configuration undoes another writer's work, and whether a node runs it."""
 
+import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final
 
@@ -16,10 +17,10 @@ __all__ = (
     "is_retried_release",
     "is_retried_rollback",
     "just_reverted",
-    "recent_below_tuner",
     "refuse_after_revert",
     "refuse_overlap",
     "refuse_second_rollback",
+    "tuner_notes",
 )
 
 _RECENT_S: Final = 3600.0
@@ -86,19 +87,22 @@ def just_reverted(head: ConfigHead, wall: float) -> int:
     return trial if stable == head.stable.number and wall - written_at < _RECENT_S else 0
 
 
-async def recent_below_tuner(
-    head: ConfigHead, read: Callable[[int], Awaitable[StoredRelease]], wall: float
-) -> StoredRelease | None:
-    """Return the recent release that only self-tuning has followed, if there is one. `read` fetches a release."""
-    if not (head.trial.release if head.trial else head.stable).is_by_tuner:
-        return None
-    release = head.stable
-    try:
-        while (release.is_by_tuner or release.by.is_drift_end) and wall - release.by.at < _RECENT_S:
-            release = await read(release.parent)
-    except NotFound:  # the history ends
-        return None
-    return release if release.number and wall - release.by.at < _RECENT_S else None
+async def tuner_notes(head: ConfigHead, read: Callable[[int], Awaitable[StoredRelease]], wall: float) -> list[str]:
+    """Return a note if a rollback without a number undoes a release of self-tuning. `read` fetches a release.
+
+    The operator may mean the recent release that only self-tuning has followed, so the note names that release.
+    """
+    newest = head.trial.release if head.trial else head.stable
+    if not newest.is_by_tuner:
+        return []
+    hint = "`fdn config history` shows the other releases"
+    earlier = head.stable
+    with contextlib.suppress(NotFound):  # the history ends
+        while (earlier.is_by_tuner or earlier.by.is_drift_end) and wall - earlier.by.at < _RECENT_S:
+            earlier = await read(earlier.parent)
+        if earlier.number and wall - earlier.by.at < _RECENT_S:
+            hint = f"to undo release {earlier.number}, run `fdn config rollback {earlier.parent}`"
+    return [f"only release {newest.number} is undone, which self-tuning has made; {hint}"]
 
 
 def have_one_value(replies: Iterable[Mapping[str, Any]], path: str) -> bool:

@@ -20,7 +20,7 @@ A rollback undoes what the operator has seen, so it treats the head as follows:
 - Without a number, a rollback with the author and reason of the recent one is a retry, and returns that release.
 - Without a number, it is a `Conflict` if fdn or another author has just reverted an operator's trial.
 - Without a number, a release that has a reason is undone together with its retries.
-- Without a number, a recent release is undone even if self-tuning has followed it. The tuned values stay.
+- Without a number, a release of self-tuning is undone like any other. A note names the recent release before it.
 - The healer undoes exactly its own release, which `base` names.
 - The end of a drift repair does not count as the thing to undo. A repair returns only while the local values differ,
   and stays a repair.
@@ -61,7 +61,6 @@ from fdn.services.config.model import (
     HEALER,
     ROLLBACK_TO,
     ROLLED_BACK_BY,
-    TUNED_PATHS,
     Authorship,
     ConfigHead,
     ConfigOverride,
@@ -84,10 +83,10 @@ from fdn.services.config.release_checks import (
     is_retried_release,
     is_retried_rollback,
     just_reverted,
-    recent_below_tuner,
     refuse_after_revert,
     refuse_overlap,
     refuse_second_rollback,
+    tuner_notes,
 )
 from fdn.services.config.replica import ConfigReplica, masked_text
 from fdn.services.config.requests import ConfigWrite
@@ -216,13 +215,12 @@ class Releaser:
             if not head.last:
                 raise NotFound("there is no release to undo")
             head = replace(head, learning=None)
-            below_tuner = None
-            if request.release is None and request.author != HEALER:
+            if request.release is None:
                 read = functools.partial(self.read_release, timeout_s=request.timeout_s)
-                below_tuner = await recent_below_tuner(head, read, self._port.wall())
+                notes.extend(await tuner_notes(head, read, self._port.wall()))
             if head.trial is not None:
-                head, ended = end_trial(head, False, DISPLACED if below_tuner else evidence)
-                if request.release in (None, head.stable.number) and not below_tuner:
+                head, ended = end_trial(head, False, evidence)
+                if request.release in (None, head.stable.number):
                     return head, ended
             number = request.release
             if number is None and request.author == HEALER and request.base == head.stable.number:
@@ -237,7 +235,7 @@ class Releaser:
                     if stable := head.stable.number:
                         hint = f"to restore it, run `fdn config rollback {stable}`"
                         notes.append(f"the trial was already reverted, so release {stable} is undone; {hint}")
-                undone = below_tuner or head.stable
+                undone = head.stable
                 while undone.by.is_drift_end:
                     undone = await self.read_release(undone.parent, request.timeout_s)
                 if is_retried_rollback(undone, request.author, request.why, self._port.wall()):
@@ -248,9 +246,6 @@ class Releaser:
                 notes.extend(await self._undo_notes(undone, request.timeout_s))
                 number = undone.parent
             changes, repairs = await self._changes_back(head.stable, number, request.timeout_s)
-            if below_tuner:
-                own = {it.path for it in below_tuner.changes}
-                changes = {key: it for key, it in changes.items() if key in own or not key.startswith(TUNED_PATHS)}
             await self._validate(head, changes, validation, is_stored=True)
             why = f"{ROLLBACK_TO}{number}: {request.why}".removesuffix(": ")
             # use the values as the members' current classes have converted them
@@ -276,8 +271,6 @@ class Releaser:
 
     async def _undo_notes(self, undone: StoredRelease, timeout_s: float) -> list[str]:
         """Return the notes for a rollback without a number that may miss its author's intent."""
-        if undone.is_by_tuner:
-            return [f"release {undone.number} was made by self-tuning; `fdn config history` shows the other releases"]
         if undone.changes_values:
             hint = f"to restore it, run `fdn config rollback {undone.number}`"
             return [f"release {undone.number} was a rollback too, and is undone; {hint}"] if undone.is_rollback else []

@@ -192,17 +192,21 @@ async def test_a_gain_from_outside_keeps_no_value() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("moment", "tuned"), [("keeps", 256), ("Trying", 64)])
+@pytest.mark.parametrize("moment", ["keeps", "Trying"])
 @virtual
-async def test_a_rollback_undoes_the_operators_recent_release_below_the_tuners(moment, tuned) -> None:
+async def test_a_rollback_undoes_the_tuners_release_and_names_the_operators_recent_one(moment) -> None:
     async with Cluster(2, app=app, parts=SLOW_PARTS) as cluster, calling(cluster[0], "slow"):
         config = cluster[0].config(Shop)
         await config.set(fee=2)
         await until(cluster[0], moment)
         await cluster.advance(1)
-        await config.rollback()
+        (note,) = (await config.rollback()).notes
         explained = await cluster[0].ask("n1", "fdn.config.explain", {"path": "fdn_tuning.calls_concurrency"})
-        assert (config.now.fee, explained["value"]) == (1, tuned)
+        assert (config.now.fee, explained["value"]) == (2, 64)
+        assert "self-tuning" in note
+        assert note.endswith("to undo release 1, run `fdn config rollback 0`")
+        await config.rollback(0)
+        assert config.now.fee == 1
 
 
 @virtual
