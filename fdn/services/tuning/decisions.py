@@ -10,6 +10,7 @@ When loads alternate, each switch of the values doubles the wait before the next
 
 import collections
 import itertools
+import math
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
@@ -41,6 +42,8 @@ _INCONCLUSIVE_FACTOR: Final = 2.0
 _FAILURES_MORE: Final = 0.01
 # The same margin for a kept value. It is wider, because a check of that value interrupts its gain.
 _FAILURES_RISEN: Final = 0.05
+# Standard errors that such a rise must also exceed. Every round tests for it, so chance must almost never suffice.
+_STANDARD_ERRORS: Final = 3
 _SIMILAR: Final = 0.5
 # The kinds of work that a load's mix lists.
 _MIX_MAX: Final = 16
@@ -148,9 +151,15 @@ def failure_shares(samples: Sequence[ClusterActivity]) -> dict[str, float]:
     }
 
 
-def risen_failures(before: Mapping[str, float], after: Mapping[str, float]) -> list[str]:
+def risen_failures(before: Mapping[str, float], after: Sequence[ClusterActivity]) -> list[str]:
     """Return the kinds of work whose share of failures has clearly risen. A kind that `before` lacks had none."""
-    return [name for name, share in after.items() if share > 1.5 * before.get(name, 0.0) + _FAILURES_RISEN]
+    counts = _counts(after)
+    risen = []
+    for name, share in failure_shares(after).items():
+        noise = _STANDARD_ERRORS * math.sqrt(max(0.0, share * (1 - share)) / counts[name])
+        if share - noise > 1.5 * before.get(name, 0.0) + _FAILURES_RISEN:
+            risen.append(name)
+    return risen
 
 
 def load_for(samples: Sequence[ClusterActivity], known: Sequence[KnownLoad]) -> KnownLoad | None:

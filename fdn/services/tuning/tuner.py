@@ -181,7 +181,7 @@ class LimitTuner:
         shares, usual = failure_shares(samples), self._usual_failures
         for name in usual.keys() & shares.keys():
             usual[name] = min(usual[name], (usual[name] + shares[name]) / 2)
-        return bool(risen_failures(usual, shares))
+        return bool(risen_failures(usual, samples))
 
     async def _check_kept_values(self, load: KnownLoad, tuned: Sequence[ClusterActivity]) -> None:
         """Measure the defaults after a rise of failures. The kept values stay only if they still do better."""
@@ -192,8 +192,8 @@ class LimitTuner:
         untuned = await self._measure()
         verdict = compare_measurements(untuned, tuned, self._settings.gain_min)
         with_values, with_defaults = failure_shares(tuned), failure_shares(untuned)
-        cured = [name for name in risen_failures(with_defaults, with_values) if name in with_defaults]
-        if not cured and (verdict.gain or risen_failures(with_values, with_defaults)):
+        cured = [name for name in risen_failures(with_defaults, tuned) if name in with_defaults]
+        if not cured and (verdict.gain or risen_failures(with_values, untuned)):
             self._usual_failures |= with_values
             text, cause = "self-tuning keeps its values", "the defaults do worse"
         else:

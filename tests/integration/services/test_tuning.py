@@ -182,6 +182,25 @@ async def test_failures_reject_a_kept_value_only_if_the_defaults_cure_them(conne
 
 @pytest.mark.long
 @virtual
+async def test_a_few_failures_of_rare_work_leave_the_kept_values() -> None:
+    database = Database()
+
+    @database.app.service("find")
+    async def find(number: int) -> None:
+        if number % 10 == 0:
+            raise fdn.NotFound("no such user")
+
+    async with Cluster(1, app=database.app, parts=SLOW_PARTS) as cluster, calling(cluster[0], "query"):
+        await until(cluster[0], "keeps calls.concurrency = 256")
+        for number in range(60):
+            with contextlib.suppress(fdn.NotFound):
+                await cluster[0].call("find", number)
+            await cluster.advance(0.5)
+            assert "defaults" not in (await cluster[0].tuning.status()).summary
+
+
+@pytest.mark.long
+@virtual
 async def test_a_gain_from_outside_keeps_no_value() -> None:
     database = Database(pool=20)
     database.query_s = 1.0
