@@ -103,9 +103,7 @@ class LimitTuner:
             return False
         samples = await self._measure()
         if not self._is_in_force(state.values):
-            state.stopped = "an operator has changed the section fdn_tuning"
-            await store.write()
-            self._journal("tuning", "self-tuning stops", cause=state.stopped, level="warning")
+            await self._yield_to_operator()
             return False
         if state.values and self._have_failures_risen(samples):
             await self._check_kept_values(state.loads[0], samples)
@@ -126,6 +124,13 @@ class LimitTuner:
             )
         why = "no other value helped" if load.attempts else "no tunable limit holds it back"
         return await self._set_summary(f"Nothing can be gained for the load ({load.name}): {why}.")
+
+    async def _yield_to_operator(self) -> None:
+        """Stop, and leave the live configuration as an operator has set it."""
+        state = self._store.state
+        state.stopped, state.is_changing = "an operator has changed the section fdn_tuning", False
+        await self._store.write()
+        self._journal("tuning", "self-tuning stops", cause=state.stopped, level="warning")
 
     async def _switch_load(self, load: KnownLoad) -> bool:
         """Switch to the values of another load, unless the last switch is too recent. A new load has the defaults."""
@@ -190,6 +195,9 @@ class LimitTuner:
         await self._store.write()
         await self._release({}, "self-tuning checks its values after failures")
         untuned = await self._measure()
+        if not (self._is_in_force({}) or self._is_in_force(state.values)):
+            await self._yield_to_operator()
+            return
         verdict = compare_measurements(untuned, tuned, self._settings.gain_min)
         with_values, with_defaults = failure_shares(tuned), failure_shares(untuned)
         cured = [name for name in risen_failures(with_defaults, tuned) if name in with_defaults]

@@ -201,6 +201,22 @@ async def test_a_few_failures_of_rare_work_leave_the_kept_values() -> None:
 
 @pytest.mark.long
 @virtual
+async def test_an_operators_value_outlasts_the_check_after_failures() -> None:
+    database, path = Database(), "fdn_tuning.calls_concurrency"
+    async with Cluster(1, app=database.app, parts=SLOW_PARTS) as cluster, calling(cluster[0], "query"):
+        node = cluster[0]
+        await until(node, "keeps calls.concurrency = 256")
+        database.connections_max = 100
+        await until(node, "Trying the defaults")
+        await cluster.advance(1)
+        await node.ask(node.name, "fdn.config.set", {"values": {path: 80}})
+        await cluster.advance(30)
+        assert (await node.ask(node.name, "fdn.config.explain", {"path": path}))["value"] == 80
+        assert (await node.tuning.status()).state == "off"
+
+
+@pytest.mark.long
+@virtual
 async def test_a_gain_from_outside_keeps_no_value() -> None:
     database = Database(pool=20)
     database.query_s = 1.0
