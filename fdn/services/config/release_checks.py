@@ -88,13 +88,13 @@ def just_reverted(head: ConfigHead, wall: float) -> int:
 
 
 async def tuner_notes(head: ConfigHead, read: Callable[[int], Awaitable[StoredRelease]], wall: float) -> list[str]:
-    """Return a note if a rollback without a number undoes a release of self-tuning. `read` fetches a release.
+    """Return a note if self-tuning gives a rollback without a number two readings. `read` fetches a release.
 
     The operator may mean the recent release that only self-tuning has followed, so the note names that release.
     """
     newest = head.trial.release if head.trial else head.stable
     if not newest.is_by_tuner:
-        return []
+        return [] if head.trial else await _reverted_tuner_notes(head, read, wall)
     hint = "`fdn config history` shows the other releases"
     earlier = head.stable
     with contextlib.suppress(NotFound):  # the history ends
@@ -103,6 +103,20 @@ async def tuner_notes(head: ConfigHead, read: Callable[[int], Awaitable[StoredRe
         if earlier.number and wall - earlier.by.at < _RECENT_S:
             hint = f"to undo release {earlier.number}, run `fdn config rollback {earlier.parent}`"
     return [f"only release {newest.number} is undone, which self-tuning has made; {hint}"]
+
+
+async def _reverted_tuner_notes(
+    head: ConfigHead, read: Callable[[int], Awaitable[StoredRelease]], wall: float
+) -> list[str]:
+    """Return a note if the operator may mean a recent trial of self-tuning that fdn has already reverted."""
+    stable = head.stable.number
+    with contextlib.suppress(NotFound):  # the history ends
+        if 0 < stable < head.last:
+            trial = await read(head.last)
+            if trial.is_by_tuner and not trial.is_rolled_back and wall - trial.by.at < _RECENT_S:
+                hint = f"to restore it, run `fdn config rollback {stable}`"
+                return [f"the trial of self-tuning was already reverted, so release {stable} is undone; {hint}"]
+    return []
 
 
 def have_one_value(replies: Iterable[Mapping[str, Any]], path: str) -> bool:
