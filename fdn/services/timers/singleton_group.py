@@ -1,5 +1,8 @@
 """A node's singleton timers of one name, such as the closures of a loop. They share the election `fdn.every/NAME`."""
 
+import contextlib
+import inspect
+import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
@@ -42,9 +45,9 @@ class SingletonGroup:
         )
 
     def add(self, function: Callable[..., Any], catch_up: bool, options: dict[str, Any]) -> None:
-        """Add a timer, unless the group has this function with this schedule. `options` go to `Timers.add`."""
+        """Add a timer, unless it repeats one of the group with an equal schedule. `options` go to `Timers.add`."""
         kernel, schedule = self._kernel, options["schedule"]
-        if (function, str(schedule)) in self._declared:
+        if any(text == str(schedule) and _is_repeat(function, it) for it, text in self._declared):
             return
         self._declared.append((function, str(schedule)))
         options |= {"handler": self.leader.bound(options["handler"]), "may_run": self.leader.may_run}
@@ -87,3 +90,27 @@ class SingletonGroup:
                 detail = f"this node has it from {own}, and {node} from {other}; only one of them runs"
                 self._kernel.warnings.warn(TIMER_NAME_CONFLICT, f"timer {self._name}", detail)
                 return
+
+
+def _is_repeat(function: Any, earlier: Any) -> bool:
+    """Return whether both functions come from one `def`, by a second load of its module or with the same variables."""
+    code, other = (getattr(inspect.unwrap(it), "__code__", None) for it in (function, earlier))
+    if code is None or other is None:
+        return bool(function == earlier)
+    if code is not other:
+        return bool(code == other) and os.path.realpath(code.co_filename) == os.path.realpath(other.co_filename)
+    return [*map(id, _bound_values(function))] == [*map(id, _bound_values(earlier))]
+
+
+def _bound_values(function: Any) -> list[object]:
+    """Return the objects that tell two functions of one `def` apart."""
+    if inspect.ismethod(function):
+        return [function.__self__, *_bound_values(function.__func__)]
+    if not inspect.isfunction(function):
+        return [function]
+    values = [function.__code__, function.__globals__, *(function.__defaults__ or ())]
+    values += (function.__kwdefaults__ or {}).values()
+    for cell in function.__closure__ or ():
+        with contextlib.suppress(ValueError):  # the variable has no value yet
+            values.append(cell.cell_contents)
+    return values

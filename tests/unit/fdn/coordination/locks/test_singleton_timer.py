@@ -140,20 +140,47 @@ async def test_a_drained_holder_hands_the_timer_over_after_its_run(run_s) -> Non
 @virtual
 async def test_timers_of_one_name_in_one_node_all_run_on_the_holder(caplog) -> None:
     app, other, runs = fdn.App("a"), fdn.App("b"), []
-    for _ in range(2):
 
+    def declare(tenant: str):
         @app.every(5, singleton=True)
         async def clean(node: fdn.Node) -> None:
-            runs.append(node.name)
+            runs.append((node.name, tenant))
 
-    other.every(5, singleton=True)(clean)  # the same timer again
+        return clean
+
+    declare("x")
+    other.every(5, singleton=True)(declare("y"))  # the same timer again
     async with Cluster(2, app=[app, other]) as cluster:
         await until(lambda: runs, "it runs")
         await cluster.advance(2)
         runs.clear()
         await cluster.advance(10)
-        assert (len(runs), len(set(runs))) == (4, 1)
+        assert sorted(runs) == [(runs[0][0], tenant) for tenant in "xxyy"]
         assert "name_conflict" not in caplog.text
+
+
+_TENANTS = """
+def declare(tenant):
+    @app.every(5, singleton=True)
+    async def bill():
+        runs.append(tenant)
+
+for tenant in tenants:
+    declare(tenant)
+"""
+
+
+@pytest.mark.parametrize(("loads", "tenants"), [(2, ["x", "y"]), (1, ["x", "y", "x"])])
+@virtual
+async def test_a_timer_that_is_declared_twice_runs_once(loads, tenants) -> None:
+    """A script that another module imports is loaded twice, and a set-up function may be called twice."""
+    app, runs = fdn.App("a"), []
+    for module in ("__main__", "script")[:loads]:
+        exec(_TENANTS, {"__name__": module, "app": app, "runs": runs, "tenants": tenants})  # noqa: S102
+    async with Cluster(1, app=app) as cluster:
+        await until(lambda: runs, "it runs")
+        await cluster.advance(2)
+        assert sorted(runs) == ["x", "y"]
 
 
 def app_of_module(module: str, name: str, source: str) -> fdn.App:
