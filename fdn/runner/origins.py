@@ -18,7 +18,9 @@ def origin_of(function: Callable[..., Any], apps: Iterable[Any]) -> str:
     """
     module = getattr(function, "__module__", None) or ""
     if module in ("__main__", "__mp_main__"):
-        module = PurePath(getattr(sys.modules.get(module), "__file__", None) or "__main__").stem
+        main = sys.modules.get(module)
+        spec = getattr(main, "__spec__", None)  # set by `python -m`
+        module = spec.name if spec else PurePath(getattr(main, "__file__", None) or "__main__").stem
     values = [*getattr(inspect.unwrap(function), "__globals__", {}).values()]
     names = [app.name for app in apps if any(app is it for it in values)]
     origin = f"the module {module!r}" + (f" of the app {names[0]!r}" if names else "")

@@ -1,8 +1,11 @@
 import asyncio
+import sys
+from types import SimpleNamespace
 
 import pytest
 
 import fdn
+from fdn.runner.origins import origin_of
 from fdn.testing import Cluster, until, virtual
 from tests.unit.fdn.coordination.voters import three_voters
 
@@ -201,6 +204,13 @@ async def test_different_functions_under_one_name_get_a_warning(module, name, is
         await cluster.start("n2", app_of_module(module, name, source))
         await cluster.advance(10)
         assert ("timer_name_conflict" in caplog.text, "child_name_conflict" in caplog.text) == (is_conflict,) * 2
+
+
+def test_a_module_has_one_origin_when_it_is_imported_and_when_python_runs_it(monkeypatch) -> None:
+    main = SimpleNamespace(__file__="shop/jobs.py", __spec__=SimpleNamespace(name="shop.jobs"))  # python -m shop.jobs
+    monkeypatch.setitem(sys.modules, "__main__", main)
+    apps = [app_of_module(it, "a", "@app.every(3)\nasync def clean(): pass") for it in ("__main__", "shop.jobs")]
+    assert {origin_of(it.timers[0].handler, [it]) for it in apps} == {"the module 'shop.jobs' of the app 'a'"}
 
 
 @virtual
