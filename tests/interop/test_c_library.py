@@ -248,7 +248,7 @@ def test_a_handler_that_waits_gets_a_burst_in_order(waits: Path, case: str) -> N
     run_case(waits, case)
 
 
-@pytest.mark.parametrize("case", ["calls", "cycle", "poll"])
+@pytest.mark.parametrize("case", ["calls", "cycle", "poll", "spin", "open", "wait"])
 def test_a_handler_gets_the_messages_that_it_may_wait_for(waits: Path, case: str) -> None:
     run_case(waits, case)
 
@@ -259,3 +259,8 @@ def test_a_late_answer_needs_no_over_handler(waits: Path) -> None:
 
 def test_a_forked_child_and_its_parent_both_use_the_client(waits: Path) -> None:
     run_case(waits, "fork")
+
+
+@pytest.mark.parametrize("case", ["helper", "server"])
+def test_a_forked_child_serves_only_if_it_polls(waits: Path, case: str) -> None:
+    run_case(waits, case)

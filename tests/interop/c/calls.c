@@ -334,6 +334,7 @@ fdn_call *begin_call(connection *through, const fdn_request *request)
     call->limits_silence = limits_silence(request);
     call->sends = request->request_stream; /* nothing is allowed before CREDIT */
     call->deadline_at = now_ms() + (int64_t)timeout_ms;
+    call->patience_ms = (int64_t)(timeout_ms / 2);
     envelope sent = {.kind = CALL, .to = call->call.to, .id = call->call.id, .meta = meta, .body = request->body};
     enqueue(through, sent, &call->call, call->limits_silence ? now_ms() + YEAR_MS : call->deadline_at);
     mp_free(&writer);

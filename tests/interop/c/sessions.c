@@ -330,7 +330,7 @@ void leave_inherited_sessions(fdn *client)
     bool was_up = current(client)->up;
     EACH_CONNECTION (each, client)
         disinherit(each);
-    forget_kept(client);
+    inherit_registrations(client);
     for (uint64_t number = client->oldest; number <= client->newest + 1; number++)
         end_session(session_at(client, number), why);
     client->seeks_candidate = false;

@@ -22,7 +22,7 @@ static bool poll_until(fdn *client, bool (*is_done)(fdn *))
         }
         if (now_ms() >= progress_at + STALL_MS || now_ms() >= up_at + OUTAGE_MS)
             return false;
-        fdn_poll(client, -1, timeout_ms);
+        poll_inside(client, -1, timeout_ms, 0);
     }
     return true;
 }

@@ -14,6 +14,7 @@ static fdn *client;
 static const char *mode;
 static uint64_t applied;
 static fdn_call *held;
+static bool is_child;
 
 static bool is(const char *wanted) { return strcmp(mode, wanted) == 0; }
 
@@ -43,21 +44,41 @@ static void apply(mp_span body)
     applied++;
 }
 
+/* The handler of the first event waits for the second one. */
+static void await_next_event(void)
+{
+    mp_span answer;
+    while (applied < 2) {
+        if (!is("wait")) {
+            fdn_poll(client, -1, is("spin") ? 0 : -1);
+            continue;
+        }
+        fdn_call *call = fdn_begin(client, &(fdn_request){.to = "fdn.node.ping", .timeout_ms = 200});
+        fdn_wait(call, &answer);
+        fdn_done(call);
+    }
+}
+
 static void on_event(void *user, uint64_t id, const fdn_event *event)
 {
     (void)user, (void)id;
-    if (!is("poll"))
+    if (is("events"))
         apply(event->body);
     else if (applied++ == 0)
-        while (applied < 2)
-            fdn_poll(client, -1, -1);
+        await_next_event();
 }
 
 static void on_called(void *user, uint64_t id, fdn_call *call)
 {
     (void)user, (void)id;
-    if (is("late")) {
+    if (is("late") || is("open")) {
         held = call;
+        return;
+    }
+    if (is("helper") || is("server")) {
+        assert(is("server") || !is_child);
+        applied++;
+        fdn_reply(call, NONE);
         return;
     }
     if (!is("cycle") || !call->wants_answer)
@@ -94,6 +115,36 @@ static void use_after_fork(void)
     await(begin("fdn.node.ping"));
 }
 
+/* The parent calls its own service while a child calls, or serves too. A second child only closes. */
+static void share_with_child(void)
+{
+    int status;
+    if (fork() == 0) {
+        is_child = true;
+        alarm(PATIENCE_MS / 1000);
+        for (int count = 0; count < 200 && is("helper"); count++)
+            await(begin("fdn.node.ping"));
+        while (is("server") && applied == 0)
+            fdn_poll(client, -1, -1);
+        await(begin("fdn.node.ping"));
+        fdn_close(client);
+        _exit(0);
+    }
+    mp_span answer;
+    while (waitpid(-1, &status, WNOHANG) == 0) {
+        fdn_call *call = begin(mode);
+        assert(fdn_wait(call, &answer) == FDN_ITEM || is("server"));
+        fdn_done(call);
+    }
+    assert(status == 0);
+    if (fork() == 0) {
+        fdn_close(client);
+        _exit(0);
+    }
+    assert(wait(&status) > 0 && status == 0);
+    await(begin(mode));
+}
+
 int main(int count, char **words)
 {
     (void)count;
@@ -101,12 +152,20 @@ int main(int count, char **words)
     mode = words[1];
     fdn_handlers handlers = {.event = on_event, .called = on_called};
     client = fdn_open("test", "waits", (const char *const *)words + 2, &handlers, NULL);
-    bool has_events = is("events") || is("poll");
-    uint64_t wanted = is("cycle") || is("poll") ? 2 : is("calls") ? 400 : BURST;
+    bool awaits_event = is("poll") || is("spin") || is("open") || is("wait");
+    bool has_events = is("events") || awaits_event;
+    uint64_t wanted = awaits_event ? 2 : is("cycle") ? 200 : is("calls") ? 400 : BURST;
+    if (is("open")) { /* a call that stays unanswered */
+        await(fdn_serve(client, mode, false, NONE));
+        fdn_begin(client, &(fdn_request){.to = mode, .timeout_ms = 10 * PATIENCE_MS});
+    }
     if (!is("fork"))
         await(has_events ? fdn_subscribe(client, mode, NONE) : fdn_serve(client, mode, false, NONE));
     if (is("late") || is("fork")) {
         (is("late") ? answer_late : use_after_fork)();
+        wanted = 0;
+    } else if (is("helper") || is("server")) {
+        share_with_child();
         wanted = 0;
     } else if (is("calls")) {
         for (uint64_t number = 0; number < wanted; number++)

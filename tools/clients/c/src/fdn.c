@@ -63,6 +63,7 @@ void deliver(connection *from, registration *made, const envelope *heard)
     fdn *client = from->client;
     handler_run run = {.outer = client->running, .registration_id = made ? made->id : 0, .began_at = now_ms()};
     run.depth = run.outer ? run.outer->depth + 1 : 1;
+    run.last_id = client->last_id;
     client->running = &run;
     if (made && heard->kind != CORE && client->is_draining)
         from->progress_at = run.began_at;
@@ -232,6 +233,7 @@ void see_to_fork(fdn *client)
 {
     if (client->process_id == getpid())
         return;
+    client->parent_id = client->process_id;
     begin_in_process(client);
     if (client->monitors > 0) /* the parent has dialled */
         leave_inherited_sessions(client);
@@ -302,7 +304,7 @@ static long until_next(fdn *client, long timeout_ms)
         next = earlier(next, receipt_due_at(each));
     }
     for (const registration *made = client->registrations; made && current(client)->up; made = made->next)
-        next = earlier(next, made->due_at);
+        next = earlier(next, made->is_inherited ? NEVER : made->due_at);
     if (next_to_dial(client))
         next = earlier(next, client->redial_at);
     return next == NEVER ? -1 : next <= now ? 0 : (long)(next - now);
@@ -393,35 +395,48 @@ static bool poll_once(fdn *client, int fd, long timeout_ms)
     return items[0].revents != 0; /* the end of a pipe is readable too */
 }
 
-static bool awaits_answer(const fdn *client)
+/* A handler that has run for `patience_ms` may wait for one of its own messages, so these re-enter it then. */
+bool poll_inside(fdn *client, int fd, long timeout_ms, int64_t patience_ms)
 {
+    see_to_fork(client);
+    int64_t outer_until = client->keeps_order_until;
+    client->keeps_order_until = client->running && patience_ms > 0 ? client->running->began_at + patience_ms : 0;
+    if (client->poll_depth > 0)
+        EACH_CONNECTION (each, client)
+            set_batch_aside(each);
+    if (client->running && client->has_kept && (timeout_ms < 0 || timeout_ms > SLICE_MS))
+        timeout_ms = SLICE_MS; /* time alone makes a kept message due */
+    client->poll_depth++;
+    bool is_readable = poll_once(client, fd, timeout_ms);
+    client->poll_depth--;
+    client->keeps_order_until = outer_until;
+    client->polled_at = now_ms();
+    return is_readable;
+}
+
+/* Returns the greatest patience of the open calls that the program has begun after `last_id`, or 0. */
+static int64_t patience_after(const fdn *client, uint64_t last_id)
+{
+    int64_t patience_ms = 0;
     for (const call_state *call = client->calls; call; call = call->next)
-        if (!call->call.served && !call->over)
-            return true;
-    return false;
+        if (!call->call.served && !call->over && call->call.id > last_id && call->patience_ms > patience_ms)
+            patience_ms = call->patience_ms;
+    return patience_ms;
 }
 
 bool fdn_poll(fdn *client, int fd, long timeout_ms)
 {
     see_to_fork(client);
-    bool outer_awaits_messages = client->awaits_messages;
-    if (client->poll_depth > 0) {
-        client->awaits_messages = timeout_ms != 0 && !awaits_answer(client);
-        EACH_CONNECTION (each, client)
-            set_batch_aside(each);
-    }
-    client->poll_depth++;
-    bool is_readable = poll_once(client, fd, timeout_ms);
-    client->poll_depth--;
-    client->awaits_messages = outer_awaits_messages;
-    client->polled_at = now_ms();
-    return is_readable;
+    /* A child that only waits for its own calls must not take its parent's messages. */
+    if (client->parent_id && !client->running && (patience_after(client, 0) == 0 || getppid() != client->parent_id))
+        adopt_registrations(client);
+    return poll_inside(client, fd, timeout_ms, client->running ? patience_after(client, client->running->last_id) : 0);
 }
 
 fdn_taken fdn_wait(fdn_call *call, mp_span *value)
 {
     fdn_taken taken;
     while ((taken = fdn_take(call, value)) == FDN_NOTHING)
-        fdn_poll(call->client, -1, SLICE_MS);
+        poll_inside(call->client, -1, SLICE_MS, call->state->patience_ms);
     return taken;
 }

@@ -58,6 +58,7 @@ typedef struct handler_run {
     uint64_t registration_id;
     unsigned depth;
     int64_t began_at;
+    uint64_t last_id; /* the calls that the handler begins have greater ids */
 } handler_run;
 
 /* One connection: a DEALER for one attempt. */
@@ -128,6 +129,7 @@ struct fdn_call_state {
     bool dead;   /* swept at the end of the turn */
     bool is_held; /* the program has no `over` handler, and has yet to answer this served call */
     size_t expired_bytes;
+    int64_t patience_ms; /* for which a handler that waits for this call keeps its messages in order */
     bool is_internal; /* the program does not know this call */
     bool is_sent;     /* its CALL has left, so a lost connection fails it */
     const char *flaw;  /* of its CALL or of an item, for which the next poll fails it */
@@ -174,6 +176,8 @@ typedef struct registration {
     bool service, takes_stream;
     int64_t due_at;    /* of the next SUBSCRIBE; NEVER once it is queued */
     bool was_accepted; /* by any node */
+    bool is_inherited; /* from the parent process, and not yet repeated in this one */
+    bool has_cycle;    /* a call has passed the casts that are kept now */
     leg legs[SESSIONS_MAX];
     stamps stamps;
 } registration;
@@ -181,6 +185,7 @@ typedef struct registration {
 struct fdn {
     void *context;
     long process_id; /* that owns the context */
+    long parent_id;  /* whose registrations are inherited and not yet repeated, or 0 */
     fdn_handlers handlers;
     void *user;
     char *cluster, *name, *node;
@@ -210,7 +215,8 @@ struct fdn {
     int64_t behind_since; /* the first poll since then that left messages unread, or 0 */
     int poll_depth;  /* above 0 inside a handler */
     const handler_run *running; /* the innermost handler */
-    bool awaits_messages;       /* the innermost poll is a handler's, and blocks without an open call */
+    int64_t keeps_order_until;  /* the innermost poll lets no cast or event re-enter a handler before this time */
+    bool has_reported_reentry;
     uint64_t kept_delivered;    /* a total */
     bool has_losses; /* of casts or events, since the last `fdn_flush` */
     bool has_kept;   /* whether a leg may have kept messages */
@@ -327,7 +333,8 @@ void send_registrations(fdn *client); /* queues each SUBSCRIBE and UNSUBSCRIBE t
 void repeat_registrations(fdn *client);
 bool has_registrations(fdn *client, const session *at);
 void end_registrations(fdn *client, session *at);
-void forget_kept(fdn *client);
+void inherit_registrations(fdn *client);
+void adopt_registrations(fdn *client);
 void on_registration_reply(connection *from, registration *made);
 void on_registration_end(connection *from, registration *made);
 /* With `is_awaited`, the registration's call tells the program of the failure. */
@@ -360,6 +367,7 @@ void lose(connection *lost, const char *why);      /* leaves the node after the 
 /* fdn.c: the client as a whole */
 fdn_handlers with_all(fdn_handlers given);
 void see_to_fork(fdn *client); /* gives a forked child its own context and id; precedes each use of a socket or queue */
+bool poll_inside(fdn *client, int fd, long timeout_ms, int64_t patience_ms); /* `fdn_poll` for the library */
 void on_envelope(connection *from, const envelope *heard);
 void deliver(connection *from, registration *made, const envelope *heard); /* a CALL, CAST, EVENT or mark */
 

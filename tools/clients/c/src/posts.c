@@ -62,12 +62,12 @@ static bool is_moving(fdn *client)
 /* Polls until at most `bytes` wait, or until the way to the target has stalled for `within_ms`. */
 static void send_down_to(fdn *client, int channel, mp_span target, size_t bytes, int64_t within_ms)
 {
-    fdn_poll(client, -1, 0);
+    poll_inside(client, -1, 0, 0);
     while (true) {
         const connection *to = way_of(client, channel);
         if (!is_moving(client) && (backlog_of(to, target) <= bytes || !makes_progress(to, target, within_ms)))
             return;
-        fdn_poll(client, -1, SLICE_MS);
+        poll_inside(client, -1, SLICE_MS, 0);
     }
 }
 
@@ -77,7 +77,7 @@ static void post(fdn *client, int channel, envelope sent, mp_span headers)
     bool is_in_handler = client->poll_depth > 0;
     bool may_poll = !is_in_handler && !awaits_input(client);
     if (may_poll && now_ms() >= client->polled_at + SLICE_MS) /* the node may have said that it stops */
-        fdn_poll(client, -1, 0);
+        poll_inside(client, -1, 0, 0);
     if (backlog_of(way_of(client, channel), sent.to) > FDN_QUEUE_BYTES_MAX && !is_in_handler)
         send_down_to(client, channel, sent.to, FDN_QUEUE_BYTES_MAX, STALL_MS);
     connection *to = way_of(client, channel);

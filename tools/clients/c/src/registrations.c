@@ -102,7 +102,7 @@ void send_registrations(fdn *client)
         next = made->next;
         if (client->is_draining)
             drain_registration(client, made);
-        else if (current(client)->up && made->due_at <= now_ms())
+        else if (current(client)->up && !made->is_inherited && made->due_at <= now_ms())
             subscribe(client, made);
     }
 }
@@ -127,6 +127,7 @@ static fdn_call *add_registration(fdn *client, registration fresh)
     for (int i = 0; i < 2; i++)
         call->window[i] = call->granted[i] = UNLIMITED;
     call->deadline_at = now_ms() + 2 * CALL_MS;
+    call->patience_ms = CALL_MS;
     return &call->call;
 }
 
@@ -237,12 +238,22 @@ void on_registration_error(connection *from, registration *made, mp_span failure
         client->handlers.withdrawn(client->user, id, failure);
 }
 
-void forget_kept(fdn *client)
+/* The parent handles the kept messages. The child may wait for the first answer to an unconfirmed registration. */
+void inherit_registrations(fdn *client)
 {
-    for (registration *made = client->registrations; made; made = made->next)
+    for (registration *made = client->registrations; made; made = made->next) {
+        made->is_inherited = made->was_accepted;
         for (leg *each = made->legs; each < made->legs + SESSIONS_MAX; each++)
             while (each->kept.first)
                 forget(shift(&each->kept));
+    }
+}
+
+void adopt_registrations(fdn *client)
+{
+    client->parent_id = 0;
+    for (registration *made = client->registrations; made; made = made->next)
+        made->is_inherited = false;
 }
 
 bool has_registrations(fdn *client, const session *at)
@@ -280,7 +291,18 @@ static bool waits_for_handler(const fdn *client, const registration *made, int64
 {
     if (kind == CORE || made->takes_stream || run_of(client, made) == NULL)
         return false;
-    return client->running->depth >= NESTING_MAX || (kind != CALL && !client->awaits_messages);
+    return client->running->depth >= NESTING_MAX || (kind != CALL && now_ms() < client->keeps_order_until);
+}
+
+/* Reports once that a cast or event re-enters a handler which waits for a call. */
+static void report_reentry(fdn *client, const registration *made, int64_t kind)
+{
+    if (client->has_reported_reentry || client->keeps_order_until == 0)
+        return;
+    if ((kind != CAST && kind != EVENT) || made->takes_stream || run_of(client, made) == NULL)
+        return;
+    client->has_reported_reentry = true;
+    report(client, made->to, text_span("a handler has waited for half of its call's timeout, so later messages re-enter it"));
 }
 
 /* Removes the first call from a queue. Returns NULL if the queue has none. */
@@ -298,20 +320,27 @@ static outgoing *take_call(queue *from)
 }
 
 /* Removes the kept message whose handler may run. Returns NULL if there is none. */
-static outgoing *take_due(const fdn *client, const registration *made, queue *kept)
+static outgoing *take_due(fdn *client, registration *made, queue *kept)
 {
-    if (!waits_for_handler(client, made, kept->first->envelope.kind))
+    if (!waits_for_handler(client, made, kept->first->envelope.kind)) {
+        report_reentry(client, made, kept->first->envelope.kind);
+        made->has_cycle &= kept->size > 1;
         return shift(kept);
-    bool may_be_cycle = made->service && now_ms() >= run_of(client, made)->began_at + CYCLE_MS;
-    return may_be_cycle && !waits_for_handler(client, made, CALL) ? take_call(kept) : NULL;
+    }
+    bool may_be_cycle = made->has_cycle || (made->service && now_ms() >= run_of(client, made)->began_at + CYCLE_MS);
+    outgoing *call = may_be_cycle && !waits_for_handler(client, made, CALL) ? take_call(kept) : NULL;
+    made->has_cycle |= call != NULL; /* so a backlog of casts costs one wait, not one for each cast */
+    return call;
 }
 
 bool keep(connection *from, registration *made, const envelope *heard)
 {
     fdn *client = from->client;
     leg *later = leg_at(client, made, from->session);
-    if (!later->kept.first && !is_behind(client, made, from->session) && !waits_for_handler(client, made, heard->kind))
+    if (!later->kept.first && !is_behind(client, made, from->session) && !waits_for_handler(client, made, heard->kind)) {
+        report_reentry(client, made, heard->kind);
         return false;
+    }
     push(&later->kept, copy_of(*heard)); /* the node's window bounds this queue */
     client->has_kept = true;
     return true;

@@ -8,7 +8,8 @@
  *
  * Use a client from one thread. The client works inside `fdn_poll`, which calls the `fdn_handlers`. A program that serves
  * or subscribes calls `fdn_poll` in a loop. A program that only calls, casts and publishes needs no such loop.
- * A handler may wait for a call. Its further casts and events then wait in order, while calls and other handlers run.
+ * A handler may wait for a call. Its further casts and events then wait in order, for up to half of that call's timeout.
+ * Calls and other handlers run meanwhile.
  * The client reports lost messages and refusals on standard error.
  *
  * Bodies are spans of encoded MessagePack; an empty span is nil. What a function takes it copies; what a handler is
