@@ -342,13 +342,17 @@ const watch = client.kv.watch("count");
 await client.kv.add("count");
 console.log((await watch.next()).value.now.text);
 await new Promise((resolve) => client.on("connect", resolve));
-for (let count = 0; count < 60; count++) await client.kv.add("count", 1, { timeout: "60s" });
-console.log(await watch.next().catch((error) => error.code));
+const warnings = new Set();
+client.on("warning", (error) => error.message.includes("replaced") && warnings.add(error.code));
+let change;
+watch.next().then(({ value }) => { change = value; });
+while (!change) await client.kv.put("count", "new", { timeout: "60s" });
+console.log(change.now.text, ...warnings);
 await client.close();
 """
 
 
-def test_a_watch_fails_when_its_store_is_replaced(project):
+def test_a_watch_warns_and_goes_on_when_its_store_is_replaced(project):
     (project / "replaced.mjs").write_text(PRELUDE + REPLACED)
     with contextlib.ExitStack() as stack:
         endpoint = f"tcp://127.0.0.1:{free_port(4)}"
@@ -358,7 +362,7 @@ def test_a_watch_fails_when_its_store_is_replaced(project):
         assert program.stdout.readline() == b"21\n"
         first.close()
         stack.enter_context(fdn.sync.Node(cluster="test", bind=endpoint))
-        assert program.stdout.readline() == b"conflict\n"
+        assert program.stdout.readline() == b"new conflict\n"
 
 
 OVERSIZED = """

@@ -8,6 +8,7 @@ import { type Duration, deadlineOf, type Limits, seconds, within } from "./time.
 import { encode } from "./values.js";
 
 const POLL_S = 20;
+const UNREACHED = -1;
 const FOREVER = Number.POSITIVE_INFINITY;
 
 export interface Row {
@@ -49,7 +50,7 @@ export interface WatchOptions {
 type WireRow = Omit<Row, "text">;
 type WireChange = { key: string; revision: number; now: WireRow | null; before: WireRow | null };
 type Poll = { changes: WireChange[]; next: number; compacted: number; skip?: number; nonces?: [Nonce, Nonce] };
-/** Identifies the history up to a revision. It is 0 if unknown, and -1 if the store has not reached the revision. */
+/** Identifies the history up to a revision. It is 0 if unknown, and `UNREACHED` if the store has not reached the revision. */
 type Nonce = number | bigint;
 /** The next revision of a watch, with the nonce of the revision before it. */
 type Position = { next: number; nonce?: Nonce };
@@ -142,9 +143,13 @@ export class Kv {
       page = answer.skip ? { skip: answer.skip } : {};
       const [nonce] = answer.nonces ?? [];
       if (nonce && position.nonce && nonce !== position.nonce) {
-        throw new FdnError("conflict", `the store of ${key} was replaced by an older or empty one`, {
-          hint: "read the key, and watch again",
-        });
+        const message = `the store of ${key} was replaced by an older or empty one, so its watch may miss changes`;
+        this.#connection.events.onWarning(new FdnError("conflict", message, { hint: "read the key again" }));
+        if (nonce === UNREACHED) {
+          position = { next: 0 }; // the store's next revision
+          page = {};
+          continue;
+        }
       }
       if (answer.compacted) {
         const error = new FdnError("conflict", `the changes of ${key} since revision ${position.next} are forgotten`, {
