@@ -365,6 +365,28 @@ def test_a_watch_warns_and_goes_on_when_its_store_is_replaced(project):
         assert program.stdout.readline() == b"new conflict\n"
 
 
+HELD = """
+const lost = new Promise((resolve) => client.on("disconnect", resolve));
+console.log("connected");
+await lost;
+client.kv.watch("key");
+const requests = [client.kv.get("key", { timeout: 50 }), client.kv.put("key", "1", { timeout: 50 })];
+console.log(...(await Promise.all(requests.map((it) => it.catch((error) => error.code)))));
+await client.close();
+"""
+
+
+def test_a_request_behind_a_watch_names_the_outage(project):
+    (project / "held.mjs").write_text(PRELUDE + HELD)
+    with (
+        fdn.sync.Node(cluster="test", bind="tcp://127.0.0.1:0") as node,
+        launch(["node", project / "held.mjs"], env=environment(node), stdout=subprocess.PIPE) as program,
+    ):
+        assert program.stdout.readline() == b"connected\n"
+        node.close()
+        assert program.stdout.readline() == b"unreachable unreachable\n"
+
+
 OVERSIZED = """
 import { connect } from "fdn-client";
 const client = await connect({ timeout: "60s" });

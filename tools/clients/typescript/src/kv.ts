@@ -171,8 +171,17 @@ export class Kv {
     if (!this.#starts.size) return this.#connection.ask("fdn.kv.get", fields, limits);
     const { timeout = "30s", signal } = limits;
     const deadline = deadlineOf(timeout);
-    await within("fdn.kv.get", Promise.all(this.#starts), deadline, signal);
+    await within("fdn.kv.get", Promise.all(this.#starts), deadline, signal).catch((error) =>
+      this.#failHeld(error, signal),
+    );
     return this.#connection.ask("fdn.kv.get", fields, { timeout: Math.max(0, deadline - performance.now()), signal });
+  }
+
+  /** Rejects with `unreachable` for a request that has waited behind a watch's start while no node is connected. */
+  async #failHeld(error: FdnError, signal: AbortSignal | undefined): Promise<never> {
+    const isUnsent = error?.code === "deadline_exceeded" && this.#starts.size > 0 && !signal?.aborted;
+    if (isUnsent) await this.#connection.ready(0);
+    throw error;
   }
 
   async #write(
@@ -186,7 +195,10 @@ export class Kv {
     if (ifVersion !== undefined) fields.set("when", [{ key, version: ifVersion }]);
     if (lock) fields.set("guards", [{ kind: "lock", name: lock.name, token: lock.token }]);
     if (ttl !== undefined) fields.set("ttl_s", seconds(ttl));
-    const answer = await this.#connection.writes.commit(encode(fields), options);
+    const isHeld = this.#starts.size > 0;
+    let committed = this.#connection.writes.commit(encode(fields), options);
+    if (isHeld) committed = committed.catch((error) => this.#failHeld(error, options.signal));
+    const answer = await committed;
     const { succeeded, rows } = answer as { succeeded: boolean; rows: WireRow[][] };
     if (!succeeded) throw new FdnError("conflict", `the key ${key} does not have version ${ifVersion}`);
     if ((answer as { dropped_expiry?: boolean }).dropped_expiry) {
