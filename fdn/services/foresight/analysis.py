@@ -30,6 +30,7 @@ _LEVEL_STEPS_MIN: Final = 3  # steps needed after an outlier to call it a change
 _EARLIER_DAYS: Final = 7  # days with which a value is compared at its time of day
 _DEPARTURE_FACTOR: Final = 2  # a value has departed if it differs by this factor from all of those days
 _OUTAGE_LENGTHS: Final = 4  # an outage is expected to be over after this many times its length so far
+_EARLY_OUTAGE_S_MAX: Final = 7200.0  # in the first week of a history, a longer lull may be the first weekend
 
 
 def period_for(ahead_s: float) -> tuple[float, float]:
@@ -65,6 +66,8 @@ def forecast_of(series: SignalSeries, step_s: float, ahead_s: float, *, peak: bo
     )
     values = _evenly_spaced(series, step_s)
     usual = [] if series.is_gauge else _usual_during_departure(values, step_s, is_fall=True)
+    if series.history_s < _EARLIER_DAYS * DAY_S and len(usual) * step_s > _EARLY_OUTAGE_S_MAX:
+        usual = []
 
     def history_for(horizon_steps: int) -> list[float]:
         # Most rules start from the latest values, and would carry a short outage into the next day.

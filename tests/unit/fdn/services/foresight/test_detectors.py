@@ -96,3 +96,8 @@ def test_an_outage_is_listed_while_it_lasts(today, is_listed):
 def test_only_a_long_outage_lowers_the_forecast_for_tomorrow(idle_steps, expected):
     track = load_of(noisy(office(5)[: 4 * 48 + 20]) + [0] * idle_steps)
     assert forecast_of(track, STEP_S, 48 * STEP_S, peak=False).median == pytest.approx(expected, abs=5)
+
+
+def test_the_first_quiet_saturday_is_no_outage():
+    track = load_of(noisy(office(5)) + [20] * 26)
+    assert forecast_of(track, STEP_S, 48 * STEP_S, peak=False).median == pytest.approx(20, abs=5)
