@@ -450,10 +450,11 @@ class Subscription(Generic[I_co]):
         self._drop_waiting("the subscription was closed")
 
     def _close_abandoned(self) -> None:
-        """Close a subscription that the program has dropped, unless a task may still work on its last event."""
-        self.mark_handled()
-        if not self._unhandled:
+        """Close a subscription that the program has dropped, unless the program may still work on its last event."""
+        # A reader that has returned may have passed its event on, or caught an error. Its event is not acknowledged.
+        if all(it is not None and it.done() and (it.cancelled() or it.exception()) for it in self._unhandled):
             self._leave()
+            self.mark_handled()  # gives these events back
             self._drop_waiting("the subscription was closed")
 
     def _drop_waiting(self, reason: str) -> None:

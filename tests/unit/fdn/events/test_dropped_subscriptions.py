@@ -1,6 +1,7 @@
 """A node's subscription that its program has read, and no longer refers to."""
 
 import asyncio
+import contextlib
 import gc
 
 import pytest
@@ -54,3 +55,25 @@ async def test_a_subscription_outlives_its_cancelled_reader_while_the_program_re
         assert (await subscription.next(1)).payload == 1
         await subscription.close()
         assert await cluster[0].publish("room", 2) == 0
+
+
+@pytest.mark.parametrize("error", [ValueError, KeyError])
+@virtual
+async def test_dropping_a_subscription_does_not_acknowledge_its_last_event(error):
+    async def fail_at_the_first_event(node):
+        with contextlib.suppress(ValueError):
+            async for _ in await node.subscribe("jobs", queue="workers"):
+                raise error
+
+    async with Cluster(2) as cluster:
+        reader, handled = asyncio.create_task(fail_at_the_first_event(cluster[0])), []
+        await asyncio.sleep(1)
+        publishing = asyncio.create_task(cluster[1].publish("jobs", 1, delivery="at_least_once"))
+        await asyncio.gather(reader, return_exceptions=True)
+        del reader
+        gc.collect()
+        await cluster[1].subscribe("jobs", lambda number: handled.append(number), queue="workers")
+        await cluster.stop(0)
+        await publishing
+        await asyncio.sleep(5)
+        assert handled == [1]
