@@ -232,8 +232,19 @@ def replay(
         finds_at = math.inf if stream or from_sequence else port.steady() + POLL_S
         return found
 
+    async def end_round(cursors: list[ReplayCursor]) -> None:
+        nonlocal finds_at, is_last
+        cursors[:] = [cursor for cursor in cursors if not cursor.has_failed]
+        if port.steady() >= finds_at:
+            finds_at = port.steady() + POLL_S
+            later = await _later_streams(port, pattern, cursors)
+            cursors += [_LateCursor(port, name, pattern, 0, since_at) for name in later]
+        for cursor in cursors:
+            cursor.end = None
+        is_last = None
+
     async def events() -> AsyncGenerator[DurableEvent[Decoded], None]:
-        nonlocal cursors, finds_at, origin, is_last
+        nonlocal cursors, origin, is_last
         valid_pattern(pattern)
         if from_sequence is not None and (type(from_sequence) is not int or from_sequence < 1):
             raise BadRequest(f"from_sequence={from_sequence!r}", hint="expected a whole number, 1 or more")
@@ -244,6 +255,8 @@ def replay(
         decoder = PLAIN if payload is None else decoder_for(payload)  # type: ignore[arg-type]
         if cursors is None:
             cursors = await open_cursors()
+        elif is_last is False:  # a timeout that is shorter than the long poll would let no round end
+            await end_round(cursors)
         while True:
             if is_last is None:
                 is_last = not follow or port.wall() + skew_s > until_at
@@ -274,14 +287,7 @@ def replay(
                     heapq.heappush(heads, (cursor.events[0].time, place))
             if is_last:
                 return
-            cursors = [cursor for cursor in cursors if not cursor.has_failed]
-            if port.steady() >= finds_at:
-                finds_at = port.steady() + POLL_S
-                later = await _later_streams(port, pattern, cursors)
-                cursors += [_LateCursor(port, name, pattern, 0, since_at) for name in later]
-            for cursor in cursors:
-                cursor.end = None
-            is_last = None
+            await end_round(cursors)
             if heads or len(cursors) != 1:
                 await port.sleep(_FOLLOW_INTERVAL_S)
 

@@ -1,4 +1,5 @@
 import asyncio
+import contextlib
 import datetime
 
 import pytest
@@ -111,3 +112,24 @@ async def test_a_replay_goes_on_after_a_cancelled_read(is_client, options):
                 await cluster[0].publish("orders.new", 3)
         assert seen == [0, 1, 2, 3][: len(seen)]
         assert "follow" in options or [it async for it in events] == []
+
+
+@virtual
+async def test_a_following_replay_whose_reads_time_out_finds_new_streams_and_ends_at_until():
+    async with ordering() as cluster:
+        node = cluster[0]
+        await node.publish("orders.new", "order")
+        (first,) = [it async for it in node.replay()]
+        events, seen = node.replay(follow=True, until=first.at + 20), []
+        alone = node.replay("orders.>", follow=True, until=first.at + 20)
+        assert await anext(events) == await anext(alone)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(anext(events), 1)
+        await node.streams.create("users", ["users.>"])
+        await node.publish("users.new", "user")
+        for _ in range(30):
+            for replay in (events, alone):
+                with contextlib.suppress(TimeoutError, StopAsyncIteration):
+                    seen.append((await asyncio.wait_for(anext(replay), 0.5)).payload)
+        assert seen == ["user"]
+        assert await asyncio.wait_for(anext(alone, None), 0.5) is None
