@@ -29,6 +29,7 @@ __all__ = ("ClientStops",)
 _MEMBERS_S: Final = 35.0  # longer than a node waits for its members' last messages, in the environment `prod`
 _OLD_MEMBERS_S: Final = 5.0  # the same for a node without the feature `handover`
 _HANDLERS_S: Final = 1.0  # how long a close lets the running handlers of casts and events finish
+_STORING_S: Final = 1.0  # how long a close waits for the streams, while they acknowledge no event
 _STREAMS_S: Final = 10.0  # after this time, the drain of a service logs the open streams that it waits for
 _POLL_S: Final = 0.005  # between two checks for the end of handlers
 _PROGRESS_POLL_S: Final = 0.1
@@ -254,12 +255,17 @@ class ClientStops:
         rounds: collections.Counter[ClientLink] = collections.Counter()
         progress, acknowledged = self._progress(), -1
         ends_at, repeats_at = self._clock() + self._operations.timeout_s, self._clock() + _REPEAT_S
-        storing = core.events_being_stored()
+        storing, storing_ends_at = core.events_being_stored(), self._clock() + _STORING_S
         for event in storing:
             event.signal.add(changed.fire)
         while True:
             while storing and not core.is_pending(storing[-1]):
                 storing.pop()
+                storing_ends_at = self._clock() + _STORING_S
+            if storing and self._clock() >= storing_ends_at:
+                remaining = list(filter(core.is_pending, storing))
+                storing = remaining if len(remaining) < len(storing) else []
+                storing_ends_at = self._clock() + _STORING_S
             now, is_waiting = self._clock(), bool(storing) and self._has_node()
             for link in core.links():
                 queue, sent = link.send_queue, pings.get(link, ())

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import fdn
 from fdn.testing import Cluster, virtual
 
 
@@ -21,3 +22,17 @@ async def test_close_waits_for_the_acknowledgements_of_stored_events():
         cluster.resume(2)
         await closing
         assert await publishing == [None] * 5
+
+
+@virtual
+async def test_close_does_not_wait_for_a_stream_without_a_majority():
+    async with Cluster(3) as cluster:
+        await cluster[0].streams.create("chat", ["room.>"])
+        client = cluster.client(0, timeout=300)
+        await client.publish("room.a", 0)
+        cluster.kill(1)
+        cluster.kill(2)
+        publishing = asyncio.gather(client.publish("room.a", 1), return_exceptions=True)
+        await asyncio.sleep(0.1)
+        await asyncio.wait_for(client.close(), 2)
+        assert isinstance((await publishing)[0], fdn.Error)
