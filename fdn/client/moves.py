@@ -30,6 +30,7 @@ _ALONE_EVERY_S: Final = 0.5  # the first interval between two polls for the memb
 _ALONE_GROWTH: Final = 1.1  # the factor by which that interval grows
 _WEDGED_EVERY_S: Final = 1.0  # between two polls for the members, while the node is wedged
 _REFUSED_EVERY_S: Final = 2.0  # between two polls for the members, while a refused subscription waits
+_NEWCOMER_EVERY_S: Final = 30.0  # a flapping member ends the backoff of refused subscriptions once in this time
 _FORMERS_MAX: Final = 4  # former nodes whose connections are still open
 _STAY_S: Final = 4.0  # after a move, a drain notice of the same node is ignored for this time
 
@@ -63,6 +64,7 @@ class ClientMoves:
         self._left_at = 0.0
         self._usable: dict[str, str] = {}  # the endpoints in the last member list, by node id
         self._newcomer = ""  # the id of the member that has become usable last
+        self._tried_at: dict[str, float] = {}  # by endpoint, when a newcomer has ended the backoff
         self._wedge: WedgeFailover | None = None
         self.wedged_members: list[Any] = []
         self.pause: RestartPause | None = None
@@ -209,7 +211,10 @@ class ClientMoves:
             return
         self.poll_soon(now)
         endpoint = self._usable.get(self._newcomer, "")
-        if endpoint in connection.addresses.remembered and self._newcomer != connection.node.get("node"):
+        self._tried_at = {tried: at for tried, at in self._tried_at.items() if now < at + _NEWCOMER_EVERY_S}
+        is_untried = endpoint not in self._tried_at and self._newcomer != connection.node.get("node")
+        if is_untried and endpoint in connection.addresses.remembered:
+            self._tried_at[endpoint] = now
             connection.addresses.prefer(endpoint)
             receivers.subscribe_retry_at = now
         self._newcomer = ""

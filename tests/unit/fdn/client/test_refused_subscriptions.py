@@ -1,6 +1,7 @@
 """A client whose subscriptions fit at no remaining node."""
 
 import asyncio
+from unittest import mock
 
 import pytest
 
@@ -23,3 +24,27 @@ async def test_a_refused_subscription_moves_to_a_node_as_soon_as_that_returns(se
         await asyncio.sleep(5)
         await cluster[1].publish("room", 1)
         assert await subscription.next(1) is not None
+
+
+@virtual
+async def test_a_flapping_member_does_not_end_the_backoff_at_each_return():
+    async def fill(node):
+        for subject in ("a", "b"):
+            await node.subscribe(subject, lambda _: None)
+
+    async with Cluster(4, events=EventSettings(subscriptions_max=2)) as cluster, cluster.client(0) as client:
+        for index in (1, 2, 3):
+            await fill(cluster[index])
+        await client.subscribe("room", lambda _: None)
+        await asyncio.sleep(2)
+        await cluster.stop(0)
+        await asyncio.sleep(70)
+        moves = client._core.moves
+        with mock.patch.object(moves, "begin", wraps=moves.begin) as begin:
+            for _ in range(10):
+                await cluster.stop(3)
+                await asyncio.sleep(3)
+                await cluster.start(3)
+                await fill(cluster[3])
+                await asyncio.sleep(3)
+        assert 1 <= sum(it.args[1] == "refuses a subscription" for it in begin.call_args_list) <= 5
