@@ -30,6 +30,12 @@ class HeldSubscription(Subscription[Any]):
 
     # The node knows only the original, and must not refer to this object.
 
+    def __eq__(self, other: object) -> bool:
+        return other is self or other is self._original
+
+    def __hash__(self) -> int:
+        return hash(self._original)
+
     @property
     def _on_more(self) -> Callable[[], None]:
         return self._original._on_more
