@@ -1,6 +1,8 @@
 """`Foundation.Coordination.Primitives`, over fdn's consensus. Timeouts are in milliseconds."""
 
 import contextlib
+import gc
+import weakref
 from collections.abc import Mapping
 from typing import Any
 
@@ -10,6 +12,7 @@ from fdn.foundation.results import OK, Err, Ok, Result, catalogued
 from fdn.foundation.session import FoundationSession, current, running, served
 from fdn.foundation.terms import encode
 from fdn.foundation.values import monotonic_timestamp
+from fdn.sync.blocking import Blocking
 
 __all__ = (
     "acquire_lock",
@@ -51,8 +54,8 @@ def elect_leader(*, timeout: float = 3000) -> tuple[Any, ...]:
 def acquire_lock(resource: str, *, timeout: float = 5000) -> tuple[str, Any]:
     """Return `("acquired", reference)`, `("timeout", resource)` or `("error", error)`.
 
-    A shutdown releases the lock, and so does a crash or `exit` of the spawned pid that has acquired it. A pid that
-    returns leaves the lock held, because it may have passed the reference on.
+    A shutdown releases the lock. So does a crash or `exit` of the spawned pid that has acquired it, unless the program
+    still has the reference. A pid that returns leaves the lock held.
     """
     try:
         session = current()
@@ -61,17 +64,19 @@ def acquire_lock(resource: str, *, timeout: float = 5000) -> tuple[str, Any]:
         return ("timeout", resource) if isinstance(error, DeadlineExceeded) else ("error", error)
     session.state(_holds)[hold] = current_pid()
     current_pid().on_crash.add(_release_locks_of)
-    return "acquired", hold
+    reference = Blocking(hold._run, hold._handle)  # a second object, which only the program keeps alive
+    session.state(_references)[reference] = hold
+    return "acquired", reference
 
 
 @served()
 def release_lock(reference: Any) -> Result[None]:
     """Release a lock. `Err("lock_lost")` means that the lock had expired, or was released before."""
-    holds = current().state(_holds)
+    session = current()
     if not hasattr(reference, "release"):
         return Err(catalogued("invalid_input", f"{reference!r} is no lock; expected the reference of `acquire_lock`"))
-    is_held = reference in holds
-    holds.pop(reference, None)
+    hold = session.state(_references).pop(reference, None) if isinstance(reference, Blocking) else None
+    is_held = session.state(_holds).pop(hold, None) is not None
     return OK if is_held and reference.release() else Err("lock_lost")
 
 
@@ -123,12 +128,23 @@ def compare_vector_clocks(left: Mapping[str, int], right: Mapping[str, int]) -> 
 
 
 def _release_locks_of(pid: Pid) -> None:
-    session = running()
-    holds = session.state(_holds) if session else {}
-    for hold, holder in holds.copy().items():
-        if holder is pid and holds.pop(hold, None):
+    """Release the locks of a crashed pid, except those whose references it has passed on."""
+    if (session := running()) is None:
+        return
+    holds, references = session.state(_holds), session.state(_references)
+    if not (own := [hold for hold, holder in holds.copy().items() if holder is pid]):
+        return
+    gc.collect()  # a cycle among the pid's objects may keep a reference alive
+    passed_on = [references.get(alive) for it in references.keyrefs() if (alive := it()) is not None]
+    for hold in own:
+        if hold not in passed_on and holds.pop(hold, None):
             with contextlib.suppress(Error):  # the lock becomes free when its lease expires
                 hold.release()
+
+
+def _references(session: FoundationSession) -> "weakref.WeakKeyDictionary[Blocking, Any]":
+    """Create the session's table of locks, by the references that the program still has."""
+    return weakref.WeakKeyDictionary()
 
 
 def _holds(session: FoundationSession) -> dict[Any, Pid | None]:

@@ -6,6 +6,7 @@ import itertools
 import logging
 import secrets
 import threading
+import traceback
 import weakref
 from collections.abc import Callable
 from typing import Any, Final
@@ -114,9 +115,11 @@ def spawn(function: Callable[..., object], *arguments: Any) -> Pid:
             contextvars.Context().run(function, *arguments)
         except SystemExit:
             has_crashed = pid._has_exited  # by `Pid.exit`; the function's own `sys.exit` is a return
-        except Exception:
+        except Exception as error:
             has_crashed = True
             _log.exception("%r has crashed", pid)
+            if pid.on_crash:  # a stored log record must not keep the references of the pid's locks alive
+                traceback.clear_frames(error.__traceback__)
         finally:
             pid.exit()
         if has_crashed:

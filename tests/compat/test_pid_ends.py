@@ -72,3 +72,20 @@ def test_a_pid_that_returns_can_pass_its_lock_on(end):
     parent = current_pid()
     ended(lambda: (parent.send(Coordination.acquire_lock("passed", timeout=WAIT_MS)[1]), end()))
     assert Coordination.release_lock(receive(WAIT_MS)) == OK
+
+
+@pytest.mark.parametrize("end", [lambda: 1 / 0, lambda: current_pid().exit() or receive()], ids=["crash", "exit"])
+def test_a_lock_that_was_passed_on_outlasts_the_crash_of_its_pid(node, end):
+    parent = current_pid()
+    ended(lambda: (parent.send(Coordination.acquire_lock("passed", timeout=WAIT_MS)[1]), end()))
+    assert node.lock("passed").try_acquire() is None
+    assert Coordination.release_lock(receive(WAIT_MS)) == OK
+
+
+def test_the_traceback_of_a_crash_keeps_no_lock(node):
+    def crash():
+        _, reference = Coordination.acquire_lock("local", timeout=WAIT_MS)
+        raise OSError(repr(reference))
+
+    ended(crash)
+    assert node.lock("local").try_acquire().release()
