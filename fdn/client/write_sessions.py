@@ -148,11 +148,24 @@ class WriteSessions:
 class EphemeralSessions(WriteSessions):
     """The sessions that own a client's ephemeral keys. Each is renewed through any node, until the client is closed.
 
-    A write opens a new session if the renewals of the current one are overdue, because that session may have expired.
+    If the renewals are overdue, a write first renews the session itself, and opens a new one if it has expired.
     """
 
     def _ttl_for(self, timeout_s: float) -> float:
         return self._ttl_s
+
+    def _open(self, ttl_s: float, timeout_s: float) -> Steps[SessionRequests]:
+        # A replaced session is renewed until `close`, so a late renewal alone must not add one.
+        if (session := self._session) is not None and not session.full:
+            self._openers += 1
+            try:
+                if (yield from self._extend(session, timeout_s)):
+                    return session
+            finally:
+                self._openers -= 1
+                self._changed.fire()
+            self._forget(session)
+        return (yield from super()._open(ttl_s, timeout_s))
 
     def _on_opened(self, session: SessionRequests, ttl_s: float) -> None:
         self._expires_at = self._port.steady() + ttl_s
@@ -175,16 +188,20 @@ class EphemeralSessions(WriteSessions):
 
     def _renew(self, session: SessionRequests, interval_s: float) -> Steps[bool]:
         """Renew the session, and sleep for one interval. Return whether the session has ended."""
-        close_hooks, wanted = self._operations.close_hooks, {"session": session.handle}
-        sent_at = self._port.steady()
-        if session not in close_hooks or not (
-            yield from call_with_retries(self._port, "fdn.session.renew", wanted, interval_s)
-        ):
+        close_hooks = self._operations.close_hooks
+        if session not in close_hooks or not (yield from self._extend(session, interval_s)):
             return True
-        if session is self._session:
-            self._expires_at = sent_at + self._ttl_s
         yield from self._operations.sleep(interval_s if session in close_hooks else 0.0, self._changed)
         return False
+
+    def _extend(self, session: SessionRequests, timeout_s: float) -> Steps[bool]:
+        """Send one renewal. Return whether the session still exists."""
+        sent_at = self._port.steady()
+        if not (yield from call_with_retries(self._port, "fdn.session.renew", {"session": session.handle}, timeout_s)):
+            return False
+        if session is self._session:
+            self._expires_at = max(self._expires_at, sent_at + self._ttl_s)
+        return True
 
     def _report_loss(self) -> Steps[None]:
         self._operations.core.notices.warn(

@@ -85,11 +85,23 @@ async def test_a_client_writes_in_a_new_session_before_it_learns_that_its_sessio
         errors = {"fdn.session.renew": fdn.NoQuorum("cut")}
         intercept(client, lambda request, _: errors.get(request))
         await cluster[0].kv.wait("k", lambda row: row is None, timeout=20)
-        await client.kv.put("k", "again", ephemeral=True)
         errors.clear()
+        await client.kv.put("k", "again", ephemeral=True)
         await asyncio.sleep(40)
         await client.kv.put("later", "", ephemeral=True)
         assert (await client.kv.get("k")).session == (await client.kv.get("later")).session
+
+
+@virtual
+async def test_a_client_keeps_its_session_if_the_renewals_are_only_late():
+    async with Cluster(1) as cluster, cluster.client() as client:
+        await client.kv.put("first", "", ephemeral=True)
+        errors = {"fdn.session.renew": fdn.NoQuorum("cut")}
+        intercept(client, lambda request, _: errors.get(request))
+        await asyncio.sleep(9)
+        errors.clear()
+        await client.kv.put("second", "", ephemeral=True)
+        assert (await client.kv.get("first")).session == (await client.kv.get("second")).session
 
 
 def test_the_keys_of_a_blocking_client_end_with_it(agreeing):
