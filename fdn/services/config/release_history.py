@@ -130,10 +130,12 @@ class ReleaseHistory:
         return not self.changes_secret(release)
 
     def is_majority_value_revoked(self, path: str) -> bool:
-        """Return whether most nodes have a revoked local value for `path`, and no released value covers it."""
+        """Return whether most nodes have a revoked local value for `path`, and no lasting release covers it."""
         values = [_local_value(row) for row in self._fields.get(path, ())]
         revoked = (value for it in self._on_nodes(path) for value in it.revoked)
-        return path not in self.stable[0].values and any(2 * values.count(it) > len(values) for it in revoked)
+        released = self.stable[0].values.get(path)
+        is_covered = released is not None and not released.by.is_drift_repair
+        return not is_covered and any(2 * values.count(it) > len(values) for it in revoked)
 
     def command_without(self, release: StoredRelease) -> str:
         """Return the command line with which an operator takes back one release. It contains no secret."""

@@ -156,6 +156,7 @@ class ConfigReports:
             for row in reply["values"]:
                 by_path[row["path"]].append(row)
         found = [it for rows in by_path.values() for it in _outliers(rows)]
+        found += await self._outdated_repairs(by_path)
         # a member's own report comes later, so it replaces an outlier row for the same node and path
         found += [it for reply in replies.values() for it in reply["drift"]]
         drift = {(it["node"], it["path"]): it for it in found if _is_under(it["path"], request.path)}
@@ -210,6 +211,15 @@ class ConfigReports:
         """Return a release's row with the values masked whose paths have become secrets since."""
         return row | {key: list(map(self._masked_change, row[key])) for key in ("changes", "conflicts") if key in row}
 
+    async def _outdated_repairs(self, by_path: Mapping[str, list[dict[str, Any]]]) -> list[dict[str, Any]]:
+        """Return drift rows for each drift repair whose value no node has locally, and that a stray node prolongs."""
+        values = self._replica.state.head.stable.values
+        paths = tuple(path for path, it in values.items() if it.by.is_drift_repair and path in by_path)
+        if not paths:
+            return []
+        replies, _ = await self._replica.request_members("local", unset=paths)
+        return [it for path in paths for it in _hidden_values(by_path[path], replies)]
+
     async def _refresh(self) -> str:
         """Read the head if a majority replies. Return the consistency level that further reads can have."""
         replica = self._replica
@@ -251,6 +261,29 @@ def _outliers(rows: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
                     "majority": 2 * count > len(rows) and not row["secret"],  # `fix` puts no local secret in the store
                     **mark,
                 }
+
+
+def _hidden_values(rows: list[dict[str, Any]], replies: Mapping[str, Mapping[str, Any]]) -> Iterator[dict[str, Any]]:
+    """Yield a drift row for each node that runs a repair's value, if the local values differ from it and each other."""
+    path = rows[0]["path"]
+    if any(row["secret"] or row.get("per_node") or path not in replies.get(row["node"], ()) for row in rows):
+        return
+    local = [replies[row["node"]][path] for row in rows]
+    texts = [msgspec.json.encode(it, order="sorted") for it in local]
+    ((usual, count),) = collections.Counter(texts).most_common(1)
+    mark = {"never_take_back": True} if any(row.get("never_take_back") for row in rows) else {}
+    for row in rows if count < len(rows) else ():  # if all agree, the repair ends by itself
+        if row["layer"] == "cluster" and msgspec.json.encode(row["value"], order="sorted") not in texts:
+            yield {
+                "node": row["node"],
+                "path": path,
+                "running": row["value"],
+                "expected": local[texts.index(usual)],
+                "reason": "it runs an earlier repair of drift, whose value is in no default, file or variable",
+                "layer": row["layer"],
+                "majority": 2 * count > len(rows),
+                **mark,
+            }
 
 
 def _is_under(key: str, prefix: str) -> bool:

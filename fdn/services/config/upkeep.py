@@ -1,8 +1,7 @@
 """Adapts the released values to what a deployment has changed on the nodes.
 
 A *drift repair* is a value that `fdn config drift --fix` or the healer has released, because the nodes' local values
-differed. It ends when they agree again. Once no node has its value locally, it follows the majority, or ends if there
-is none. A released value whose field has become a secret is sealed in the store.
+differed. It ends when they agree again. A released value whose field has become a secret is sealed in the store.
 """
 
 import contextlib
@@ -18,7 +17,6 @@ from fdn.errors import Error
 from fdn.keys.sealed_secrets import CONFIG_PREFIX, is_sealed, seal
 from fdn.services.config.model import (
     DRIFT_ENDED,
-    DRIFT_REPAIR,
     HEALER,
     AssignedValue,
     Authorship,
@@ -51,13 +49,14 @@ class ConfigUpkeep:
         self._sealed_paths: set[str] = set()
 
     async def end_drift_repairs(self) -> None:
-        """On the controller, end or renew each outdated drift repair. Never returns."""
+        """On the controller, unset each drift repair whose local values agree. Never returns."""
         port = self._port
         while True:
             await port.wait_until(lambda: self._drift_repairs() and port.is_controller(), None)
             peers = dict(port.peers())
             try:
-                await self._revise(self._drift_repairs())
+                if unneeded := await self._unneeded(self._drift_repairs()):
+                    await self._unset(unneeded)
                 await port.wait_until(lambda: port.peers() != peers, _POLL_S)  # noqa: B023
             except Error as error:
                 _log.debug("a drift repair cannot end yet: %s", error)
@@ -68,33 +67,28 @@ class ConfigUpkeep:
         # a release would disturb the comparison of a running trial
         return {} if head.trial else {key: it for key, it in head.stable.values.items() if it.by.is_drift_repair}
 
-    async def _revise(self, repairs: Mapping[str, AssignedValue]) -> None:
-        """Compare the repairs with the nodes' local values, and replace the outdated ones."""
+    async def _unneeded(self, repairs: Mapping[str, AssignedValue]) -> dict[str, AssignedValue]:
+        """Return the repairs for whose paths all nodes have one local value."""
         replies, missing = await self._replica.request_members("local", unset=tuple(repairs))
         now = self._port.now()
         earlier, self._agreed_at = self._agreed_at, {}
         if missing.keys() & {self._replica.name, *self._replica.records()}:
-            return
-        ended: dict[str, Any] = {}
-        renewed: dict[str, Any] = {}
+            return {}
+        unneeded = {}
         for path, repair in repairs.items():
-            if (value := _repair_value(replies.values(), path, repair.value)) is not repair.value:
+            if have_one_value(replies.values(), path):
                 since = self._agreed_at[path, repair.release] = earlier.get((path, repair.release), now)
                 if len(replies) >= repair.by.reached or now - since >= _ABSENCE_S:
-                    (ended if value is UNSET else renewed)[path] = value
-        if ended:
-            await self._release(repairs, ended, Authorship(HEALER, DRIFT_ENDED, self._port.wall()))
-        if renewed:
-            why = "most nodes have a new local value" + DRIFT_REPAIR
-            await self._release(repairs, renewed, Authorship(HEALER, why, self._port.wall(), len(replies)))
+                    unneeded[path] = repair
+        return unneeded
 
-    async def _release(self, repairs: Mapping[str, AssignedValue], values: Mapping[str, Any], by: Authorship) -> None:
+    async def _unset(self, repairs: Mapping[str, AssignedValue]) -> None:
         async def step(head: ConfigHead) -> HeadUpdate:
-            changes = {path: it for path, it in values.items() if head.stable.values.get(path) == repairs[path]}
+            changes = {path: UNSET for path, it in repairs.items() if head.stable.values.get(path) == it}
             if head.trial or not changes:
                 return head, []
             await self._releaser.validate_stored(head, changes)
-            release = next_release(head, changes, by)
+            release = next_release(head, changes, Authorship(HEALER, DRIFT_ENDED, self._port.wall()))
             return replace(head, last=release.number, stable=release), [release]
 
         await self._releaser.update_head(step, _STORE_TIMEOUT_S)
@@ -155,13 +149,3 @@ def _sealed(release: StoredRelease, paths: Collection[str]) -> StoredRelease:
         changes=tuple(with_seals(it.path, it, "before", "after") for it in release.changes),
         conflicts=tuple(with_seals(it.path, it, "ours", "theirs", "kept") for it in release.conflicts),
     )
-
-
-def _repair_value(replies: Collection[Mapping[str, Any]], path: str, released: Any) -> Any:
-    """Return the value that a drift repair should have: `released` itself, the majority's value, or UNSET to end it."""
-    if have_one_value(replies, path):
-        return UNSET
-    values = [reply[path] for reply in replies if path in reply]
-    if not values or released in values or any(map(is_sealed, (released, *values))):
-        return released
-    return next((it for it in values if 2 * values.count(it) > len(values)), UNSET)

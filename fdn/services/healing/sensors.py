@@ -156,6 +156,8 @@ def _drift_problem(row: Mapping[str, Any]) -> Problem:
     sentence = f"{row['node']} runs {row['path']} = {row['running']!r:.60}, and {row['expected']!r:.60} is expected"
     if row["running"] is None and row["expected"] is None:
         sentence, is_mendable = f"{row['node']} cannot read its files for the section {row['path']}", False
+    # Only the row of a repair that a deployment has outdated names a released layer.
+    outdated = {"outdated": 1} if row.get("layer") == "cluster" else {}
     return Problem(
         kind="config_drift",
         subject=f"{row['path']}@{row['node']}",
@@ -163,7 +165,7 @@ def _drift_problem(row: Mapping[str, Any]) -> Problem:
         sentence=sentence,
         reason=row["reason"],
         look="fdn config drift",
-        numbers={"mendable": int(is_mendable)},
+        numbers={"mendable": int(is_mendable), **outdated},
         node=row["node"],
         causes=(f"resource_full:descriptors@{row['node']}",),
         hold_s=None,

@@ -471,6 +471,8 @@ class DriftRemedy(_ConfigRemedy):
             is_overruled = f"config_drift:{action.path}@{it.node}" in action.problems
             if is_overruled and 0 <= it.since - action.at <= self.settings.check_s and self._is_newest(action):
                 return it.sentence + _HARMED
+        if any(it.id in action.problems and it.numbers.get("outdated") for it in situation.of_kind("config_drift")):
+            return ""  # a later deployment is no failure, and an undo would bring the stray value back
         return await super().relapse(action, situation)
 
     async def act(self, action: HealingAction) -> None:

@@ -115,21 +115,41 @@ async def test_drift_leaves_a_kill_switch_in_one_file(tmp_path, is_edited_later)
         assert "config_drift:shop.is_on@n3" in [it.id for it in await cluster[0].problems.ls()]
 
 
+@pytest.mark.parametrize(("fees", "wanted"), [((2, 2), 2), ((2, 3), 1)])
 @virtual
-async def test_a_drift_repair_follows_the_files_once_no_node_has_its_value(tmp_path):
+async def test_a_drift_repair_is_drift_itself_once_no_node_has_its_value(tmp_path, fees, wanted):
     async with Cluster(0) as cluster:
         configs = [
             await deploy(cluster, tmp_path, f"w{number}", f"fee = {fee}") for number, fee in enumerate((1, 1, 9))
         ]
         assert [it.now.fee for it in configs] == [1, 1, 9]
-        await cluster[0].ask("w0", "fdn.config.fix", {})
-        for name, wanted in (("w0", 1), ("w1", 2)):
+        stray = cluster["w2"]
+        await stray.ask("w0", "fdn.config.fix", {})
+        for number, fee in enumerate(fees):
+            assert not (await stray.ask("w2", "fdn.config.drift", {}))["drift"]
+            await deploy(cluster, tmp_path, f"w{number}", f"fee = {fee}")
+            await cluster.advance(25)
+            assert configs[2].now.fee == 1  # no remedy is enabled
+        assert len((await stray.ask("w2", "fdn.config.drift", {}))["drift"]) == 3
+        await stray.healing.enable("drift")
+        await cluster.advance(30)
+        assert configs[2].now.fee == wanted
+        assert ("config_drift:shop.fee@w0" in [it.id for it in await stray.problems.ls()]) == (wanted == 1)
+
+
+@virtual
+async def test_a_deployment_that_outdates_a_drift_repair_is_no_relapse(tmp_path):
+    async with Cluster(0) as cluster:
+        configs = [
+            await deploy(cluster, tmp_path, f"w{number}", f"fee = {fee}") for number, fee in enumerate((9, 1, 1))
+        ]
+        assert [it.now.fee for it in configs] == [9, 1, 1]
+        await cluster["w0"].healing.enable("drift")
+        await reach(cluster["w0"], "helped")
+        for name in ("w1", "w2"):
             await deploy(cluster, tmp_path, name, "fee = 2")
-            await cluster.advance(15)
-            assert configs[2].now.fee == wanted
-        await deploy(cluster, tmp_path, "w2", "fee = 2")
-        await cluster.advance(15)
-        assert (await cluster["w2"].config(Shop).history())[0].why == "the local values agree again"
+        await reach(cluster["w0"], "helped", "helped")
+        assert configs[0].now.fee == 2
 
 
 @pytest.mark.long
