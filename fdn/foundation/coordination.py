@@ -59,7 +59,7 @@ def acquire_lock(resource: str, *, timeout: float = 5000) -> tuple[str, Any]:
     """
     try:
         session = current()
-        hold = session.node.lock(resource).acquire(timeout=timeout / 1000)
+        hold: Any = session.node.lock(resource).acquire(timeout=timeout / 1000)
     except Error as error:
         return ("timeout", resource) if isinstance(error, DeadlineExceeded) else ("error", error)
     session.state(_holds)[hold] = current_pid()
