@@ -186,7 +186,6 @@ class Subscription(Generic[I_co]):
         self._warnings = recorder.warnings
         self._reported: object = None  # the receipt of the last event that a new `async for` found unhandled
         self._has_looped = False  # whether the program has begun an `async for`
-        self._has_waited = False  # whether a reader has waited for an event
         self._meters = recorder.tables["event.in"]
         self.pattern = valid_pattern(pattern)
         warn_of_mqtt(pattern, lambda: recorder.warnings)
@@ -449,14 +448,6 @@ class Subscription(Generic[I_co]):
             self._unhandled.pop(reader).give_back()
         self._drop_waiting("the subscription was closed")
 
-    def _close_abandoned(self) -> None:
-        """Close a subscription that the program has dropped, unless the program may still work on its last event."""
-        # A reader that has returned may have passed its event on, or caught an error. Its event is not acknowledged.
-        if all(it is not None and it.done() and (it.cancelled() or it.exception()) for it in self._unhandled):
-            self._leave()
-            self.mark_handled()  # gives these events back
-            self._drop_waiting("the subscription was closed")
-
     def _drop_waiting(self, reason: str) -> None:
         """Drop and count the events that wait to be read."""
         self._discard(self._queue.items, reason)
@@ -605,7 +596,6 @@ class Subscription(Generic[I_co]):
     async def _wait(self, waiters: list[asyncio.Future[None]]) -> None:
         waiter = self._loop.create_future()
         waiters.append(waiter)
-        self._has_waited = True
         try:
             await waiter
         finally:

@@ -367,10 +367,6 @@ class NodeEventMethods(PoolOwner):
             await self._events.announced(subscription, timeout_s)
         if pool:
             self._pools.close_with(subscription, pooled)
-        if handler is None and isinstance(subscription, Subscription):
-            from fdn.events.held_subscription import HeldSubscription  # imported late, to keep the start short
-
-            return HeldSubscription(subscription)
         return subscription
 
     def _check_payload_option(self, pattern: str, handler: Callable[..., Any], payload: Any) -> None:
