@@ -23,6 +23,7 @@ from fdn.registry.balancing.pool import InstancePicker, InstanceStats
 from fdn.registry.resilience.circuit_breaker import BreakerState
 from fdn.registry.resilience.error_classification import is_failure, may_retry
 from fdn.registry.resilience.policy_state import PolicyState, SafeguardStats
+from fdn.registry.resilience.shared_limits import SharedLimits
 from fdn.registry.routing_table import RegistryDirectory
 from fdn.runtime.data.send_options import SendOptions
 from fdn.runtime.diagnostics.facts import BreakerChanged, Fact
@@ -137,6 +138,7 @@ class ResilientCaller:
         self._targets: dict[tuple[str, Policy | None], _GuardedTarget | None] = {}
         # By service and policy. Unlike `_targets`, these states outlive changes of the registry.
         self._safeguards: dict[tuple[str, Policy], PolicyState] = {}
+        self._limits = SharedLimits()
 
     def on_view(self, view: View) -> None:
         """Take a new view of the cluster, and drop the cached targets if the registry has changed."""
@@ -378,24 +380,28 @@ class ResilientCaller:
         if len(self._targets) >= _TARGETS_MAX:
             self._targets.clear()
         name = target.partition("@")[0]
-        effective = policy or self._balancing.policy(name)
+        configured = self._balancing.policy(name)
+        effective = policy or configured
         offered = self._directory.index.serving(name)
         guarded: _GuardedTarget | None = None
         if effective is not None and offered and (policy is not None or effective.guards):
             is_idempotent = all(name in instance.idempotent for instance in offered)
             guarded = _GuardedTarget(
-                self._safeguard(offered[0].service, effective), is_idempotent, is_per_call=policy is not None
+                self._safeguard(offered[0].service, effective, configured),
+                is_idempotent,
+                is_per_call=policy is not None,
             )
         if offered:  # otherwise every misspelt target would be cached
             self._targets[target, policy] = guarded
         return guarded
 
-    def _safeguard(self, service: str, policy: Policy) -> PolicyState:
+    def _safeguard(self, service: str, policy: Policy, configured: Policy | None) -> PolicyState:
         safeguard = self._safeguards.get((service, policy))
         if safeguard is None:
             if len(self._safeguards) >= _SAFEGUARDS_MAX:
                 self._safeguards = {key: one for key, one in self._safeguards.items() if not one.is_idle}
-            safeguard = PolicyState(service, policy, self._now(), functools.partial(self._on_breaker, service))
+            on_breaker = functools.partial(self._on_breaker, service)
+            safeguard = PolicyState(service, policy, self._now(), on_breaker, self._limits, configured)
             self._safeguards[service, policy] = safeguard
         return safeguard
 
