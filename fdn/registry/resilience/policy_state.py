@@ -112,8 +112,10 @@ class PolicyState:
         self._in_flight += 1
         self._bulkhead.in_flight += 1
 
-    def leave(self) -> None:
-        """Record that a call has ended."""
+    def leave(self, *, was_attempted: bool = True) -> None:
+        """Record that a call has ended. A call without an attempt does not count against the rate."""
+        if not was_attempted:
+            self._rate.refund()
         self._in_flight -= 1
         self._bulkhead.in_flight -= 1
 

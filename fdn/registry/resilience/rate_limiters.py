@@ -11,6 +11,9 @@ class RateLimiter(Protocol):
     def update(self, most: float, now: float) -> bool:
         """Return whether one more call may begin, and count it if so. `most` is the current limit per window."""
 
+    def refund(self) -> None:
+        """Take back the call that `update` has just counted."""
+
 
 class TokenBucket:
     """A token bucket: it allows a burst of one window's calls, and refills steadily.
@@ -32,6 +35,10 @@ class TokenBucket:
             return False
         self._taken += 1.0
         return True
+
+    def refund(self) -> None:
+        """Put one token back."""
+        self._taken = max(0.0, self._taken - 1.0)
 
 
 class SlidingWindow:
@@ -58,3 +65,7 @@ class SlidingWindow:
             return False
         self._count += 1
         return True
+
+    def refund(self) -> None:
+        """Remove one call from the current window."""
+        self._count = max(0, self._count - 1)

@@ -209,7 +209,7 @@ class ResilientCaller:
             try:
                 return await self._with_retries(call, retry)
             finally:
-                safeguard.leave()
+                safeguard.leave(was_attempted=bool(call.tried))
         except Error as error:
             safeguard.n_failed += 1
             observer = self._caller.recorder.combined_with(self._caller.observer)

@@ -43,3 +43,16 @@ async def test_different_configured_policies_keep_their_own_limits() -> None:
         caller = await world.start("other", services=services)
         await world.settle()
         assert [await outcome(caller.call(target)) for target in [*services] * 2] == ["s0"] * 2 + ["Overloaded"] * 2
+
+
+@pytest.mark.parametrize("kind", ["bucket", "window"])
+@virtual
+async def test_a_call_that_the_breaker_refuses_spends_no_rate(kind: str) -> None:
+    policy = fdn.Policy(rate_max=10, rate_window_s=86400, rate_kind=kind, breaker_share=0.5, breaker_calls_min=4)
+    async with World() as world:
+        caller = await started(world, policy, count=1, s0="crash")
+        got = [await outcome(caller.call("stock.take")) for _ in range(30)]
+        assert got == ["RemoteError"] * 4 + ["Unreachable"] * 26
+        Stock.orders = {}
+        await asyncio.sleep(3)
+        assert [await outcome(caller.call("stock.take")) for _ in range(7)] == ["s0"] * 6 + ["Overloaded"]
