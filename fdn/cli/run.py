@@ -6,10 +6,11 @@ restarts a child that dies, and with `--reload` replaces the children when the s
 
 import asyncio
 import contextlib
+import glob
 import json
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -62,6 +63,8 @@ def command(
     """
     options = NodeOptions.of(**given)
     loaded = options.load(invocation)
+    if workers == 1:
+        _note_unused_workers(loaded.settings.data_dir, _stopped_workers(loaded.settings.data_dir))
     if workers == 1 and not reload and not supervise:
         return serve(invocation, options, apps, loaded)
     if workers > 1 and "=" in loaded.settings.advertise:
@@ -116,18 +119,31 @@ def _worker_plans(options: NodeOptions, loaded: LoadedSettings, apps: Sequence[s
             data_dir=folder,
         )
         plans.append(WorkerPlan(name, ("node", "run", *arguments, *apps)))
-    if unused := sorted({*idle} - {plan.name for plan in plans}):
-        note(f"note: {settings.data_dir} holds data of workers that this command does not start: {' '.join(unused)}")
+    _note_unused_workers(settings.data_dir, {*idle} - {plan.name for plan in plans})
+    if count > 1 and (owner := stored_name(settings.data_dir)):
+        note(
+            f"note: {settings.data_dir} holds data of the node {owner}, which the workers do not use; "
+            "leave out --workers to start that node"
+        )
     return plans
+
+
+def _note_unused_workers(data_dir: str, names: Collection[str]) -> None:
+    if names:
+        note(f"note: {data_dir} holds data of workers that this command does not start: {' '.join(sorted(names))}")
 
 
 def _stopped_workers(data_dir: str) -> list[str]:
     """Return the subfolders that belong to a stopped worker, the most recently changed first."""
-    from fdn.runtime.membership.identity import open_identity
-
     found: dict[str, float] = {}
-    for folder in Path(data_dir).glob("*-[0-9]*") if data_dir else ():
+    # `glob.glob` takes an unreadable folder for an empty one.
+    for name in glob.glob("*-[0-9]*", root_dir=data_dir) if data_dir else ():
+        from fdn.runtime.membership.identity import open_identity, stored_name
+
+        folder = Path(data_dir, name)
         with contextlib.suppress(Error, OSError):
+            if stored_name(str(folder)) != name:  # a worker's folder has the worker's name
+                continue
             # Raises if the folder is not a node's data directory, or if a running node has locked it.
             open_identity(str(folder)).release()
             found[folder.name] = folder.stat().st_mtime

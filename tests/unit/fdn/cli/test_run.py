@@ -179,3 +179,25 @@ def test_mistakes_are_found_before_anything_starts(
     out, err = capsys.readouterr()
     assert (out, started, ordered) == ("", [], [])
     assert said in err
+
+
+@pytest.mark.parametrize(
+    ("folder", "flags", "said"),
+    [
+        ("d", ["--workers", "2"], "holds data of the node n-1, which the workers do not use"),
+        ("d/n-1", [], "does not start: n-1"),
+        ("d/n-1", ["--reload"], "does not start: n-1"),
+        ("d/n-1", ["--workers", "2"], ""),
+        ("d/copy-1", [], ""),
+        ("d", [], ""),
+    ],
+)
+@pytest.mark.usefixtures("started", "ordered")
+def test_data_of_another_number_of_workers_is_named(
+    folder: str, flags: list[str], said: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    establish_identity("n-1", folder).release()
+    assert run(["run", "shop_of_this_test:app", "--data-dir", "d", *flags]) == 0
+    errors = capsys.readouterr().err
+    assert said in errors
+    assert ("holds data" in errors) == bool(said)
