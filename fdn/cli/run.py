@@ -106,19 +106,24 @@ def _worker_plans(options: NodeOptions, loaded: LoadedSettings, apps: Sequence[s
     # Reuse the name of an earlier run, so that its workers find their data folders again.
     base = base or next((name.removesuffix("-1") for name in idle if name.endswith("-1")), "")
     base = base or default_name()  # chosen here, so that a worker keeps its name across restarts
+    # A node whose `join` names its first port must take that port when it is free, or it finds no seed.
+    may_be_seed = any(seed.endswith(f":{settings.bind_address.port}") for seed in settings.join)
+    # With a map in `advertise`, a start report does not tell the bound port.
+    keeps_port = settings.bind_address.search and not may_be_seed and "=" not in settings.advertise
     plans = []
     for number in range(count):
         name = f"{base}-{number + 1}" if count > 1 else base
         folder = settings.data_dir and (os.path.join(settings.data_dir, name) if count > 1 else settings.data_dir)
+        # A node takes one port for each channel.
+        bind = _offset_address(settings.bind, settings.bind_address, number * len(Channel))
         arguments = options.arguments(
             name=name,
-            # A node takes one port for each channel.
-            bind=_offset_address(settings.bind, settings.bind_address, number * len(Channel)),
+            bind=bind,
             http=settings.http and _offset_address(settings.http, parse_listen(settings.http), number),
             dns=settings.dns and _offset_address(settings.dns, parse_listen(settings.dns), number),
             data_dir=folder,
         )
-        plans.append(WorkerPlan(name, ("node", "run", *arguments, *apps)))
+        plans.append(WorkerPlan(name, ("node", "run", *arguments, *apps), bind if keeps_port else ""))
     _note_unused_workers(settings.data_dir, {*idle} - {plan.name for plan in plans})
     if count > 1 and (owner := stored_name(settings.data_dir)):
         note(

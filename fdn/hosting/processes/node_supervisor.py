@@ -43,10 +43,17 @@ _LINE_BYTES_MAX: Final = 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class WorkerPlan:
-    """One worker: its node's name, and the `fdn` arguments that run it, without the seeds."""
+    """One worker.
+
+    Attributes:
+        name: The node's name.
+        arguments: The `fdn` arguments that run the node, without the seeds.
+        sticky_bind: The worker's `bind`, if a restart searches for free ports from the previous process's port.
+    """
 
     name: str
     arguments: tuple[str, ...]
+    sticky_bind: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +93,7 @@ class Worker:
 
     Attributes:
         ready: The start report that the worker printed when it was ready; empty before.
+        port: The base port of the last process that was ready; empty before.
         error: The error that the worker printed if it could not start.
         pumps: The tasks that copy the worker's standard output and error.
     """
@@ -95,6 +103,7 @@ class Worker:
         self.label = label  # the prefix of each line of the worker's standard error
         self.process: ChildProcess | None = None
         self.ready: Mapping[str, Any] = {}
+        self.port = ""
         self.error: Error | None = None
         self.watchdog: WorkerWatchdog | None = None
         self.watchdog_task: asyncio.Task[None] | None = None
@@ -107,6 +116,14 @@ class Worker:
     @property
     def runs(self) -> bool:
         return self.process is not None and self.process.returncode is None
+
+    @property
+    def arguments(self) -> tuple[str, ...]:
+        """The `fdn` arguments of the next process, without the seeds."""
+        if not (self.plan.sticky_bind and self.port):
+            return self.plan.arguments
+        # A lower port that is free may belong to another project's node, which is restarting too.
+        return (*self.plan.arguments, f"--bind={self.plan.sticky_bind.rpartition(':')[0]}:{self.port}+")
 
     async def ended(self) -> int:
         """Wait for the process to exit. Return its exit status, or the negated signal number."""
@@ -291,7 +308,7 @@ class WorkerProcesses:
                     shared.append(os.dup(0))
                     variables[SHARED_INPUT] = str(shared[0])
             worker.process = process = await self._spawner.spawn(
-                ["--json", *worker.plan.arguments, *joins],
+                ["--json", *worker.arguments, *joins],
                 {**os.environ, **variables},
                 limit=_LINE_BYTES_MAX,
                 pass_fds=(watchdog.descriptor, *shared),
@@ -322,6 +339,7 @@ class WorkerProcesses:
             status = await worker.ended()
             raise worker.start_error(status)
         worker.ready = report
+        worker.port = report["endpoint"].rpartition(":")[2]
 
 
 async def supervise(options: WorkerOptions, reporter: WorkerReporter) -> int:

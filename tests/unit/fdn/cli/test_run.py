@@ -201,3 +201,18 @@ def test_data_of_another_number_of_workers_is_named(
     errors = capsys.readouterr().err
     assert said in errors
     assert ("holds data" in errors) == bool(said)
+
+
+@pytest.mark.parametrize(
+    ("flags", "sticky_bind"),
+    [
+        ([], "tcp://127.0.0.1:7400+"),
+        (["--bind", "tcp://127.0.0.1:7500"], ""),
+        (["--bind", "tcp://127.0.0.1:7500+", "--join", "127.0.0.1:7500"], ""),
+    ],
+)
+def test_a_worker_keeps_a_searched_port_unless_it_may_be_the_seed(
+    flags: list[str], sticky_bind: str, ordered: list[WorkerOptions]
+) -> None:
+    assert run(["run", "shop_of_this_test:app", "--reload", *flags]) == 0
+    assert ordered[0].plans[0].sticky_bind == sticky_bind

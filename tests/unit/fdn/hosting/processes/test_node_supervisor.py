@@ -313,3 +313,15 @@ def test_a_start_that_fails_is_raised_unless_a_change_may_help(tmp_path: Path):
     with pytest.raises(Conflict):
         run_supervised(order("a"), nothing)
     assert run_supervised(order("a", watch=[tmp_path]), then)[0] == 0
+
+
+def test_a_replaced_worker_keeps_its_port():
+    async def test(some: WorkerProcesses, heard: Heard) -> None:
+        await some.start()
+        assert some.workers[0].ready["joins"] == ["--alone"]
+        await some.stop(asyncio.Event())
+        await some.start()
+        assert some.workers[0].ready["joins"] == ["--bind=tcp://h:7404+", "--alone"]
+
+    # The stand-in reports its name as its address.
+    with_workers(WorkerOptions([WorkerPlan("a", ("h:7404",), "tcp://h:7400+")]), test)
