@@ -76,14 +76,21 @@ def command(
     from fdn.hosting.processes import node_supervisor as processes
 
     folders = source_folders(apps)  # also rejects a bad app name before any process starts
-    worker_options = processes.WorkerOptions(
-        plans=_worker_plans(options, loaded, apps, workers),
-        seeds=loaded.settings.join,
-        # `looks` is true if any discovery source is configured.
-        has_discovery=loaded.settings.discovery.looks,
-        stop_timeout_s=loaded.settings.drain_timeout_s + loaded.settings.stop_timeout_s + _KILL_AFTER_S,
-        watch=_watched_folders(folders) if reload else None,
-    )
+
+    def plan_workers(loaded: LoadedSettings, former_name: str = "") -> processes.WorkerOptions:
+        plans = _worker_plans(options, loaded, apps, workers, former_name)
+        base_name = plans[0].name.removesuffix("-1") if workers > 1 else plans[0].name
+        return processes.WorkerOptions(
+            plans=plans,
+            seeds=loaded.settings.join,
+            # `looks` is true if any discovery source is configured.
+            has_discovery=loaded.settings.discovery.looks,
+            stop_timeout_s=loaded.settings.drain_timeout_s + loaded.settings.stop_timeout_s + _KILL_AFTER_S,
+            watch=_watched_folders(folders) if reload else None,
+            reread=lambda: plan_workers(options.load(invocation), base_name),
+        )
+
+    worker_options = plan_workers(loaded)
     for name in loaded.ignored:
         note(f"note: {name} is not a setting; ignored")
     leave_pid_1()
@@ -92,7 +99,9 @@ def command(
     )
 
 
-def _worker_plans(options: NodeOptions, loaded: LoadedSettings, apps: Sequence[str], count: int) -> "list[Any]":
+def _worker_plans(
+    options: NodeOptions, loaded: LoadedSettings, apps: Sequence[str], count: int, former_name: str
+) -> "list[Any]":
     """Return the name and command line of each worker. Each has its own ports and data folder."""
     from fdn.hosting.processes.node_supervisor import WorkerPlan
     from fdn.keys.key_files import read_key
@@ -104,7 +113,7 @@ def _worker_plans(options: NodeOptions, loaded: LoadedSettings, apps: Sequence[s
         base = read_key(settings.key_file).entry.name if settings.key_file else stored_name(settings.data_dir)
     idle = _stopped_workers(settings.data_dir) if count > 1 else []
     # Reuse the name of an earlier run, so that its workers find their data folders again.
-    base = base or next((name.removesuffix("-1") for name in idle if name.endswith("-1")), "")
+    base = base or former_name or next((name.removesuffix("-1") for name in idle if name.endswith("-1")), "")
     base = base or default_name()  # chosen here, so that a worker keeps its name across restarts
     # A node whose `join` names its first port must take that port when it is free, or it finds no seed.
     may_be_seed = any(seed.endswith(f":{settings.bind_address.port}") for seed in settings.join)

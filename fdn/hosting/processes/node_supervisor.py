@@ -66,6 +66,7 @@ class WorkerOptions:
         has_discovery: Whether the workers use discovery, so that a worker without seeds must not start with `--alone`.
         stop_timeout_s: How long a worker may take to stop gracefully.
         watch: Source folders. A change in one of them replaces all workers. None watches nothing.
+        reread: Returns the options for the current settings files. It is called after a `.toml` file has changed.
     """
 
     plans: Sequence[WorkerPlan]
@@ -73,6 +74,7 @@ class WorkerOptions:
     has_discovery: bool = False
     stop_timeout_s: float = 20.0
     watch: Sequence[Path] | None = None
+    reread: "Callable[[], WorkerOptions] | None" = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,9 +177,11 @@ class WorkerProcesses:
     async def reload(self, watch: SourceWatch, reporter: WorkerReporter) -> int:
         """Replace all workers whenever the source changes. Never returns."""
         exit_reports = start_task(self._report_exits())
+        has_stale_options = False
         try:
             while True:
                 changed = await watch.changed()
+                has_stale_options |= any(path.suffix == ".toml" for path in changed)
                 names = ", ".join(path.name for path in changed[:3]) + (", ..." if len(changed) > 3 else "")
                 errors = await offload(syntax_errors, changed)
                 if errors:
@@ -191,6 +195,9 @@ class WorkerProcesses:
                 # An event that is never set: only the timeout cuts this drain short.
                 await self.stop(asyncio.Event())
                 try:
+                    if has_stale_options:
+                        self._reread_options()
+                        has_stale_options = False
                     await self.start()
                 except Error as error:
                     self._note(f"{error}; waiting for the next change")
@@ -235,6 +242,15 @@ class WorkerProcesses:
     def start_reports(self) -> list[Mapping[str, Any]]:
         """Return the start reports of the running workers."""
         return [worker.ready for worker in self.workers if worker.runs]
+
+    def _reread_options(self) -> None:
+        if self._options.reread is None:
+            return
+        self._options = self._options.reread()
+        for worker, plan in zip(self.workers, self._options.plans, strict=True):
+            if plan.sticky_bind != worker.plan.sticky_bind:
+                worker.port = ""
+            worker.plan = plan
 
     async def _supervise_worker(self, worker: Worker) -> None:
         """Restart one worker after each exit, with backoff, until it exits with status 0 or fails too often."""

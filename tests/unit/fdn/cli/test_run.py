@@ -216,3 +216,12 @@ def test_a_worker_keeps_a_searched_port_unless_it_may_be_the_seed(
 ) -> None:
     assert run(["run", "shop_of_this_test:app", "--reload", *flags]) == 0
     assert ordered[0].plans[0].sticky_bind == sticky_bind
+
+
+def test_reread_options_have_the_edited_addresses_and_the_former_name(ordered: list[WorkerOptions]) -> None:
+    assert run(["run", "shop_of_this_test:app", "--reload"]) == 0
+    Path("fdn.toml").write_text('bind = "tcp://127.0.0.1:7500"\njoin = ["127.0.0.1:7500"]')
+    assert ordered[0].reread is not None
+    edited = ordered[0].reread()
+    assert edited.seeds == ("tcp://127.0.0.1:7500",)
+    assert words(edited) == [{"name": ordered[0].plans[0].name, "bind": "tcp://127.0.0.1:7500"}]

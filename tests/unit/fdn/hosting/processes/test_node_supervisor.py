@@ -325,3 +325,15 @@ def test_a_replaced_worker_keeps_its_port():
 
     # The stand-in reports its name as its address.
     with_workers(WorkerOptions([WorkerPlan("a", ("h:7404",), "tcp://h:7400+")]), test)
+
+
+def test_a_reload_applies_changed_settings(tmp_path: Path):
+    async def test(some: WorkerProcesses, heard: Heard) -> None:
+        await some.start()
+        reload = asyncio.create_task(some.reload(SourceWatch([tmp_path], poll_s=0.01), heard.voice))
+        (tmp_path / "fdn.toml").touch()
+        await heard.until(lambda: heard.rows)
+        reload.cancel()
+        assert heard.rows[0][0]["joins"] == ["--join", "tcp://h:1"]
+
+    with_workers(order("a", reread=lambda: order("a", seeds=["tcp://h:1"])), test)
