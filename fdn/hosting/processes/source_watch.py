@@ -27,7 +27,7 @@ _Snapshot = Mapping[str, tuple[int, int]]  # by path: the modification time and 
 class SourceWatch:
     """Polls the source files in some folders, recursively.
 
-    Hidden folders, virtual environments and build output are skipped.
+    Hidden folders, virtual environments and build output are skipped. A link to a folder is followed if it is a package.
 
     Args:
         folders: The folders to watch.
@@ -80,7 +80,7 @@ def _snapshot(folders: Sequence[Path]) -> _Snapshot:
     found: dict[str, tuple[int, int]] = {}
     walked = 0
     for folder in folders:
-        for directory, names, files in os.walk(folder):
+        for directory, names, files in os.walk(folder, followlinks=True):
             walked += 1
             # Change the list in place, so that `walk` skips the other folders.
             names[:] = sorted(name for name in names if _is_source(directory, name))
@@ -98,6 +98,11 @@ def _snapshot(folders: Sequence[Path]) -> _Snapshot:
 
 
 def _is_source(directory: str, name: str) -> bool:
-    if name.startswith(".") or name in _NOT_SOURCE:
+    path = os.path.join(directory, name)
+    if name.startswith("."):
         return False
-    return not os.path.exists(os.path.join(directory, name, "pyvenv.cfg"))
+    if os.path.islink(path) and Path(directory).resolve().is_relative_to(os.path.realpath(path)):
+        return False  # a link to a parent folder would be walked without end
+    if name in _NOT_SOURCE or os.path.islink(path):
+        return os.path.exists(os.path.join(path, "__init__.py"))
+    return not os.path.exists(os.path.join(path, "pyvenv.cfg"))

@@ -76,3 +76,14 @@ def test_syntax_errors(tmp_path: Path):
     assert "bad.py" in error
     assert "SyntaxError" in error
     assert len(syntax_errors([null])) == 1
+
+
+def test_linked_packages_and_packages_named_like_build_output_are_watched(tmp_path: Path):
+    app = tmp_path / "app"
+    write(app / "build" / "__init__.py")
+    write(tmp_path / "library" / "__init__.py")
+    write(tmp_path / "data" / "x.py")
+    (app / "library").symlink_to(tmp_path / "library")
+    (app / "data").symlink_to(tmp_path / "data")
+    (app / "build" / "loop").symlink_to(app / "build")
+    assert SourceWatch([app]).count == 2
