@@ -23,7 +23,7 @@ from fdn.hosting.processes.child_cluster import describe_end, read_start_report,
 from fdn.hosting.processes.interrupt import Interrupt
 from fdn.hosting.processes.leash import SHARED_INPUT
 from fdn.hosting.processes.node_spawner import ChildProcess, NodeSpawner
-from fdn.hosting.processes.source_watch import SourceWatch, syntax_errors
+from fdn.hosting.processes.source_watch import SourceWatch, remove_bytecode, syntax_errors
 from fdn.hosting.processes.watchdog import WorkerWatchdog
 from fdn.hosting.restarts import RESTART_STATUS, SUPERVISED, WATCHDOG, start_systemd_keepalives
 from fdn.scopes.background import cancel, run_all, start_task
@@ -183,6 +183,7 @@ class WorkerProcesses:
                 changed = await watch.changed()
                 has_stale_options |= any(path.suffix == ".toml" for path in changed)
                 names = ", ".join(path.name for path in changed[:3]) + (", ..." if len(changed) > 3 else "")
+                await offload(remove_bytecode, changed)
                 errors = await offload(syntax_errors, changed)
                 if errors:
                     self._note("\n".join(errors))

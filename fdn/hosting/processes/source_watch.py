@@ -4,6 +4,8 @@ Polling a few hundred files costs a millisecond, and needs no dependency.
 """
 
 import asyncio
+import contextlib
+import importlib.util
 import os
 import traceback
 from collections.abc import Iterable, Mapping, Sequence
@@ -12,7 +14,7 @@ from typing import Final
 
 from fdn.transports.offload import offload
 
-__all__ = ("FILES_MAX", "POLL_S", "SourceWatch", "syntax_errors")
+__all__ = ("FILES_MAX", "POLL_S", "SourceWatch", "remove_bytecode", "syntax_errors")
 
 POLL_S: Final = 0.3
 # A folder past these limits is probably a home folder, not an app. Files beyond them are not watched.
@@ -74,6 +76,14 @@ def syntax_errors(files: Iterable[Path]) -> list[str]:
         except OSError:
             pass  # the file was deleted, which is an ordinary change
     return errors
+
+
+def remove_bytecode(files: Iterable[Path]) -> None:
+    """Delete the cached bytecode of Python files. Python misses an edit of the same size within the same second."""
+    for file in files:
+        if file.suffix == ".py":
+            with contextlib.suppress(OSError):
+                os.unlink(importlib.util.cache_from_source(str(file)))
 
 
 def _snapshot(folders: Sequence[Path]) -> _Snapshot:

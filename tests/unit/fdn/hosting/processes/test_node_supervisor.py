@@ -1,6 +1,7 @@
 """On stand-ins: small processes that say what a node says when it is ready, and behave as a file tells them to."""
 
 import asyncio
+import importlib.util
 import os
 import signal
 import sys
@@ -337,3 +338,18 @@ def test_a_reload_applies_changed_settings(tmp_path: Path):
         assert heard.rows[0][0]["joins"] == ["--join", "tcp://h:1"]
 
     with_workers(order("a", reread=lambda: order("a", seeds=["tcp://h:1"])), test)
+
+
+def test_a_reload_discards_the_bytecode_of_a_changed_file(tmp_path: Path):
+    cached = Path(importlib.util.cache_from_source(str(tmp_path / "app.py")))
+    cached.parent.mkdir(parents=True)
+    cached.touch()
+
+    async def test(some: WorkerProcesses, heard: Heard) -> None:
+        reload = asyncio.create_task(some.reload(SourceWatch([tmp_path], poll_s=0.01), heard.voice))
+        (tmp_path / "app.py").touch()
+        await heard.until(lambda: heard.rows)
+        reload.cancel()
+
+    with_workers(order("a"), test)
+    assert not cached.exists()
