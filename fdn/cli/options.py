@@ -166,7 +166,9 @@ class Invocation:
 
         given = {"join": self.join or None, **(flags or {})}
         context, files = self.context_file(), None if config is None else [config]
-        if serves and context is not None and not (self.context or unquote(self.env.get("FDN_CONTEXT", ""))):
+        if context is None or self.context or unquote(self.env.get("FDN_CONTEXT", "")):
+            return load(given, self.env, context, files)
+        if serves:
             # The settings without any context.
             own = load(given, self.env, None, files)
             if _names_other_cluster(context, own):
@@ -177,7 +179,27 @@ class Invocation:
                         f"cluster; pass --context {context.stem} to join the context's cluster"
                     )
                 return own
-        return load(given, self.env, context, files)
+        loaded = load(given, self.env, context, files)
+        if not serves and not self._has_noted_ignored_context and self._overrides_project(context, loaded):
+            self._has_noted_ignored_context = True
+            note(
+                f'note: this command uses the cluster of `fdn up` (context "{context.stem}"), not the cluster that '
+                "fdn.toml names; pass --join HOST:PORT to choose a node"
+            )
+        return loaded
+
+    def _overrides_project(self, context: Path, loaded: "LoadedSettings") -> bool:
+        """Return whether an `fdn up` in another folder diverts this command from the settings files' cluster."""
+        from fdn.settings.config_file import load
+
+        current = self.contexts.read(context.stem)
+        if not current.pid or self.join or self.env.get("FDN_JOIN"):  # the user has chosen the cluster
+            return False
+        with contextlib.suppress(OSError):
+            if os.path.samefile(f"/proc/{current.pid}/cwd", "."):
+                return False
+        own = load(files=[file for file in loaded.files if file != context])
+        return _names_other_cluster(context, own)
 
     def targets(self) -> tuple[str, ...]:
         """Return the base addresses of the nodes to connect to, in the order to try."""

@@ -2,10 +2,12 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from fdn.cli.context_store import ClusterContext, ContextStore, user_folder
+from fdn.cli.options import Invocation
 from fdn.errors import ConfigError, Conflict, NotFound
 from fdn.settings.config_file import load
 
@@ -143,3 +145,35 @@ def test_a_user_without_a_name_or_home_has_a_folder(monkeypatch):
     monkeypatch.delenv("HOME", raising=False)
     monkeypatch.setattr("os.getuid", lambda: 1000620000)
     assert str(user_folder({}, "XDG_CONFIG_HOME", ".config")) == "/.config/fdn"
+
+
+@pytest.mark.parametrize(
+    ("settings", "pid", "flags", "is_noted"),
+    [
+        ('cluster = "b"', os.getppid(), {}, True),
+        ('join = ["h:2"]', os.getppid(), {}, True),
+        ('cluster = "a"', os.getppid(), {}, False),
+        ("", os.getppid(), {}, False),
+        ('cluster = "b"', os.getpid(), {}, False),  # `fdn up` runs in this folder
+        ('cluster = "b"', 0, {}, False),  # the user has selected the context
+        ('cluster = "b"', os.getppid(), {"context": "up"}, False),
+        ('cluster = "b"', os.getppid(), {"join": ("tcp://h:1",)}, False),
+    ],
+    ids=range(8),
+)
+def test_a_command_says_that_fdn_up_of_another_project_overrides_its_settings(
+    settings: str,
+    pid: int,
+    flags: dict[str, Any],
+    is_noted: bool,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("fdn.toml").write_text(settings)
+    invocation = Invocation(env={"XDG_CONFIG_HOME": str(tmp_path)}, **flags)
+    invocation.contexts.write("up", ClusterContext(join=("tcp://h:1",), cluster="a", pid=pid))
+    invocation.contexts.use("up")
+    assert invocation.targets() == invocation.targets() == ("tcp://h:1",)
+    assert capsys.readouterr().err.count("uses the cluster of `fdn up`") == is_noted
