@@ -211,6 +211,8 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
         # The restarter appends its arguments to the command line. After a `--`, they would not count as options.
         if not loaded.settings.name and "--" not in sys.orig_argv:
             restarter.arguments = [f"--name={node.name}"]  # a generated name outlives the restart
+        if taken := _taken_port_note(loaded.settings, node.endpoint, len(node.members())):
+            note(taken)
         _print_ready(invocation, node)
 
     return run_node(
@@ -220,6 +222,15 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
         on_hangup=lambda: note(_check_config_on_sighup(lambda: options.load(invocation), loaded.settings, node)),
         notify=note,
     )
+
+
+def _taken_port_note(settings: "Settings", endpoint: str, member_count: int) -> str:
+    """Return a note if a process outside the node's cluster holds the first port of `bind`, or else ""."""
+    bind = settings.bind_address
+    may_have_peers = member_count > 1 or settings.join or settings.discovery.looks
+    if may_have_peers or not bind.search or settings.advertise or endpoint.endswith(f":{bind.port}"):
+        return ""
+    return f"note: port {bind.port} is taken by another process; pass --join {endpoint} to commands for this node"
 
 
 def _print_ready(invocation: Invocation, node: "Node") -> None:

@@ -5,12 +5,14 @@ from typing import Any
 
 import pytest
 
+from fdn.cli.node_launcher import _taken_port_note
 from fdn.cli.root import run
 from fdn.hosting import node_main
 from fdn.hosting.processes import node_supervisor
 from fdn.hosting.processes.node_supervisor import WorkerOptions, WorkerReporter
 from fdn.node import Node
 from fdn.runtime.membership.identity import establish_identity
+from fdn.settings import Settings
 
 
 @pytest.fixture(autouse=True)
@@ -225,3 +227,9 @@ def test_reread_options_have_the_edited_addresses_and_the_former_name(ordered: l
     edited = ordered[0].reread()
     assert edited.seeds == ("tcp://127.0.0.1:7500",)
     assert words(edited) == [{"name": ordered[0].plans[0].name, "bind": "tcp://127.0.0.1:7500"}]
+
+
+@pytest.mark.parametrize(("port", "member_count", "is_noted"), [(7404, 1, True), (7400, 1, False), (7404, 2, False)])
+def test_a_lone_node_says_that_its_first_port_is_taken(port: int, member_count: int, is_noted: bool) -> None:
+    said = _taken_port_note(Settings(bind="tcp://127.0.0.1:7400+"), f"tcp://127.0.0.1:{port}", member_count)
+    assert ("port 7400 is taken" in said) == is_noted
