@@ -198,8 +198,10 @@ class Invocation:
         with contextlib.suppress(OSError):
             if os.path.samefile(f"/proc/{current.pid}/cwd", "."):
                 return False
-        own = load(files=[file for file in loaded.files if file != context])
-        return _names_other_cluster(context, own)
+        try:
+            return _names_other_cluster(context, load(files=[file for file in loaded.files if file != context]))
+        except ConfigError:  # the files are valid only together with the environment
+            return False
 
     def targets(self) -> tuple[str, ...]:
         """Return the base addresses of the nodes to connect to, in the order to try."""

@@ -29,7 +29,7 @@ _Snapshot = Mapping[str, tuple[int, int]]  # by path: the modification time and 
 class SourceWatch:
     """Polls the source files in some folders, recursively.
 
-    Hidden folders, virtual environments and build output are skipped. A link to a folder is followed if it is a package.
+    Hidden folders, virtual environments and build output are skipped. A link to a package is followed.
 
     Args:
         folders: The folders to watch.
