@@ -452,6 +452,11 @@ class ConsensusMember:
         reason = _UNUSED if (decision.voters or decision.bootstrapper) and not is_wanted else decision.reason
         return problem_of(self._consensus.members.get(self._me), STORAGE) or reason
 
+    @property
+    def is_wanted(self) -> bool:
+        """Whether a request has found no leader, and so has asked for a bootstrap."""
+        return self._bootstrap.is_wanted
+
     def known_voters(self) -> Sequence[str]:
         """Return the voters from this node's log, or from the leader's gossip if that log cannot name them."""
         if self._local.is_stopped() and self._voters:

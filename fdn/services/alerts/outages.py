@@ -315,8 +315,11 @@ def impaired_services(members: Mapping[str, Member], instances: _Instances) -> I
             )
 
 
-def consensus_problems(view: View, why_no_leader: str, hold_s: float) -> Iterator[Problem]:
-    """Yield the consensus problems that members gossip, and one for a majority that is lost or has no margin."""
+def consensus_problems(view: View, why_no_leader: str, hold_s: float, *, is_wanted: bool = False) -> Iterator[Problem]:
+    """Yield the consensus problems that members gossip, and one for a majority that is lost or has no margin.
+
+    `is_wanted` tells whether a request has waited for consensus on this node.
+    """
     living = {node: each for node, each in view.members.items() if each.status in ("alive", "suspect")}
     statuses = {each.name: each.raft_status for each in living.values() if each.raft_status is not None}
     for name, status in statuses.items():
@@ -334,6 +337,16 @@ def consensus_problems(view: View, why_no_leader: str, hold_s: float) -> Iterato
                 causes=(f"resource_full:disk@{name}", f"resource_full:descriptors@{name}"),
             )
     if not any(each.cluster_id for each in statuses.values()):
+        if is_wanted and not any(each.founds or each.expect for each in statuses.values()):
+            yield Problem(
+                kind="consensus",
+                subject="bootstrap",
+                level="warning",
+                sentence="no running node may bootstrap consensus: tasks, writes and locks time out",
+                reason=why_no_leader,
+                look="fdn raft status",
+                hold_s=hold_s,
+            )
         return
     # Use the list of voters with the highest term. It is empty if no living member reports one.
     voters = max(statuses.values(), key=lambda it: (bool(it.voters), it.term)).voters

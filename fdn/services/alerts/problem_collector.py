@@ -219,7 +219,10 @@ class ProblemCollector:
         found = merge_reports(
             [
                 *outages.consensus_problems(
-                    view, consensus.no_quorum_reason() if consensus else "", self._settings.gone_s
+                    view,
+                    consensus.no_quorum_reason() if consensus else "",
+                    self._settings.gone_s,
+                    is_wanted=consensus is not None and consensus.is_wanted,
                 ),
                 *outages.gone_services(services, alerting, members, instances, self.vitals, gone_s),
                 *(each for each in self._reported if not each.sources or here.intersection(each.sources)),

@@ -71,3 +71,12 @@ async def test_a_silenced_node_raises_no_notification_about_the_redundancy_that_
         assert (all(silenced.values()), hook.told()) == (True, [])
         await cluster.advance(15)
         assert ("node_gone:n3" if is_killed else "consensus:margin") in hook.told()
+
+
+@pytest.mark.parametrize(
+    ("status", "is_wanted", "subjects"),
+    [({}, True, ["bootstrap"]), ({}, False, []), ({"founds": True}, True, []), ({"expect": 3}, True, [])],
+)
+def test_wanted_consensus_that_no_node_may_bootstrap_is_a_problem(status, is_wanted, subjects):
+    view = View({"0": Member("0", "n0", "alive", (1, 0), {}, {}, standing=Standing("", **status))}, {})
+    assert [each.subject for each in consensus_problems(view, "", 0, is_wanted=is_wanted)] == subjects
