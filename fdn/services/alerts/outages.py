@@ -41,6 +41,9 @@ _SERVICES_MAX: Final = 1000
 _DETECTION_DELAY_S: Final = 15.0  # errors may seem this much older than the halt that causes them
 _Instances = Mapping[str, list[Instance]]
 
+# The gossiped report is limited in length, and has no space for this case.
+_UNRELATED_GROUPS: Final = "if these are unrelated clusters, only correct `join` or `bind`, and move no data; "
+
 
 def members_by_name(view: View) -> dict[str, Member]:
     """Return the members by name. A node that restarted with a new id replaces its dead predecessor."""
@@ -329,7 +332,7 @@ def consensus_problems(view: View, why_no_leader: str, hold_s: float, *, is_want
                 subject=f"{kind}@{name}",
                 level="critical",
                 sentence=f"consensus on {name} is impaired: {problem.partition('; ')[0]}",
-                reason=problem,
+                reason=_UNRELATED_GROUPS + problem if kind == "two_groups" else problem,
                 look="fdn doctor",
                 node=name,
                 sources=(name,),

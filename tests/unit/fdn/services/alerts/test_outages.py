@@ -80,3 +80,9 @@ async def test_a_silenced_node_raises_no_notification_about_the_redundancy_that_
 def test_wanted_consensus_that_no_node_may_bootstrap_is_a_problem(status, is_wanted, subjects):
     view = View({"0": Member("0", "n0", "alive", (1, 0), {}, {}, standing=Standing("", **status))}, {})
     assert [each.subject for each in consensus_problems(view, "", 0, is_wanted=is_wanted)] == subjects
+
+
+def test_the_advice_for_unrelated_clusters_comes_before_any_that_moves_data():
+    view = view_of(["alive"], voters=("0",), problems={"two_groups": "move its data_dir aside"})
+    [found] = consensus_problems(view, "", 0)
+    assert found.reason.index("unrelated clusters") < found.reason.index("data_dir")
