@@ -30,7 +30,10 @@ class AliasLoader:
         if (current := find_spec(_current_name(name))) is None:
             return None
         is_package = current.submodule_search_locations is not None
-        return ModuleSpec(name, self, is_package=is_package)  # type: ignore[arg-type]  # importlib.abc is slow to import
+        # `AliasLoader` has no base class, because importlib.abc is slow to import.
+        spec = ModuleSpec(name, self, origin=current.origin, is_package=is_package)  # type: ignore[arg-type]
+        spec.has_location = current.has_location  # debuggers run `-m NAME` only if they find its file
+        return spec
 
     def get_code(self, name: str) -> CodeType:
         """Return the program that `python -m NAME` runs."""
@@ -40,6 +43,8 @@ class AliasLoader:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
+        for name in ("__file__", "__cached__"):  # a scan of `sys.modules` must find each file only once
+            vars(module).pop(name, None)
         _forward(module)
 
 

@@ -1,4 +1,5 @@
 import concurrent.futures
+import importlib.util
 import os
 import signal
 import subprocess
@@ -97,3 +98,10 @@ def test_a_child_outlives_the_thread_that_started_it(tmp_path):
     with child:
         (tmp_path / "fifo").write_text("alive")
         assert child.stdout.readline() == b"alive\n"
+
+
+def test_a_debugger_finds_the_file_of_the_program() -> None:
+    """debugpy and PyCharm rewrite a child's `-m NAME`, and refuse a module without a location."""
+    spec = importlib.util.find_spec(leash.command("fdn.cli")[2])
+    assert spec is not None
+    assert (spec.has_location, spec.origin) == (True, leash.__file__)
