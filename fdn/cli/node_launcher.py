@@ -4,7 +4,6 @@ import dataclasses
 import gc
 import glob
 import json
-import logging
 import os
 import sys
 import time
@@ -174,6 +173,7 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
     # The slow imports come after the settings have been validated.
     with collector_paused():
         from fdn.cli import log_setup
+        from fdn.cli.app_import import importing_apps
         from fdn.hosting.app_loader import load_app
         from fdn.hosting.init_process import leave_pid_1
         from fdn.hosting.node_main import run_node
@@ -186,8 +186,6 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
     leave_pid_1()
     restarter = ProcessRestarter(may_exec=True)
     log_setup.configure(loaded.settings.log)
-    for name in apps:  # the apps' packages log at the same level as fdn
-        logging.getLogger(name.partition(":")[0].partition(".")[0]).setLevel(loaded.settings.log.level.upper())
     for name in loaded.ignored:
         note(f"note: {name} is not a setting; ignored")
     if loaded.overridden and is_supervised():
@@ -198,7 +196,8 @@ def serve(invocation: Invocation, options: NodeOptions, apps: Sequence[str], loa
         for warning in override_warnings(loaded, is_first_start=not names):
             note(warning)
     try:
-        services = [load_app(name) for name in apps]
+        with importing_apps(apps, loaded):
+            services = [load_app(name) for name in apps]
         settle_process()
         node = Node(*services, settings=loaded.settings)
     except Exception as error:
