@@ -13,7 +13,6 @@ A signal that arrives before the node has started aborts the start, and the exit
 import asyncio
 import contextlib
 import dataclasses
-import errno
 import logging
 import os
 import signal
@@ -30,10 +29,12 @@ from fdn.hosting.process_tuning import settle_process
 from fdn.hosting.restarts import RESTART_STATUS, RESTARTERS, ProcessRestarter
 from fdn.hosting.stop_signals import StopSignals, ignore_sigterm_at_exit
 from fdn.node import Node
+from fdn.runtime.diagnostics.loaded_code import module_name
 from fdn.runtime.diagnostics.log_limit import LIBRARY_LOGGERS, LogLimit
 from fdn.runtime.loops.fork import ForkGuard
 from fdn.scopes.background import TaskSet, start_task
 from fdn.scopes.process_exits import run_loop
+from fdn.values.lost_output import has_controlling_terminal, survive_closed_pipe, survive_closed_terminal
 from fdn.values.pinned_release import RELEASE
 from fdn.values.process_hooks import ProcessHooks
 from fdn.values.text import indented
@@ -72,6 +73,7 @@ def run_node(
         Error: The node could not start.
     """
     _enable_own_loggers()
+    survive_closed_terminal()
     # `RESTARTERS` is the process-wide table in which `fdn restart` finds a node's restarter.
     restarter = RESTARTERS[node] = restarter or ProcessRestarter(may_exec=False)
     RELEASE.pin(_UNTIL_EXIT)  # the steps after the node's stop may import too
@@ -80,7 +82,6 @@ def run_node(
         status = run_loop(_NodeMain(node, on_ready, on_hangup, notify).run())
     finally:
         restarter.is_loop_closed.set()
-    _discard_output_to_closed_terminal()
     if not restarter.is_wanted:
         return status
     try:
@@ -116,6 +117,7 @@ def run(*apps: "App", **settings: Any) -> None:
         node = Node(*apps, **settings)
         if "settings" not in settings:
             _warn_of_ignored_variables(settings)
+        _warn_of_second_import(apps)
         status = run_node(node)
     except Error as error:
         lines = [f"error: {error.message}"] + ([f"hint: {error.hint}"] if error.hint else [])
@@ -141,6 +143,36 @@ def _warn_of_ignored_variables(arguments: Collection[str]) -> None:
             "or import fdn.config_file and pass settings=fdn.config_file.load(env=os.environ).settings",
             ignored,
         )
+
+
+def _warn_of_second_import(apps: Sequence["App"]) -> None:
+    """Name the handlers that went to a second copy of an app, because a module has imported the main script."""
+    name = module_name("__main__")
+    main, copy = (getattr(sys.modules.get(it), "__dict__", {}) for it in ("__main__", name))
+    if main is copy or main.get("__file__") != copy.get("__file__"):
+        return
+    served = {handler for app in apps for handler in _handlers_of(app)}
+    for variable, app in list(main.items()):
+        if not any(app is it for it in apps) or type(copy.get(variable)) is not type(app):
+            continue
+        if missing := sorted(_handlers_of(copy[variable]) - served):
+            _log.warning(
+                "this node does not run %s: Python has run %s twice, as __main__ and by an import, "
+                "and so has made two apps; use `fdn run %s:%s`",
+                ", ".join(missing),
+                name,
+                name,
+                variable,
+            )
+
+
+def _handlers_of(app: "App") -> set[str]:
+    return {
+        *(f"the service {it.name}" for it in app.services),
+        *(f"the subscription {it.pattern}" for it in app.subscriptions),
+        *(f"the timer {it.name}" for it in app.timers),
+        *(f"the task {it}" for it in app.tasks),
+    }
 
 
 class _TextFormatter(logging.Formatter):
@@ -237,7 +269,7 @@ class _NodeMain:
             signal.SIGHUP: self._on_sighup,
         }
         # `nohup` leaves SIGHUP ignored: its user wants the node to outlive the terminal.
-        self._has_terminal = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN and _has_controlling_terminal()
+        self._has_terminal = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN and has_controlling_terminal()
         return [(number, signal.signal(number, handler)) for number, handler in wanted.items()]
 
     def _post(self, function: Callable[[], Any] | None) -> None:
@@ -246,7 +278,7 @@ class _NodeMain:
 
     def _on_sighup(self, number: int, frame: types.FrameType | None) -> None:
         # The terminal has closed only if the process had one at the start, and has none now.
-        if not self._has_terminal or _has_controlling_terminal():
+        if not self._has_terminal or has_controlling_terminal():
             self._post(self._on_hangup)
         elif self._signals.first_at is None:  # the kernel and the shell both report one closed terminal
             self._on_stop(number, frame)
@@ -259,6 +291,7 @@ class _NodeMain:
             os._exit(INTERRUPTED)
         if meaning == "drain":
             ignore_sigterm_at_exit()
+            survive_closed_pipe()
             # A stop signal overrides a requested restart.
             RESTARTERS[self._node].is_wanted = False
             self._post(lambda: self._stop(signal.Signals(number).name))
@@ -297,27 +330,3 @@ class _NodeMain:
             )
         for part, counters in stats.items():
             _log.info("state: counters of %s", part, extra=counters)
-
-
-def _discard_output_to_closed_terminal() -> None:
-    """Discard the buffered output for a closed terminal. Python would fail to flush it, and exit with status 120."""
-    for stream in (sys.__stdout__, sys.__stderr__):
-        if stream is None:
-            continue
-        try:
-            stream.flush()
-        except ValueError:  # the program has closed or detached the stream
-            pass
-        except OSError as error:  # Python reports each other failure at the exit
-            if error.errno == errno.EIO:
-                with open(os.devnull, "wb") as null:
-                    os.dup2(null.fileno(), stream.fileno())
-
-
-def _has_controlling_terminal() -> bool:
-    """Return whether this process has a controlling terminal. A closed terminal does not count."""
-    try:
-        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY))
-    except OSError:
-        return False
-    return True

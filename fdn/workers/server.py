@@ -34,6 +34,7 @@ from typing import Final, NamedTuple, NoReturn
 
 from fdn.runtime.diagnostics.loaded_code import is_library_name
 from fdn.runtime.loops.fork import ForkGuard
+from fdn.values.lost_output import survive_closed_terminal
 from fdn.workers import child, pickling
 from fdn.workers.fork_safety import ForkUnsafeObject, ImportWatch
 from fdn.workers.pickling import dumps, loads
@@ -283,6 +284,7 @@ def serve(descriptor: str, parent: str, workers: str) -> NoReturn:
         workers: The workers from before a restart, as comma-separated pairs `pid:number`.
     """
     _buffer_by_line()
+    survive_closed_terminal()
     sys.meta_path.insert(0, PINNED)
     pickling.adopt_script(sys.modules["__main__"])
     pairs = (it.split(":") for it in workers.split(",") if it)

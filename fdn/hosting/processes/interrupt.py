@@ -9,6 +9,7 @@ from typing import Any, Final
 from fdn.errors import Error
 from fdn.hosting.stop_signals import StopSignals, ignore_sigterm_at_exit
 from fdn.scopes.background import start_task
+from fdn.values.lost_output import has_controlling_terminal, survive_closed_pipe, survive_closed_terminal
 
 __all__ = ("Interrupt",)
 
@@ -27,9 +28,11 @@ class Interrupt:
         self.first = asyncio.Event()
         self.second = asyncio.Event()
         self._signals = StopSignals()
+        self._outlives_terminal = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN and has_controlling_terminal()
 
     def __enter__(self) -> "Interrupt":
         self._loop = asyncio.get_running_loop()
+        survive_closed_terminal()
         for number in _SIGNALS:
             self._loop.add_signal_handler(number, self.on_signal, number)
         return self
@@ -39,10 +42,13 @@ class Interrupt:
             self._loop.remove_signal_handler(number)
 
     def on_signal(self, number: int = signal.SIGINT) -> None:
-        """Count one signal."""
+        """Count one signal. Under `nohup`, the SIGHUP of a closed terminal does not count."""
+        if number == signal.SIGHUP and self._outlives_terminal and not has_controlling_terminal():
+            return
         match self._signals.classify(number, time.monotonic()):
             case "drain":
                 ignore_sigterm_at_exit()
+                survive_closed_pipe()
                 self.first.set()
             case "abort":
                 self.second.set()

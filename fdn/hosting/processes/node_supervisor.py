@@ -420,8 +420,9 @@ async def _copy_stderr(stream: asyncio.StreamReader, worker: Worker) -> None:
             with contextlib.suppress(ValueError, KeyError):
                 worker.error = from_wire(json.loads(text)["error"])
                 continue
-        sys.stderr.write(f"{worker.label}{text}")
-        sys.stderr.flush()
+        with contextlib.suppress(BrokenPipeError):  # the copy must go on, or the worker would block
+            sys.stderr.write(f"{worker.label}{text}")
+            sys.stderr.flush()
 
 
 async def _copy_stdout(stdout: asyncio.StreamReader) -> None:
@@ -431,5 +432,6 @@ async def _copy_stdout(stdout: asyncio.StreamReader) -> None:
 
 
 def _print(output: bytes) -> None:
-    sys.stdout.buffer.write(output)
-    sys.stdout.buffer.flush()
+    with contextlib.suppress(BrokenPipeError):  # the copy must go on, or the worker would block
+        sys.stdout.buffer.write(output)
+        sys.stdout.buffer.flush()
