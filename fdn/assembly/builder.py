@@ -576,6 +576,8 @@ class Assembly:
         )
         clients.calls.is_last_to_stop = lambda: self._stopping is not None and not self._hands_over
         clients.calls.is_starting = lambda: not self._announcer.is_offering
+        if self._has_rate_limits:
+            clients.calls.observe_rate = self._resilient.get().observe_exempt
         return clients
 
     def _build_acked_delivery(self) -> "AckedDelivery":
@@ -610,6 +612,10 @@ class Assembly:
         )
         resilient.on_view(self._view)
         return resilient
+
+    @property
+    def _has_rate_limits(self) -> bool:
+        return any(policy.rate_max for policy in self.settings.services.values())
 
     @property
     def _acked_delivery(self) -> "AckedDelivery":

@@ -152,6 +152,7 @@ class Gateway:
         call_all: Serves a CALL to `TARGET@*`, given its reply stream and its timeout.
         is_starting: Returns whether this node has yet to offer its own services.
         is_last_to_stop: Returns whether this node stops, and no other member can take over its clients.
+        observe_rate: Takes the target and the kind of each request, if this node has a policy with `rate_max`.
         overruns: The items of clients' request streams that exceeded the granted credit.
     """
 
@@ -216,6 +217,7 @@ class Gateway:
         self._n_calls = 0
         self.dropped = 0
         self.overruns = 0
+        self.observe_rate: Callable[[str, str], None] | None = None
         self.is_starting: Callable[[], bool] = bool
         self.is_last_to_stop: Callable[[], bool] = bool
 
@@ -227,6 +229,8 @@ class Gateway:
     def forward(self, origin: Origin, envelope: Envelope, ticket: Ticket) -> None:
         """Forward a client's CALL or CAST: switch it if possible, and otherwise start its task or queue it."""
         assert isinstance(origin, Session)
+        if self.observe_rate is not None:
+            self.observe_rate(envelope.to, "clients' requests")
         if envelope.kind != _CALL:
             self._accept_cast(origin, envelope, ticket)
             return
@@ -268,7 +272,12 @@ class Gateway:
         if (route := self._fast_route(origin, run, now)) is None:
             return 0
         bodies, scope = bodies_of(run), one_way_scope(run.meta, 0, now) if run.meta else None
-        return len(bodies) if self._caller.forward_casts(route, bodies, scope) else 0
+        if not self._caller.forward_casts(route, bodies, scope):
+            return 0
+        if self.observe_rate is not None:
+            for _ in bodies:
+                self.observe_rate(run.to, "clients' requests")
+        return len(bodies)
 
     def forward_reply(self, forwarded: _ForwardedCall, body: Body) -> bool:
         """See `SwitchedCall.forward_reply`."""

@@ -390,6 +390,9 @@ class NodeCallMethods(Assembly):
         self._send_acked_cast = observed(
             self._observer, "cast.out", self._recorder.timed("cast.out", lambda *cast: self._acked.get().cast(*cast))
         )
+        if self._has_rate_limits:
+            cast, cast_with = self._rate_observed(cast), self._rate_observed(cast_with)
+            self._send_acked_cast = self._rate_observed(self._send_acked_cast)
         # `settings.services` holds the policies by service, which only the resilient caller applies
         self._inner_call = self._resilient.get().call if self.settings.services else self._caller.call
         self._call, self._cast, self._cast_with = self._inner_call, cast, cast_with
@@ -401,6 +404,16 @@ class NodeCallMethods(Assembly):
             self._send = compose_one_way(self._interceptors, cast, cast_with)
             self._cast = self._cast_with = self._cast_intercepted
             self._call = self._call_intercepted
+
+    def _rate_observed(self, send: Callable[..., Awaitable[None]]) -> Callable[..., Awaitable[None]]:
+        """Wrap a cast, so that the node warns if casts exceed the `rate_max` of their service."""
+        observe = self._resilient.get().observe_exempt
+
+        def cast(target: str, *arguments: Any) -> Awaitable[None]:
+            observe(target, "casts")
+            return send(target, *arguments)
+
+        return cast
 
     def _disable_calls(self) -> None:
         """Make `call` and `cast` raise, because the node is not running."""

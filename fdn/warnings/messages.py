@@ -19,6 +19,7 @@ __all__ = (
     "OLD_HANDLER_RUNS",
     "ORDER_FIELD_MISSING",
     "PUBLISHED_WHILE_CUT_OFF",
+    "RATE_MAX_EXCEEDED",
     "UNKNOWN_ARGUMENT",
     "WRONG_PLAIN_TYPE",
 )
@@ -64,6 +65,12 @@ LIMIT_SKIPS_STREAMS: Final = WarningKind(
     harm="A node opens a streaming call to a service whose policy has `rate_max` or `calls_max`. "
     "These limits neither count nor refuse streaming calls.",
     remedy="limit streams with the service's concurrency=, or in an interceptor",
+)
+RATE_MAX_EXCEEDED: Final = WarningKind(
+    id="rate_max_exceeded",
+    harm="A node sends a service more requests than `rate_max` allows. The limit does not count retries, hedges, "
+    "casts, clients' requests, or calls whose `policy=` omits the configured limit.",
+    remedy="use a node's calls without retries, and repeat the rate's fields in policy=, or use a task with rate=",
 )
 DELIVERY_ENDS_EARLY: Final = WarningKind(
     id="delivery_ends_early",

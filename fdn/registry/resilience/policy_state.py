@@ -101,7 +101,7 @@ class PolicyState:
                 hint="try again later, pass a higher priority, or add instances; `fdn service policy` shows the limit",
             )
         if policy.rate_max:
-            most = policy.rate_max / (members if policy.rate_scope == "cluster" else 1)
+            most = self._rate_share(members)
             # `update` counts the call against the rate, and returns whether the call is allowed.
             if not self._rate.update(most, now):
                 self._n_refused += 1
@@ -111,6 +111,13 @@ class PolicyState:
                 )
         self._in_flight += 1
         self._bulkhead.in_flight += 1
+
+    def observe_exempt(self, members: int, now: float) -> bool:
+        """Record a request that `rate_max` does not count, and return whether the traffic stays within the rate."""
+        return not self.policy.rate_max or self._rate.observe(self._rate_share(members), now)
+
+    def _rate_share(self, members: int) -> float:
+        return self.policy.rate_max / (members if self.policy.rate_scope == "cluster" else 1)
 
     def leave(self, *, was_attempted: bool = True) -> None:
         """Record that a call has ended. A call without an attempt does not count against the rate."""

@@ -6,6 +6,7 @@ unchanged. The layers apply in a fixed order, which `fdn.settings.policy` docume
 
 import asyncio
 import contextlib
+import dataclasses
 import functools
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final
@@ -31,6 +32,7 @@ from fdn.runtime.membership.view import EMPTY_VIEW, View
 from fdn.scopes.background import start_task
 from fdn.scopes.context import scope_var
 from fdn.settings.policy import Policy
+from fdn.warnings.messages import RATE_MAX_EXCEEDED
 
 __all__ = ("ResilientCaller", "ServiceStats", "ServicesStats")
 
@@ -64,15 +66,17 @@ class _GuardedTarget:
         idempotent: Whether a call of the target may run twice.
         is_per_call: Whether the policy was passed for single calls, so that the directory does not know it.
         choices: For such a policy, the instance picker of each match expression.
+        omits_rate: Whether such a policy leaves out the configured `rate_max`.
     """
 
-    __slots__ = ("choices", "idempotent", "is_per_call", "safeguard")
+    __slots__ = ("choices", "idempotent", "is_per_call", "omits_rate", "safeguard")
 
     def __init__(self, safeguard: PolicyState, idempotent: bool, is_per_call: bool) -> None:
         self.safeguard = safeguard
         self.idempotent = idempotent
         self.is_per_call = is_per_call
         self.choices: dict[str, InstancePicker] = {}
+        self.omits_rate = False
 
 
 class _Call:
@@ -180,6 +184,33 @@ class ResilientCaller:
         deadline_at = self._now() + (self._timeout_s if timeout_s is None else timeout_s)
         return self._guarded(_Call(target, payload, guarded, deadline_at, decoder, options), retry)
 
+    def observe_exempt(self, target: object, cause: str) -> None:
+        """Record a request that bypasses the target's configured policy, and warn if it exceeds `rate_max`.
+
+        Args:
+            cause: The kind of request, in the plural.
+        """
+        if not isinstance(target, str) or target.startswith("fdn."):
+            return  # the send reports an invalid target, and fdn's own requests are not the program's traffic
+        try:
+            guarded = self._targets[target, None]
+        except KeyError:
+            try:
+                guarded = self._resolve_target(target, None)
+            except Error:
+                return
+        if guarded is not None:
+            self._warn_above_rate(guarded.safeguard, cause)
+
+    def _warn_above_rate(self, safeguard: PolicyState, cause: str) -> None:
+        if safeguard.observe_exempt(self._count_members(), self._now()):
+            return
+        policy = safeguard.policy
+        detail = (
+            f"rate_max does not count them, and the traffic exceeds {policy.rate_max} in {policy.rate_window_s:g} s"
+        )
+        self._caller.recorder.warnings.warn(RATE_MAX_EXCEEDED, f"{cause} to {safeguard.service}", detail)
+
     def stats(self) -> ServicesStats:
         """Return the counters of each service that has a policy."""
         now = self._now()
@@ -266,6 +297,8 @@ class ResilientCaller:
                 if not (error.facts.get("abandoned") and not error.node) and not safeguard.take_retry(now):
                     raise
             safeguard.n_retried += 1
+            if call.may_have_run:
+                self._warn_above_rate(safeguard, "retries")
             self._caller.recorder.tables["call.out"][call.target].retries += 1
             if backoff_s:
                 await self._caller.sleep(backoff_s)
@@ -283,6 +316,8 @@ class ResilientCaller:
         failed: bool | None = None
         try:
             target = self._next(call)
+            if call.guarded.omits_rate and len(call.tried) == 1:
+                self.observe_exempt(call.target, "calls with policy=")
             with self._watched(call) if has_retry else contextlib.nullcontext():
                 reply = await self._caller.call(target, call.payload, limit_s, call.decoder, _ONCE, call.options)
             failed = False
@@ -310,6 +345,7 @@ class ResilientCaller:
             await asyncio.wait(tries, timeout=after_s)
             if not first.done() and self._has_untried(call) and safeguard.take_retry(self._now()):
                 safeguard.n_hedged += 1
+                self._warn_above_rate(safeguard, "hedges")
                 tries.add(start_task(self._attempt(call, has_retry), self._loop))
             waiting = tries
             while waiting:
@@ -391,6 +427,7 @@ class ResilientCaller:
                 is_idempotent,
                 is_per_call=policy is not None,
             )
+            guarded.omits_rate = _omits_rate(effective, configured)
         if offered:  # otherwise every misspelt target would be cached
             self._targets[target, policy] = guarded
         return guarded
@@ -408,6 +445,13 @@ class ResilientCaller:
     def _on_breaker(self, service: str, state: BreakerState, failed: int, tries: int) -> None:
         if state is not BreakerState.TRIAL:
             self._publish(BreakerChanged(self._now(), service, state.value, failed, tries))
+
+
+def _omits_rate(policy: Policy, configured: Policy | None) -> bool:
+    """Return whether a policy lacks the configured `rate_max`, unless lifting limits is its only purpose."""
+    if configured is None or not configured.rate_max or policy.rate_max:
+        return False
+    return policy not in (Policy(), dataclasses.replace(configured, rate_max=0))
 
 
 async def _raise(error: Error) -> None:

@@ -4,6 +4,7 @@ A caller may build a policy for each call, for example with the remaining time a
 belongs to its service and to its own fields, and not to the whole policy.
 """
 
+import copy
 from collections.abc import Callable
 from operator import attrgetter
 from typing import Any, Final, TypeVar
@@ -13,7 +14,7 @@ from fdn.registry.resilience.circuit_breaker import BreakerState, CircuitBreaker
 from fdn.registry.resilience.rate_limiters import RateLimiter, SlidingWindow, TokenBucket
 from fdn.settings.policy import Policy
 
-__all__ = ("Bulkhead", "SharedLimits")
+__all__ = ("Bulkhead", "RateLimit", "SharedLimits")
 
 T = TypeVar("T")
 
@@ -21,6 +22,34 @@ _LIMITS_MAX: Final = 4096
 _RATE_FIELDS: Final = attrgetter("rate_max", "rate_window_s", "rate_kind", "rate_scope")
 _BULKHEAD_FIELDS: Final = attrgetter("calls_max", "adaptive", "calls_min")
 _BREAKER_FIELDS: Final = attrgetter("breaker_share", "breaker_calls_min", "breaker_open_s")
+
+
+class RateLimit:
+    """A rate limiter that also notices when requests outside its count exceed the rate."""
+
+    def __init__(self, policy: Policy) -> None:
+        kind = TokenBucket if policy.rate_kind == "bucket" else SlidingWindow
+        self._calls: RateLimiter = kind(policy.rate_window_s)
+        self._requests: RateLimiter | None = None  # counts all requests, from the first exempt one on
+
+    def update(self, most: float, now: float) -> bool:
+        """Return whether one more call may begin, and count it if so. `most` is the current limit per window."""
+        is_allowed = self._calls.update(most, now)
+        if is_allowed and self._requests is not None:
+            self._requests.update(most, now)
+        return is_allowed
+
+    def refund(self) -> None:
+        """Take back the call that `update` has just counted."""
+        self._calls.refund()
+        if self._requests is not None:
+            self._requests.refund()
+
+    def observe(self, most: float, now: float) -> bool:
+        """Record a request that the limit exempts, and return whether all requests together stay within the rate."""
+        if self._requests is None:
+            self._requests = copy.copy(self._calls)
+        return self._requests.update(most, now)
 
 
 class Bulkhead:
@@ -41,10 +70,9 @@ class SharedLimits:
     def __init__(self) -> None:
         self._states: dict[tuple[object, ...], Any] = {}  # the least recently requested state is first
 
-    def rate(self, service: str, policy: Policy, configured: Policy | None) -> RateLimiter:
-        """Return the rate limiter of a policy."""
-        kind = TokenBucket if policy.rate_kind == "bucket" else SlidingWindow
-        return self._state(service, _RATE_FIELDS, policy, configured, lambda: kind(policy.rate_window_s))
+    def rate(self, service: str, policy: Policy, configured: Policy | None) -> RateLimit:
+        """Return the rate limit of a policy."""
+        return self._state(service, _RATE_FIELDS, policy, configured, lambda: RateLimit(policy))
 
     def bulkhead(self, service: str, policy: Policy, configured: Policy | None) -> Bulkhead:
         """Return the concurrency limit of a policy."""

@@ -1,11 +1,14 @@
 """Which calls share the limits of a policy, and which calls count against its rate."""
 
 import asyncio
+import dataclasses
+from typing import Any
 
 import pytest
 
 import fdn
-from tests.unit.fdn.harness import World, virtual
+from fdn.testing import Cluster
+from tests.unit.fdn.harness import World, until, virtual
 from tests.unit.fdn.registry.resilience.test_service import Stock, outcome, started
 
 
@@ -17,7 +20,9 @@ from tests.unit.fdn.registry.resilience.test_service import Stock, outcome, star
     ],
 )
 @virtual
-async def test_policies_that_differ_in_another_field_share_a_limit(limits, order, calls, sent) -> None:
+async def test_policies_that_differ_in_another_field_share_a_limit(
+    limits: dict[str, Any], order: str, calls: int, sent: int
+) -> None:
     async with World() as world:
         caller = await started(world, count=1, s0=order)
         for number in range(calls):
@@ -27,7 +32,7 @@ async def test_policies_that_differ_in_another_field_share_a_limit(limits, order
 
 @pytest.mark.parametrize("limits", [{"calls_max": 3}, {"rate_max": 3}])
 @virtual
-async def test_a_call_that_repeats_the_configured_limit_shares_it(limits) -> None:
+async def test_a_call_that_repeats_the_configured_limit_shares_it(limits: dict[str, Any]) -> None:
     async with World() as world:
         caller = await started(world, fdn.Policy(**limits), count=1, s0="slow")
         policies = [None, *(fdn.Policy(**limits, retries=retries) for retries in range(1, 6))]
@@ -56,3 +61,66 @@ async def test_a_call_that_the_breaker_refuses_spends_no_rate(kind: str) -> None
         Stock.orders = {}
         await asyncio.sleep(3)
         assert [await outcome(caller.call("stock.take")) for _ in range(7)] == ["s0"] * 6 + ["Overloaded"]
+
+
+LIMITED = fdn.Policy(rate_max=3, rate_window_s=3600)
+WARNING = "[fdn warning rate_max_exceeded]"
+
+
+@pytest.mark.parametrize(
+    ("policy", "warns"),
+    [
+        (fdn.Policy(retries=1), True),
+        (fdn.Policy(rate_max=0), False),
+        (dataclasses.replace(LIMITED, rate_max=0), False),
+        (fdn.Policy(retries=1, rate_max=100), False),
+    ],
+)
+@virtual
+async def test_a_policy_that_omits_the_configured_rate_warns_above_it(
+    policy: fdn.Policy, warns: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with World() as world:
+        caller = await started(world, LIMITED, count=1)
+        await caller.call("stock.take")
+        for _ in range(2):
+            await caller.call("stock.take", policy=policy)
+        assert WARNING not in caplog.text
+        await caller.call("stock.take", policy=policy)
+        assert (WARNING in caplog.text) is warns
+        assert await caller.call("stock.take") == "s0"
+
+
+@pytest.mark.parametrize("extra", [{"retries": 1, "try_timeout_s": 0.05}, {"hedge_after_s": 0.05}])
+@virtual
+async def test_retries_and_hedges_warn_above_the_rate(extra: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
+    async with World() as world:
+        caller = await started(world, dataclasses.replace(LIMITED, **extra), s0="slow", s1="slow")
+        for warns in (False, True):
+            await asyncio.sleep(2)  # fills the retry budget
+            await outcome(caller.call("stock.level"))
+            assert (WARNING in caplog.text) is warns
+
+
+@pytest.mark.parametrize("options", [{}, {"priority": 1}, {"confirm": True}])
+@virtual
+async def test_casts_warn_above_the_rate(options: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
+    async with World() as world:
+        caller = await started(world, LIMITED, count=1)
+        for number in range(1, 5):
+            await caller.cast("stock.take", **options)
+            assert (WARNING in caplog.text) is (number > 3)
+        await until(lambda: len(Stock.log) == 4)
+
+
+@pytest.mark.parametrize("verb", ["call", "cast"])
+@virtual
+async def test_clients_warn_above_the_rate(verb: str, caplog: pytest.LogCaptureFixture) -> None:
+    app = fdn.App()
+    app.service("stock")(Stock)
+    Stock.orders = {}
+    async with Cluster(1, app=app, services={"stock": LIMITED}, strict=True) as cluster, cluster.client() as client:
+        for number in range(1, 5):
+            await getattr(client, verb)("stock.take")
+            await asyncio.sleep(1)
+            assert (WARNING in caplog.text) is (number > 3)
