@@ -342,7 +342,7 @@ def signature_of(
         ConfigError: It takes `*args` or `**kwargs`, or an annotation names a type that cannot be decoded.
     """
     try:
-        hints = annotations.hints_of(function)  # with their `msgspec.Meta`
+        hints = annotations.hints_of(_annotated(function))  # with their `msgspec.Meta`
         if not (hints or annotations.is_function(function) or hasattr(function, "__annotations__")):  # Python 3.14
             parameters = inspect.signature(function, eval_str=True).parameters.values()
             hints = {each.name: each.annotation for each in parameters if each.annotation is not each.empty}
@@ -357,6 +357,15 @@ def signature_of(
         signature, lambda it, _: it.adopt(signature_of(name, function, strict=strict, checks=checks, warn=warn))
     )
     return signature
+
+
+def _annotated(handler: Any) -> Any:
+    """Return the callable that has a handler's annotations: itself, a partial's function, or an object's `__call__`."""
+    if hasattr(handler, "__annotations__") or annotations.is_function(handler) or not callable(handler):
+        return handler
+    if isinstance(handler, functools.partial):
+        return _annotated(handler.func)
+    return handler if inspect.isclass(handler) else handler.__call__
 
 
 def undecodable_error(name: str, required: Mapping[str, Any]) -> ConfigError | None:
