@@ -1,7 +1,8 @@
 """The loop that runs a subscription's handler, with retries. Both clients and the blocking node share it.
 
 The loop is a coroutine. An asyncio client runs it in a task. A blocking class runs it on a thread, where it never
-suspends. A failed handler ends neither the loop nor the subscription.
+suspends. There, the coroutine of an `async def` handler gets an event loop of its own. A failed handler ends neither
+the loop nor the subscription.
 
 An event is *reported* when the subscription acknowledges it as handled. The next `_read` reports the previous event,
 also if the handler has failed in all its retries. With `concurrency` above 1, each run reports its own event instead,
@@ -194,6 +195,10 @@ class EventReader(Generic[_Event]):
                         type(result) is CoroutineType or (result is not None and isinstance(result, Awaitable))
                     ):
                         await result
+                    elif type(result) is CoroutineType:
+                        import asyncio  # imported late, because a blocking client needs it for nothing else
+
+                        asyncio.run(result)
                     break
                 except BaseException as error:  # `sys.exit()` would end the loop, and the subscription with it
                     if self._ends_task(error):

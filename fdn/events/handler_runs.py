@@ -7,6 +7,7 @@ and counts towards the limits of the subscription's queue. Each event begins in 
 import functools
 import itertools
 from collections.abc import Callable, Coroutine, Iterable, Iterator
+from types import CoroutineType
 from typing import Any
 
 import msgspec
@@ -53,11 +54,13 @@ class HandlerRuns:
         make_job: Makes the job of an event whose handler has suspended or failed, from its subject, its origin and the
             time at which it began.
         on_failed: Called with the subject and the error of a plain `def`.
+        on_coroutine: Called with the subject, the origin and the coroutine that a plain `def` has returned.
         on_exhausted: Called when the last event of a queued run has begun.
     """
 
     make_job: Callable[[str, str, float], WorkItem]
     on_failed: Callable[[str, BaseException], None]
+    on_coroutine: Callable[[str, str, Coroutine[Any, Any, Any]], None]
     on_exhausted: Callable[[], None]
 
     def __init__(
@@ -80,17 +83,24 @@ class HandlerRuns:
         payloads = self._decode(run.packed) if _is_plain(run) else None
         if payloads is None:
             return 0
-        meters, began, failures = self._meters, self._meters.now(), 0
+        meters, began, uncounted = self._meters, self._meters.now(), 0
 
         def on_failed(subject: str, error: BaseException) -> None:
-            nonlocal failures
-            failures += 1
+            nonlocal uncounted
+            uncounted += 1
             meters[subject].failed(meters.now(), None, run.origin, error)
             self.on_failed(subject, error)
 
+        def on_result(result: Any) -> None:
+            nonlocal uncounted
+            if type(result) is CoroutineType:
+                uncounted += 1
+                self.stop_inline()
+                self.on_coroutine(run.subject, run.origin, result)
+
         self._served = {run.subject}
-        begun = run_inline(self._function, payloads, run.subject, self._served, on_failed)
-        meters[run.subject].ran(meters.now() - began, begun - failures)
+        begun = run_inline(self._function, payloads, run.subject, self._served, on_failed, on_result=on_result)
+        meters[run.subject].ran(meters.now() - began, begun - uncounted)
         return begun
 
     def stop_inline(self) -> None:

@@ -2,15 +2,15 @@
 
 A plain `def` runs inline, where the event arrives, unless it has retries, interceptors or `latest`. Every other
 handler runs on worker tasks, one event at a time unless `concurrency` is higher. Events with the same key
-(`ordered_by`) always run one at a time.
+(`ordered_by`) always run one at a time. A plain `def` that returns a coroutine moves to the workers with that event.
 
 Waiting events stay in the subscription's bounded queue, where the overflow policy applies to them. The workers' own
 queue gets one empty `_EventJob` for each event, and a worker fills it from the subscription's queue when it starts the
 job. A run of events gets one entry there instead: see `fdn.events.handler_runs`.
 
 An event that has left the queue is running, is held back behind its key, or waits as a filled job for a worker.
-`_unfinished` counts these events, and `busy` and `drain` rely on it. `_take` or `_job_of_run` adds 1, and exactly one
-of these subtracts it:
+`_unfinished` counts these events, and `busy` and `drain` rely on it. `_take`, `_job_of_run` or `_move_to_workers`
+adds 1, and exactly one of these subtracts it:
 
 - `_end`, after the handler's run.
 - `_begin`, if no handler runs: the event is revoked, expired or invalid.
@@ -25,6 +25,7 @@ import contextvars
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Hashable
+from types import CoroutineType
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import msgspec
@@ -69,6 +70,7 @@ class _EventJob(msgspec.Struct, eq=False):  # made for every event: a plain clas
         arguments: The handler's arguments, if they were already decoded to compute `key`.
         key: The ordering key of the event.
         missed: The number of events dropped just before this one.
+        coroutine: The coroutine that an inline run of the handler has returned, until a worker starts it.
     """
 
     deadline_at: float = 0.0
@@ -80,6 +82,7 @@ class _EventJob(msgspec.Struct, eq=False):  # made for every event: a plain clas
     peer: str = ""
     began: float = 0.0  # loop time at which the handler began
     scope: Scope | None = None  # the scope in which the handler runs
+    coroutine: Coroutine[Any, Any, Any] | None = None
     activity: ClassVar[Activity] = "event.in"
 
     def copy_for_holding(self) -> "_EventJob":
@@ -107,6 +110,7 @@ class HandledSubscription(Subscription[Any]):
         "_fast_decode",
         "_function",
         "_idle_waiters",
+        "_is_inline",
         "_meters",
         "_missed",
         "_now",
@@ -205,6 +209,9 @@ class HandledSubscription(Subscription[Any]):
             )
             self._runs.make_job = self._job_of_run
             self._runs.on_failed = self._fail
+            self._runs.on_coroutine = lambda subject, origin, coroutine: self._move_to_workers(
+                Delivery(Envelope(Kind.EVENT, subject), origin), coroutine, None
+            )
             self._runs.on_exhausted = self._on_progress
             self._take_run = self._runs.run_inline if self._is_inline else self._runs.put
 
@@ -280,6 +287,8 @@ class HandledSubscription(Subscription[Any]):
         in_runs = sum(run.left for run in self._workers.runs())
         dropped = list(self._queue.items)
         for job in (*self._workers.stop_accepting(), *(() if self._order is None else self._order.clear())):
+            if job.coroutine is not None:
+                job.coroutine.close()
             if job.delivery is not None:
                 self._unfinished -= 1
                 job.delivery.give_back()
@@ -296,6 +305,9 @@ class HandledSubscription(Subscription[Any]):
 
     def _run_inline(self, delivery: Delivery, ticket: Ticket) -> None:
         """Run a plain function for an event at once, without queueing it."""
+        if not self._is_inline:
+            (self._queue.put if self._observer is None else self._put_observed)(delivery, ticket)
+            return
         envelope = delivery.envelope
         if delivery.deadline_at and self._loop.time() >= delivery.deadline_at:
             self._report_expired()
@@ -308,19 +320,27 @@ class HandledSubscription(Subscription[Any]):
         try:
             if fast_decode is None or envelope.meta is not None or delivery.deadline_at:
                 began, scope = began or self._now(), scope_of(envelope, delivery.deadline_at)
-                _copy_context().run(self._run_in_scope, delivery, scope)
+                result = _copy_context().run(self._run_in_scope, delivery, scope)
+                if type(result) is CoroutineType:
+                    self._move_to_workers(delivery, result, scope)
+                    return
                 meter.done(began, scope, delivery.origin)
                 delivery.handled()
                 return
             if self._observer is not None:
                 run = _copy_context().run
-                run(run_observed, self._observer, "event.in", envelope, delivery.origin, self._function, fast_decode)
+                result = run(
+                    run_observed, self._observer, "event.in", envelope, delivery.origin, self._function, fast_decode
+                )
             else:
                 try:
                     argument = fast_decode(envelope.body)
                 except DECODE_ERRORS as invalid:
                     raise validation_error(invalid) from invalid
-                _copy_context().run(self._function, argument)
+                result = _copy_context().run(self._function, argument)
+            if result is not None and type(result) is CoroutineType:
+                self._move_to_workers(delivery, result, None)
+                return
             if began is None:
                 meter.untimed += 1
             else:
@@ -332,18 +352,29 @@ class HandledSubscription(Subscription[Any]):
                 raise
             delivery.handled()
 
-    def _run_in_scope(self, delivery: Delivery, scope: Scope) -> None:
+    def _run_in_scope(self, delivery: Delivery, scope: Scope) -> Any:
         scope_var.set(scope)
         # An inline handler has no queue, so its policy has dropped 0 events.
         keywords, decode = self._keywords(delivery, scope, 0), self._signature.arguments
         if self._observer is None:
-            self._function(*decode(delivery.envelope.body), **keywords)
-            return
+            return self._function(*decode(delivery.envelope.body), **keywords)
 
-        def handle(arguments: tuple[Any, ...]) -> None:
-            self._function(*arguments, **keywords)
+        def handle(arguments: tuple[Any, ...]) -> Any:
+            return self._function(*arguments, **keywords)
 
-        run_observed(self._observer, "event.in", delivery.envelope, delivery.origin, handle, decode)
+        return run_observed(self._observer, "event.in", delivery.envelope, delivery.origin, handle, decode)
+
+    def _move_to_workers(self, delivery: Delivery, coroutine: Coroutine[Any, Any, Any], scope: Scope | None) -> None:
+        """Let a worker await the coroutine that a plain function has returned. Later events queue behind it."""
+        self._is_inline = False
+        self._fast_decode = self._take_run = None
+        self._intercept = _call
+        job = _EventJob(delivery.deadline_at, delivery, scope=scope, coroutine=coroutine)
+        if self._order is not None and self._key_of is not None:
+            job.key = self._key_of(*self._signature.arguments(delivery.envelope.body))
+            self._order.begin(job.key)
+        self._unfinished += 1
+        self._workers.put(job)
 
     # -- handlers on worker tasks
 
@@ -376,6 +407,9 @@ class HandledSubscription(Subscription[Any]):
                     pass  # the event was revoked, and another member handles it
                 elif delivery.deadline_at and self._loop.time() >= delivery.deadline_at:
                     self._report_expired()
+                elif job.coroutine is not None:
+                    scope_var.set(job.scope)
+                    coroutine = job.coroutine
                 elif fast_decode is not None and envelope.meta is None and not delivery.deadline_at:
                     if job.arguments is None:
                         coroutine = function(fast_decode(envelope.body))
@@ -393,6 +427,8 @@ class HandledSubscription(Subscription[Any]):
                     raise
                 self._fail_before_start(delivery, error)
             if coroutine is None:
+                if job.coroutine is not None:
+                    job.coroutine.close()
                 delivery.handled()
                 self._finish(job)
         if coroutine is None:
@@ -539,7 +575,8 @@ class HandledSubscription(Subscription[Any]):
 
 
 async def _call(incoming: Incoming) -> Any:
-    return incoming.handler(*incoming.arguments)
+    result = incoming.handler(*incoming.arguments)
+    return await result if type(result) is CoroutineType else result
 
 
 async def _awaited(intercept: Dispatch, incoming: Incoming) -> Any:

@@ -26,6 +26,7 @@ def run_inline(
     fresh_context: Callable[[], contextvars.Context] = contextvars.copy_context,
     observer: Observer | None = None,
     peer: str = "",
+    on_result: Callable[[Any], None] | None = None,
 ) -> int:
     """Call `function` with each argument in turn. Stop when `target` is no longer in `served`.
 
@@ -35,6 +36,7 @@ def run_inline(
         on_failure: Called with the target and a handler's exception. An exception from a signal is also re-raised.
         fresh_context: Makes a context for the handlers.
         observer: Sees each cast, as sent by `peer`.
+        on_result: Called with each result other than None, unless there is an observer.
 
     Returns:
         The number of casts that were begun.
@@ -46,7 +48,8 @@ def run_inline(
             begun += 1
             try:
                 if observer is None:
-                    function(argument)
+                    if (result := function(argument)) is not None and on_result is not None:
+                        on_result(result)
                 else:
                     token = None
                     try:
@@ -85,7 +88,7 @@ def run_observed(
     peer: str,
     function: Callable[[Any], Any],
     decode: Callable[[Any], Any],
-) -> None:
+) -> Any:
     """Run a plain handler of one argument for a single cast or event, between the two calls of `observer`."""
     try:
         token = observer.begin(activity, envelope.to, envelope)
@@ -96,7 +99,7 @@ def run_observed(
             argument = decode(envelope.body)
         except DECODE_ERRORS as invalid:
             raise validation_error(invalid) from invalid
-        function(argument)
+        result = function(argument)
     except BaseException as error:
         end(observer, token, peer, error)
         raise
@@ -104,3 +107,4 @@ def run_observed(
         observer.end(token, peer, None)
     except Exception:
         report_fault(observer)
+    return result

@@ -348,3 +348,16 @@ def test_shared_memory_is_filled_by_any_thread(nodes: Nodes):
     buffer = node.shared_buffer(10)
     buffer[:] = bytes(10)
     assert len(buffer) == 10
+
+
+def test_a_subscription_runs_an_async_handler_on_its_thread():
+    handled = threading.Event()
+
+    async def handler(event: Any) -> None:
+        await asyncio.sleep(0)
+        handled.set()
+
+    with fdn.sync.Node(bind="tcp://127.0.0.1:0") as node:
+        node.subscribe("e", handler)
+        node.publish("e", 1)
+        assert handled.wait(30)
