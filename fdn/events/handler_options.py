@@ -72,12 +72,14 @@ def limited_handler(pattern: str, handler: Any, handler_timeout: Duration | None
     """
     if handler_timeout is None:
         return handler
+    import inspect
+
     from fdn.runner.time_limit import handler_timeout_s, with_thread_time_limit, with_time_limit
 
     seconds = handler_timeout_s(what := f"the subscription to {pattern}", handler, handler_timeout)
-    return (
-        with_thread_time_limit(what, handler, seconds, threads) if threads else with_time_limit(what, handler, seconds)
-    )
+    if threads and not inspect.iscoroutinefunction(handler):
+        return with_thread_time_limit(what, handler, seconds, threads)
+    return with_time_limit(what, handler, seconds)
 
 
 def field_of(name: str, pattern: str, warn: "Warn", payload: object = None) -> Hashable:
