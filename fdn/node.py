@@ -306,7 +306,8 @@ class Node(
     async def stop(self) -> None:
         """Drain, leave the cluster, and release all resources, within `drain_timeout_s + stop_timeout_s`.
 
-        Repeated calls are harmless.
+        Repeated calls are harmless. In the handler of a call, this method only begins the stop, so that the caller gets
+        its reply. In a timer or an event handler, it does not return: the stop's end cancels that run.
         """
         if self._guard.forked or self._state in ("new", "stopped"):
             return
@@ -318,7 +319,7 @@ class Node(
         self._begin_draining_queues()
         if self._stopping is None:
             self._stopping = start_task(self._stop(), self._loop)
-        await asyncio.shield(self._stopping)
+        await self._remaining.wait_for_stop(self._stopping)
 
     async def leave(self) -> None:
         """Alias of `stop`. The members record a stopped node as `left`, not as `dead`."""

@@ -14,6 +14,7 @@ from fdn.calls.arrivals import Arrivals
 from fdn.calls.send_barrier import SendBarrier
 from fdn.handlers.draining import DrainReport, DrainStage, Stage, drain
 from fdn.runtime.diagnostics.facts import DrainStageEnded
+from fdn.scopes.context import get_scope
 
 if TYPE_CHECKING:
     from fdn.assembly.client_gateways import ClientGateways
@@ -75,6 +76,23 @@ class RemainingWork:
             return await drain(stages, timeout_s, self._kernel.loop, self._on_stage_ended)
         finally:
             half_time.cancel()
+
+    async def wait_for_stop(self, stopping: "asyncio.Task[None]") -> None:
+        """Wait for the node's stop, which must not wait for a handler that has requested it.
+
+        The handler of a call does not wait, because its reply must leave before the stop ends. The run of a timer or
+        a subscription waits, and is exempt from the drain.
+        """
+        task, scope = asyncio.current_task(), get_scope()
+        if scope is not None and scope.call_id and scope.deadline_at and self._dispatcher.owns(task):
+            return
+        self._kernel.stop_waiters.add(task)
+        exempting = self._kernel.loop.call_soon(self._events.exempt, task)  # the handler is suspended by then
+        try:
+            await asyncio.shield(stopping)
+        finally:
+            exempting.cancel()
+            self._kernel.stop_waiters.discard(task)
 
     async def take_last_messages(self) -> None:
         """Make the remaining clients stop sending, and finish the messages that they have sent until then."""

@@ -106,6 +106,7 @@ class HandledSubscription(Subscription[Any]):
 
     # The hot attributes: CPython reaches all attributes more slowly once an instance's dict has 30.
     __slots__ = (
+        "_concurrency",
         "_empty_jobs",
         "_fast_decode",
         "_function",
@@ -116,6 +117,7 @@ class HandledSubscription(Subscription[Any]):
         "_now",
         "_observer",
         "_order",
+        "_stopping_jobs",
         "_unfinished",
         "_workers",
     )
@@ -189,6 +191,8 @@ class HandledSubscription(Subscription[Any]):
         self._observer = observer
         # The number of jobs in the workers' queue that have no event yet.
         self._empty_jobs = 0
+        self._concurrency = concurrency
+        self._stopping_jobs: list[_EventJob] = []  # the jobs whose handlers wait for the node's stop
         self._missed = 0  # events dropped since the last event was taken
         self._unfinished = 0  # events taken from the queue and not finished
         # The task that closes the workers, once the subscription is closed and idle.
@@ -225,8 +229,19 @@ class HandledSubscription(Subscription[Any]):
 
     @property
     def busy(self) -> bool:
-        """Whether events wait for the handler, or are being handled."""
+        """Whether events wait for the handler, or are being handled. A run that awaits the node's stop is exempt."""
+        if stopping := len(self._stopping_jobs):
+            return self._unfinished > stopping or (stopping < self._concurrency and self._queue.count > 0)
         return bool(self._unfinished or self._queue.count)
+
+    def exempt(self, task: object) -> None:
+        """Count the event of the handler that is suspended in `task` as handled, because it awaits the node's stop."""
+        job = self._workers.job_of(task)
+        if job is not None and job not in self._stopping_jobs:
+            self._stopping_jobs.append(job)
+            job.delivery.handled()
+            job.delivery = msgspec.structs.replace(job.delivery, receipt=None)
+            self._on_idle()
 
     async def close(self) -> None:
         """End the subscription as `Subscription.close` does, and let running handlers finish. Idempotent."""
@@ -517,6 +532,9 @@ class HandledSubscription(Subscription[Any]):
         """Record the result of a handler run. The workers call this."""
         delivery = job.delivery
         assert delivery is not None
+        if self._stopping_jobs and job in self._stopping_jobs:
+            self._stopping_jobs.remove(job)
+            error = None if isinstance(error, asyncio.CancelledError) else error
         if delivery.receipt is not None:
             delivery.receipt.end(error)
         meter = self._meters.known.get(delivery.envelope.to) or self._meters[delivery.envelope.to]

@@ -437,6 +437,12 @@ class Events:
         else:
             deliver(delivery, ticket)
 
+    def exempt(self, task: object) -> None:
+        """Exempt the handler that is suspended in `task` from the drain, if it belongs to a subscription."""
+        for subscription in list(self._local):
+            if isinstance(subscription, HandledSubscription):
+                subscription.exempt(task)
+
     async def drain(self) -> None:
         """Wait until all handlers are idle. Events that are queued for iterators are not awaited."""
         for subscription in self._local:

@@ -300,6 +300,14 @@ class WorkerTasks:
         """Return the jobs whose handlers are suspended, the oldest first."""
         return list(self._running)
 
+    def owns(self, task: object) -> bool:
+        """Return whether a task is one of the workers."""
+        return task in self._tasks
+
+    def job_of(self, task: object) -> Any:
+        """Return the job whose handler is suspended in a worker's task, or None."""
+        return next((job for job, it in self._running.items() if type(it) is _SuspendedJob and it._task is task), None)
+
     def locate(self, job: WorkItem | None = None) -> str:
         """Return the source lines at which a job is suspended.
 

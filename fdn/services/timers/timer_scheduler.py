@@ -24,7 +24,7 @@ import inspect
 import itertools
 import logging
 import random
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from fdn.handlers.injection import injectable_parameters
@@ -150,10 +150,10 @@ class Timers:
         for timer in self._timers:
             timer.start()
 
-    async def drain(self) -> None:
-        """Start no further run, and wait for the running ones. The caller must set a timeout."""
+    async def drain(self, exempt: Container[object] = ()) -> None:
+        """Start no further run, and wait for the running ones, except `exempt` tasks. The caller must set a timeout."""
         tasks = [timer.task for timer in self._timers if timer.stop() and timer.task is not None]
-        if tasks:
+        if tasks := [task for task in tasks if task not in exempt]:
             await asyncio.wait(tasks)
 
     async def close(self) -> None:
