@@ -4,6 +4,8 @@ A listed test expects a wrong result, forbids an addition, or pins something tha
 Any other failure is a break: mend the product.
 """
 
+import sys
+
 import pytest
 
 _HINT_FOR_BIND = {
@@ -30,10 +32,16 @@ _HOLDER_OF_DATA_DIR = {
         "test_node.py::test_a_data_directory_in_use_is_a_conflict",
     ],
 }
+_PARTIAL_HANDLERS = {
+    "The test forbids a partial as a handler before Python 3.14. A node serves it with its types.": (
+        ["test_payloads.py::test_a_partial_is_never_served_without_its_types"] if sys.version_info < (3, 14) else []
+    ),
+}
 # By the first eight digits of a release's commit: each reason, and its tests.
 # A name without `[CASE]` stands for all cases.
 DIFFERENCES = {
     "44a80b53": {
+        **_PARTIAL_HANDLERS,
         **_FULL_REGISTERS,
         **_HOLDER_OF_DATA_DIR,
         **_GRACE_OF_STEPS,
@@ -56,6 +64,7 @@ DIFFERENCES = {
         ],
     },
     "ae4fae5b": {
+        **_PARTIAL_HANDLERS,
         **_FULL_REGISTERS,
         **_HOLDER_OF_DATA_DIR,
         **_GRACE_OF_STEPS,
@@ -96,6 +105,7 @@ DIFFERENCES = {
         ],
     },
     "ac953b2b": {
+        **_PARTIAL_HANDLERS,
         **_FULL_REGISTERS,
         **_HOLDER_OF_DATA_DIR,
         **_GRACE_OF_STEPS,
@@ -121,6 +131,7 @@ DIFFERENCES = {
         ],
     },
     "7d94a01a": {
+        **_PARTIAL_HANDLERS,
         **_FULL_REGISTERS,
         **_HOLDER_OF_DATA_DIR,
         **_GRACE_OF_STEPS,

@@ -1,7 +1,6 @@
 import collections.abc
 import dataclasses
 import functools
-import sys
 import typing
 from typing import Annotated, Any
 from unittest import mock
@@ -270,9 +269,5 @@ def test_a_mock_of_an_async_handler_is_async():
 
 
 def test_a_partial_is_never_served_without_its_types():
-    if sys.version_info < (3, 14):
-        with pytest.raises(ConfigError):
-            signature_of("move", functools.partial(move, 1))
-    else:
-        signature = signature_of("move", functools.partial(move, 1))
-        assert (signature.single.type, signature.context_name) == (Point, "context")
+    signature = signature_of("move", functools.partial(move, 1))
+    assert (signature.single.type, signature.context_name) == (Point, "context")
