@@ -12,7 +12,7 @@ from typing import Any
 
 from fdn.declarations import DeclaredService, DeclaredSubscription, DeclaredTimer
 from fdn.errors import ConfigError
-from fdn.events.handler_subscriptions import key_function
+from fdn.events.handler_options import key_function
 from fdn.handlers.injection import inject, injectable_parameters
 from fdn.handlers.services import Service
 from fdn.messages.payloads import signature_of

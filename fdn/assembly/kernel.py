@@ -162,7 +162,6 @@ class Kernel(msgspec.Struct, frozen=True, kw_only=True):
     publish_offers: Callable[[], None]
     offer_bytes_left: Callable[[], int]
     client_lists: "Lazy[ClientLists]"
-    stop_waiters: set[object] = msgspec.field(default_factory=set)  # the tasks that await `Node.stop`
 
     def generation(self) -> int:
         """Return this node's boot generation as the members know it. Call it on the user's loop.

@@ -86,13 +86,13 @@ class RemainingWork:
         task, scope = asyncio.current_task(), get_scope()
         if scope is not None and scope.call_id and scope.deadline_at and self._dispatcher.owns(task):
             return
-        self._kernel.stop_waiters.add(task)
+        self._kernel.runner.stop_waiters.add(task)
         exempting = self._kernel.loop.call_soon(self._events.exempt, task)  # the handler is suspended by then
         try:
             await asyncio.shield(stopping)
         finally:
             exempting.cancel()
-            self._kernel.stop_waiters.discard(task)
+            self._kernel.runner.stop_waiters.discard(task)
 
     async def take_last_messages(self) -> None:
         """Make the remaining clients stop sending, and finish the messages that they have sent until then."""

@@ -4,6 +4,7 @@ The options are `concurrency`, `ordered_by`, `latest` and `handler_timeout`. `ow
 drains its own subscription from waiting for itself.
 """
 
+import functools
 from collections.abc import Callable, Hashable, Mapping
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypedDict
@@ -12,6 +13,7 @@ from fdn.errors import ConfigError
 from fdn.values.durations import Duration
 
 if TYPE_CHECKING:
+    from fdn.messages.payloads import Signature
     from fdn.warnings.kinds import Warn
 
 __all__ = (
@@ -20,6 +22,7 @@ __all__ = (
     "check_concurrency",
     "check_latest",
     "field_of",
+    "key_function",
     "limited_handler",
     "own_subscription_var",
 )
@@ -90,3 +93,18 @@ def field_of(name: str, pattern: str, warn: "Warn", payload: object = None) -> H
         warn(ORDER_FIELD_MISSING, f"the subscription to {pattern}", f"events without {name!r} run one at a time")
     key: Hashable = payload.get(name) if isinstance(payload, Mapping) else getattr(payload, name)
     return key
+
+
+def key_function(ordered_by: OrderedBy, signature: "Signature", pattern: str, warn: "Warn") -> Callable[..., Hashable]:
+    """Return the function that finds an event's key in its handler's arguments, or raise `ConfigError`."""
+    if not isinstance(ordered_by, str):
+        return ordered_by
+    name = ordered_by
+    if len(signature.names) > 1:
+        if name not in signature.names:
+            raise ConfigError(
+                f"ordered_by={name!r}: the handler of {pattern} takes {', '.join(signature.names)}",
+                hint="name one of its parameters, or give a function of them",
+            )
+        return lambda *arguments: arguments[signature.names.index(name)]
+    return functools.partial(field_of, name, pattern, warn)

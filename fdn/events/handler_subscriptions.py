@@ -30,8 +30,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import msgspec
 
-from fdn.errors import ConfigError
-from fdn.events.handler_options import OrderedBy, check_concurrency, field_of, own_subscription_var
+from fdn.events.handler_options import OrderedBy, check_concurrency, key_function, own_subscription_var
 from fdn.events.key_order import KeyOrder
 from fdn.events.queue import Delivery, Gap, OverflowPolicy, missed_of
 from fdn.events.subscriptions import Subscription, wake
@@ -44,19 +43,18 @@ from fdn.messages.holdups import Holdup
 from fdn.messages.interceptors import Dispatch, Incoming
 from fdn.messages.message_metrics import Recorder
 from fdn.messages.observers import Activity, Observer, observe_instant
-from fdn.messages.payloads import DECODE_ERRORS, PLAIN, Signature, is_async_handler, signature_of, validation_error
+from fdn.messages.payloads import DECODE_ERRORS, PLAIN, is_async_handler, signature_of, validation_error
 from fdn.runtime.data.data_plane import Ticket
 from fdn.scopes.background import start_task
 from fdn.scopes.context import Context, Scope, scope_var
 from fdn.scopes.process_exits import from_signal
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.values.imported_modules import after_autoreload
-from fdn.warnings.kinds import Warn
 
 if TYPE_CHECKING:
     from fdn.events.handler_runs import HandlerRuns
 
-__all__ = ("HandledSubscription", "OrderedBy", "key_function")
+__all__ = ("HandledSubscription", "OrderedBy")
 
 _copy_context = contextvars.copy_context
 _UNLIMITED = 2**62  # no limit for the workers' queue: it has at most one job for each event in the bounded event queue
@@ -70,7 +68,6 @@ class _EventJob(msgspec.Struct, eq=False):  # made for every event: a plain clas
         arguments: The handler's arguments, if they were already decoded to compute `key`.
         key: The ordering key of the event.
         missed: The number of events dropped just before this one.
-        coroutine: The coroutine that an inline run of the handler has returned, until a worker starts it.
     """
 
     deadline_at: float = 0.0
@@ -82,7 +79,6 @@ class _EventJob(msgspec.Struct, eq=False):  # made for every event: a plain clas
     peer: str = ""
     began: float = 0.0  # loop time at which the handler began
     scope: Scope | None = None  # the scope in which the handler runs
-    coroutine: Coroutine[Any, Any, Any] | None = None
     activity: ClassVar[Activity] = "event.in"
 
     def copy_for_holding(self) -> "_EventJob":
@@ -117,6 +113,7 @@ class HandledSubscription(Subscription[Any]):
         "_now",
         "_observer",
         "_order",
+        "_returned",
         "_stopping_jobs",
         "_unfinished",
         "_workers",
@@ -193,6 +190,7 @@ class HandledSubscription(Subscription[Any]):
         self._empty_jobs = 0
         self._concurrency = concurrency
         self._stopping_jobs: list[_EventJob] = []  # the jobs whose handlers wait for the node's stop
+        self._returned: dict[_EventJob, Coroutine[Any, Any, Any]] = {}  # see `_move_to_workers`
         self._missed = 0  # events dropped since the last event was taken
         self._unfinished = 0  # events taken from the queue and not finished
         # The task that closes the workers, once the subscription is closed and idle.
@@ -302,8 +300,8 @@ class HandledSubscription(Subscription[Any]):
         in_runs = sum(run.left for run in self._workers.runs())
         dropped = list(self._queue.items)
         for job in (*self._workers.stop_accepting(), *(() if self._order is None else self._order.clear())):
-            if job.coroutine is not None:
-                job.coroutine.close()
+            if job in self._returned:
+                self._returned.pop(job).close()
             if job.delivery is not None:
                 self._unfinished -= 1
                 job.delivery.give_back()
@@ -384,11 +382,12 @@ class HandledSubscription(Subscription[Any]):
         self._is_inline = False
         self._fast_decode = self._take_run = None
         self._intercept = _call
-        job = _EventJob(delivery.deadline_at, delivery, scope=scope, coroutine=coroutine)
+        job = _EventJob(delivery.deadline_at, delivery, scope=scope)
         if self._order is not None and self._key_of is not None:
             job.key = self._key_of(*self._signature.arguments(delivery.envelope.body))
             self._order.begin(job.key)
         self._unfinished += 1
+        self._returned[job] = coroutine
         self._workers.put(job)
 
     # -- handlers on worker tasks
@@ -422,9 +421,9 @@ class HandledSubscription(Subscription[Any]):
                     pass  # the event was revoked, and another member handles it
                 elif delivery.deadline_at and self._loop.time() >= delivery.deadline_at:
                     self._report_expired()
-                elif job.coroutine is not None:
+                elif self._returned and job in self._returned:
                     scope_var.set(job.scope)
-                    coroutine = job.coroutine
+                    coroutine = self._returned.pop(job)
                 elif fast_decode is not None and envelope.meta is None and not delivery.deadline_at:
                     if job.arguments is None:
                         coroutine = function(fast_decode(envelope.body))
@@ -442,8 +441,8 @@ class HandledSubscription(Subscription[Any]):
                     raise
                 self._fail_before_start(delivery, error)
             if coroutine is None:
-                if job.coroutine is not None:
-                    job.coroutine.close()
+                if job in self._returned:
+                    self._returned.pop(job).close()
                 delivery.handled()
                 self._finish(job)
         if coroutine is None:
@@ -599,18 +598,3 @@ async def _call(incoming: Incoming) -> Any:
 
 async def _awaited(intercept: Dispatch, incoming: Incoming) -> Any:
     return await intercept(incoming)  # a coroutine, whatever an interceptor returns
-
-
-def key_function(ordered_by: OrderedBy, signature: Signature, pattern: str, warn: Warn) -> Callable[..., Hashable]:
-    """Return the function that finds an event's key in its handler's arguments, or raise `ConfigError`."""
-    if not isinstance(ordered_by, str):
-        return ordered_by
-    name = ordered_by
-    if len(signature.names) > 1:
-        if name not in signature.names:
-            raise ConfigError(
-                f"ordered_by={name!r}: the handler of {pattern} takes {', '.join(signature.names)}",
-                hint="name one of its parameters, or give a function of them",
-            )
-        return lambda *arguments: arguments[signature.names.index(name)]
-    return functools.partial(field_of, name, pattern, warn)

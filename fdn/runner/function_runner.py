@@ -31,6 +31,7 @@ class Runner:
         abandoned: The calls that still run on threads after their timeout or cancellation.
         node: The node, or None on a client.
         submissions: The calls of `task.delay()` on the loop whose tasks are not stored yet.
+        stop_waiters: The asyncio tasks that await `Node.stop`.
 
     Raises:
         ConfigError: A hook is an `async def`.
@@ -45,6 +46,7 @@ class Runner:
         self.abandoned: set[ThreadRun] = set()
         self.node: CurrentNode | None = None
         self.submissions = TaskSet("fdn-delay")
+        self.stop_waiters: set[object] = set()
         self._made_at = time.monotonic()
 
     def wrap_for_loop(

@@ -61,7 +61,7 @@ class TimersPart(Part):
     async def drain(self) -> None:
         for group in self._singletons.values():
             group.resign_when_idle()
-        await self._timers.drain(self.kernel.stop_waiters)
+        await self._timers.drain(self.kernel.runner.stop_waiters)
 
     def unfinished(self) -> int:
         return self.stats().running
