@@ -37,11 +37,17 @@ _PARTIAL_HANDLERS = {
         ["test_payloads.py::test_a_partial_is_never_served_without_its_types"] if sys.version_info < (3, 14) else []
     ),
 }
+_NUMERIC_TEXT = {
+    "A pattern found the text `7` not to be at least -1.5, and so never matched a `Decimal`.": [
+        "test_sentences.py::test_comparison[>=-1.5--1.5-7]",
+    ],
+}
 # By the first eight digits of a release's commit: each reason, and its tests.
 # A name without `[CASE]` stands for all cases.
 DIFFERENCES = {
     "44a80b53": {
         **_PARTIAL_HANDLERS,
+        **_NUMERIC_TEXT,
         **_FULL_REGISTERS,
         **_HOLDER_OF_DATA_DIR,
         **_GRACE_OF_STEPS,
@@ -65,6 +71,7 @@ DIFFERENCES = {
     },
     "ae4fae5b": {
         **_PARTIAL_HANDLERS,
+        **_NUMERIC_TEXT,
         **_FULL_REGISTERS,
         **_HOLDER_OF_DATA_DIR,
         **_GRACE_OF_STEPS,
@@ -106,6 +113,7 @@ DIFFERENCES = {
     },
     "ac953b2b": {
         **_PARTIAL_HANDLERS,
+        **_NUMERIC_TEXT,
         **_FULL_REGISTERS,
         **_HOLDER_OF_DATA_DIR,
         **_GRACE_OF_STEPS,
@@ -132,6 +140,7 @@ DIFFERENCES = {
     },
     "7d94a01a": {
         **_PARTIAL_HANDLERS,
+        **_NUMERIC_TEXT,
         **_FULL_REGISTERS,
         **_HOLDER_OF_DATA_DIR,
         **_GRACE_OF_STEPS,

@@ -1,10 +1,14 @@
 """The scanner for *sentences*, the text form of patterns and alert rules. Pure; a sentence is never executed."""
 
 import contextlib
+import datetime
+import decimal
 import operator
 import re
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, NoReturn
+
+import msgspec
 
 from fdn.errors import ConfigError
 from fdn.values.durations import NO_LIMIT_S
@@ -28,6 +32,9 @@ _FIELD: Final = r"[\w.-]+"
 # These two patterns match the field names that imply a unit. A name that ends in `per_s` is a rate.
 _IN_SECONDS: Final = re.compile(r"(?<!per)_s\b|(\b|_)(seconds|secs|age|duration|elapsed|latency|uptime)(\b|_)")
 _IN_BYTES: Final = re.compile(r"(\b|_)bytes(\b|_)")
+_NUMBER: Final = re.compile(r"[-+]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][-+]?[0-9]{1,6})?")
+# A `Decimal` with a point or an exponent, as a message carries it. Other digits may be an id, such as 007.
+_DECIMAL: Final = re.compile(r"-?[0-9]+(\.[0-9]+|(\.[0-9]+)?E[-+][0-9]{1,6})")
 
 
 class AmbiguousSentence(ConfigError):
@@ -56,13 +63,30 @@ class FieldTest(NamedTuple):
     written: str
 
     def passes(self, found: object) -> bool:
-        """Whether `found` satisfies the comparison. Text equals a number or a duration that is written the same way."""
+        """Whether `found` satisfies the comparison. A message carries a `Decimal` or a `timedelta` as text."""
         compare = _OPERATORS[self.sign]
-        is_text = isinstance(found, str) and compare in (operator.eq, operator.ne)
         try:
+            if type(self.value) in (int, float) and (number := self._number_of(found)) is not None:
+                return bool(compare(number, self.value))
+            is_text = isinstance(found, str) and compare in (operator.eq, operator.ne)
             return bool(compare(found, self.written if is_text else self.value))
-        except (TypeError, ValueError):
+        except (TypeError, ValueError, ArithmeticError):
             return False
+
+    def _number_of(self, found: object) -> float | decimal.Decimal | None:
+        """Return the number in a text, a `Decimal` or a `timedelta`, or None to compare `found` as it is."""
+        if isinstance(found, str):
+            if found.startswith(("P", "-P")):
+                with contextlib.suppress(msgspec.ValidationError):
+                    found = msgspec.convert(found, datetime.timedelta)
+            elif self.sign[0] in "<>":
+                found = decimal.Decimal(found) if _NUMBER.fullmatch(found) else found
+            # Two fractions are equal only as text, because the versions 1.1 and 1.10 differ.
+            elif "." not in self.written and _DECIMAL.fullmatch(found):
+                found = decimal.Decimal(found)
+        if isinstance(found, decimal.Decimal):
+            return float(found) if isinstance(self.value, float) else found
+        return found.total_seconds() if isinstance(found, datetime.timedelta) else None
 
 
 class SentenceReader:

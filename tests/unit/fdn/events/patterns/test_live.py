@@ -1,3 +1,6 @@
+from datetime import timedelta
+from decimal import Decimal
+
 import pytest
 
 import fdn
@@ -62,3 +65,27 @@ async def test_missing_is_reported_after_the_only_other_member_has_crashed_witho
             await cluster[0].publish("a", {"k": "missing"})
             await cluster.advance(8)
         assert await keys_of(watch) == ["missing"]
+
+
+@pytest.mark.parametrize(
+    ("test", "passes", "fails"),
+    [
+        ("v > 100", Decimal("500.00"), Decimal("99.99")),
+        ("v > 0.1", Decimal("0.11"), Decimal("0.10")),
+        ("v != 0", Decimal("0.01"), Decimal("0.00")),
+        ("v == 0", Decimal("0E-8"), "0e8"),
+        ("v == 1.1", "1.1", "1.10"),
+        ("v <= 9", "9", "10"),
+        ("v < 9", "-1e3", "PT"),
+        ("v > 5s", timedelta(days=1), timedelta(seconds=-9)),
+        ("v == 1m", timedelta(minutes=1), timedelta(seconds=1)),
+    ],
+)
+@virtual
+async def test_numbers_that_travel_as_text_compare_as_numbers(test, passes, fails):
+    async with Cluster(1) as cluster:
+        async with fdn.Pattern(f"a where {test} 2 times within 1m by k").watch(cluster[0]) as watch:
+            for key, value in [("passes", passes), ("fails", fails)] * 2:
+                await cluster[0].publish("a", {"k": key, "v": value})
+            await cluster.advance(1)
+        assert await keys_of(watch) == ["passes"]

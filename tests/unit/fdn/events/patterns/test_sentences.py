@@ -6,7 +6,7 @@ from fdn.events.patterns.sentences import SentenceReader
 @pytest.mark.parametrize(
     ("text", "passes", "fails"),
     [
-        (">=-1.5", -1.5, "7"),
+        (">=-1.5", -1.5, "seven"),
         ("> 250ms", 0.3, None),
         ("< 1KiB", 1023, 1024),
         ("> 5%", 0.06, 0.05),
