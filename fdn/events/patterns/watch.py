@@ -176,10 +176,12 @@ class PatternWatch:
         members, now = self._node.members(), self._now()
         self._members |= {each.name: now for each in members if each.status in ("alive", "suspect")}
         harmless = harmless_losses(self._node._view)
-        # A silent member may still publish, so it counts whatever its role.
-        ended = {
-            each.node for each in members if each.status == "left" or (each.node in harmless and has_crashed(each))
-        }
+        # A silent member may still publish, so it counts whatever its role. A heartbeat exists to report crashes, so
+        # no crashed member counts for it.
+        is_heartbeat = self._form.verb == "without" and self._form.is_lasting
+        crashed = {each.node for each in members if each.status == "dead" and has_crashed(each)}
+        ended = {each.node for each in members if each.status == "left"} | (crashed if is_heartbeat else set())
+        ended |= {each.node for each in members if each.node in harmless and has_crashed(each)}
         counted = self._members.keys() & {each.name for each in members if each.node not in ended}
         reached = {each.name for each in members if each.status == "alive"}.difference(silent)
         cut_off = 2 * len(reached) <= len(counted)

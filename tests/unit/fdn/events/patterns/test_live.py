@@ -89,3 +89,17 @@ async def test_numbers_that_travel_as_text_compare_as_numbers(test, passes, fail
                 await cluster[0].publish("a", {"k": key, "v": value})
             await cluster.advance(1)
         assert await keys_of(watch) == ["passes"]
+
+
+@pytest.mark.parametrize("size", [2, 3])
+@virtual
+async def test_a_heartbeat_is_missed_after_all_other_members_have_crashed(size):
+    async with Cluster(size) as cluster:
+        robots = list(cluster.nodes)[1:]
+        async with fdn.Pattern("beat without beat within 1s by k").watch(cluster[0]) as watch:
+            for robot in robots:
+                await robot.publish("beat", {"k": robot.name})
+                await cluster.advance(0.1)
+                cluster.kill(robot)
+                await cluster.advance(30)
+        assert await keys_of(watch) == [it.name for it in robots]
