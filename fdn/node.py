@@ -463,8 +463,13 @@ class Node(
             lambda app: [it for it in app.services if classes or not isinstance(it.target, type)]
         ):
             self._add_service(**_fields(service))
-        for subscription in self._take_new(lambda app: [it for it in app.subscriptions if not it.durability]):
+        subscriptions = self._take_new(lambda app: [it for it in app.subscriptions if not it.durability])
+        for subscription in subscriptions:
             self._events.add(**self._subscription_options(subscription), decoder=PLAIN)
+        if len(grouped := [it for it in subscriptions if it.queue]) > 1:
+            from fdn.events.split_groups import warn_of_split_groups  # imported late, because few programs need it
+
+            warn_of_split_groups(grouped, self._warnings.warn)
         for name, part in self._parts.declared.items():
             if (classes or not part.declares_classes) and (declarations := self._take_new(part.declared)):
                 for service in await (await self._parts.load(name)).declare(declarations):

@@ -56,9 +56,9 @@ FAILURE_WITHOUT_EVENT: Final = WarningKind(
 )
 GROUP_SPLITS_EVENTS: Final = WarningKind(
     id="group_splits_events",
-    harm="A node's apps declare two different handlers with one `durable` name and one pattern. "
-    "They form one group, so each event reaches only one of them.",
-    remedy="give each handler its own durable name",
+    harm="A node's apps declare two different handlers with one `durable` name and one pattern, "
+    "or with one `queue` and overlapping patterns. They form one group, so each event reaches only one of them.",
+    remedy="give each handler its own durable name or queue",
 )
 EVENT_STILL_RUNNING: Final = WarningKind(
     id="event_still_running",
