@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from fdn.client.decoded import Decoded
-from fdn.errors import BadRequest, Error, NotFound, is_outage
+from fdn.errors import BadRequest, DeadlineExceeded, Error, NotFound, is_outage
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.messages.subject_matching import valid_pattern
 from fdn.scopes.context import loop_time
@@ -162,7 +162,11 @@ async def find_streams(
 async def stream_uid(port: Port, stream: str, pattern: str, timeout_s: float | None = None) -> str:
     """Return a stream's uid, which distinguishes it from a later stream with the same name."""
     beyond_the_end = ReadEvents(stream, pattern, start=2**62)
-    return (await port.send_request(beyond_the_end, timeout_s))["uid"]
+    try:
+        return (await port.send_request(beyond_the_end, timeout_s))["uid"]
+    except DeadlineExceeded as error:  # a client times out before its node can name the reason
+        error.hint += f"; a stream needs running nodes with a data_dir: see `fdn stream info {stream}`"
+        raise
 
 
 async def _later_streams(port: Port, pattern: str, cursors: list[ReplayCursor]) -> list[str]:

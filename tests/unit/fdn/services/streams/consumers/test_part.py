@@ -1,5 +1,7 @@
 import asyncio
 
+import pytest
+
 import fdn
 from fdn.testing import Cluster, until, virtual
 
@@ -60,3 +62,12 @@ async def test_two_different_handlers_in_one_group_get_a_warning(caplog):
     async with Cluster(1, app=app):
         (warning,) = (it for it in caplog.messages if "group_splits_events" in it)
         assert "group mixed" in warning
+
+
+@virtual
+async def test_a_client_learns_that_its_stream_lacks_a_data_dir():
+    app = fdn.App()
+    app.stream("orders", ["orders.>"], copies=1)
+    async with Cluster(1, app=app, data_dir="") as cluster:
+        with pytest.raises(fdn.DeadlineExceeded, match="data_dir"):
+            await cluster.client(cluster[0]).subscribe("orders.>", durable="billing")
