@@ -3,19 +3,23 @@
 A watch without `since` reads the store's revision at its call. The blocking forms wait for that read. With asyncio it
 runs in a task, which the program's next request can overtake. So each such request of the same handle offers its own
 revision too, and the lowest one counts.
+
+A watch with `since` has no cursor until a poll has returned changes, or has waited in vain. Until then it compares the
+nonces itself. Every watch compares the cluster's id. After a difference, it warns and follows the new store.
 """
 
 import contextlib
+import functools
 import math
 import weakref
-from collections.abc import AsyncGenerator, Awaitable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fdn.coordination.key_value.kv_validation import is_shown
 from fdn.errors import Error
 from fdn.system_requests.watch_iterator import WatchIterator
 from fdn.values.raw_values import valid_text
-from fdn.warnings.state import WATCH_STARTS_LATE
+from fdn.warnings.state import WATCH_STARTS_LATE, WATCH_STORE_REPLACED
 
 if TYPE_CHECKING:
     import asyncio
@@ -87,6 +91,8 @@ class _Position:
         self._since = since
         self._is_implicit = not since  # until the first reply, if the caller has named no revision
         self._has_polled = False
+        self._nonce = 0  # of the revision before `_since`, while that is no cursor; not positive if unknown
+        self._cluster_id = ""
         self._error: Error | None = None
         self._failed_at = -math.inf
         self.starting: asyncio.Task[None] | None = None
@@ -135,14 +141,26 @@ class _Position:
             # A retried poll must start at the same revision.
             self._since = self._since or await self._kv._next_revision(self._key, self._prefix)
         # A long poll that is always cancelled never advances, and would fall out of the store's history.
-        next_reply = self._reply_now if self._has_polled or self._is_implicit else self._next_reply
+        next_reply: Callable[[], Awaitable[Any]] = self._reply_now
+        is_first = not (self._has_polled or self._is_implicit)
         self._has_polled = True
         while (found := await self._port.unless_closed(next_reply())) is not None:
+            before, after = _nonces_of(found)
+            cluster_id = getattr(found, "cluster_id", "") or self._cluster_id
+            if (self._nonce > 0 and before not in (0, self._nonce)) or self._cluster_id not in ("", cluster_id):
+                next_reply = self._reply_of_new_store
+                continue
+            self._cluster_id = cluster_id
             for change in found.changes:
                 if is_shown(change.key, self._key):
                     yield change
-            self._since = await self._after_compaction(found.compacted) if found.compacted else found.next
-            self._is_implicit, next_reply = False, self._next_reply
+            if found.compacted:
+                self._since = await self._after_compaction(found.compacted)
+            elif is_first and not found.changes:
+                self._since, self._nonce = int(found.next), after
+            elif after > 0 or found.next != self._since:  # a node without a majority sends no nonces
+                self._since, self._nonce = found.next, 0
+            self._is_implicit, is_first, next_reply = False, False, self._next_reply
             if self._port.is_closed():  # another poll would reopen the client
                 raise Error("this client was closed during a watch", hint="end the watch before closing the client")
 
@@ -155,6 +173,24 @@ class _Position:
         except Error:
             if self._port.is_closed():
                 raise
+        return await self._next_reply()
+
+    async def _reply_of_new_store(self) -> Any:
+        """Go back to the first change under the new store's leader. An earlier change may have been reported."""
+
+        def poll(since: int) -> Awaitable[Any]:
+            return self._port.poll(functools.partial(self._kv._poll, self._key, False, since), wait_s=0.0)
+
+        newest = await poll(0)
+        nonce, _ = _nonces_of(newest)
+        low, high = 1, int(newest.next)
+        while nonce > 0 and high - low > 1:
+            middle = (low + high) // 2
+            before, _ = _nonces_of(await poll(middle))
+            low, high = (low, middle) if before == nonce else (middle, high)
+        self._since, self._nonce = (high, nonce) if high <= self._since else (int(self._since), 0)
+        self._cluster_id = getattr(newest, "cluster_id", "")
+        self._port.warnings.warn(WATCH_STORE_REPLACED, "kv.watch", f"the watch goes on at revision {self._since}")
         return await self._next_reply()
 
     async def _after_compaction(self, oldest: int) -> int:
@@ -180,3 +216,7 @@ class _Position:
             import asyncio
 
             await asyncio.wait([self.starting])
+
+
+def _nonces_of(reply: Any) -> tuple[int, int]:
+    return getattr(reply, "nonces", (0, 0))

@@ -23,7 +23,7 @@ from fdn.coordination.key_value.kv_validation import guard_of, ttl_seconds
 from fdn.coordination.key_value.reserved_keys import covers_reserved_keys, spare_reserved_keys
 from fdn.coordination.key_value.results import RowTuple
 from fdn.coordination.key_value.verbs import Compacted, Consistency, Guarding, KvMethods
-from fdn.coordination.key_value.watch_cursor import next_cursor, revision_of
+from fdn.coordination.key_value.watch_cursor import is_cursor, next_cursor, revision_of
 from fdn.coordination.requests.loop_bridge import ConsensusBridge
 from fdn.coordination.requests.messages import OTHER_HISTORY, ConsensusRequestKind, KeyWatchReply, KeyWatchRequest
 from fdn.coordination.requests.time_limit import before_deadline
@@ -114,7 +114,8 @@ class Kv(KvMethods[KeyValue, RowTuple[KeyValue], KeyChange, TxnResult]):
         try:
             while True:
                 found: KeyWatchReply = await super()._next_changes(key, prefix, since)
-                if found.changes or found.compacted:
+                # Without a cursor, the caller must check that the reply belongs to its history.
+                if found.changes or found.compacted or not is_cursor(since):
                     return found
                 since = found.next
                 if idle is None:

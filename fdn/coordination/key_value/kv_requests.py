@@ -225,6 +225,7 @@ class KvRequests:
         assert isinstance(changes, KeyWatchReply)
         shown = [_change(each) for each in changes.changes if is_shown(each.key, fields.key)]
         found = {"changes": shown, "next": changes.next, "compacted": changes.compacted, "nonces": changes.nonces}
+        found["cluster_id"] = changes.cluster_id
         # Only a request for a page of one revision has `skip`.
         return found if fields.skip is None else found | {"skip": changes.skip}
 

@@ -27,6 +27,7 @@ from fdn.coordination.key_value.kv_validation import (
 )
 from fdn.coordination.key_value.paging import pages
 from fdn.coordination.key_value.results import Deletion, ValueDict
+from fdn.coordination.key_value.watch_cursor import is_cursor
 from fdn.errors import BadRequest, Conflict, DeadlineExceeded, Denied, Error
 from fdn.system_requests.handle import Handle
 from fdn.system_requests.reason_codes import reason_of
@@ -448,24 +449,29 @@ class KvMethods(Handle, Generic[Row, Rows, Change, Result]):
             row: Row | None = next(iter((await self._read({"key": key}, None))["rows"]), None)
             if wanted(row):
                 return row
-        since = 0  # the key must be read first, and again after a compaction
+        since, must_read, cluster_id = 0, True, ""
         while (left_s := ends_at - self._port.steady()) > _TICK_S:
             try:
-                if since:
+                if not must_read:
                     # `False`: watch the key itself, and not a prefix.
                     found = await self._next_changes(key, False, since, left_s)
                     entries: list[Row | None] = [change.now for change in found.changes]
+                    # An empty reply may come from an older or empty store that has replaced this one.
+                    former_id, cluster_id = cluster_id, getattr(found, "cluster_id", "")
+                    must_read = bool(found.compacted) or not (entries or (is_cursor(since) and cluster_id == former_id))
                     since = 0 if found.compacted else found.next
                 else:
                     page = await self._ordered_read({"key": key}, left_s)
                     entries = page["rows"] or [None]
-                    since = page["revision"] + 1
+                    since, must_read = since if is_cursor(since) else page["revision"] + 1, False
             except TimeoutError:
                 break
             except Error as error:
-                if since and self._port.may_recover(error):  # an outage has lasted to the end
+                if not (since and self._port.may_recover(error)):
+                    raise
+                if not must_read:  # an outage has lasted to the end
                     break
-                raise
+                entries, must_read = [], False
             for entry in entries:
                 if wanted(entry):
                     return entry

@@ -10,7 +10,7 @@ The watcher compares them, so requests need no field that an earlier release wou
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-__all__ = ("UNREACHED", "next_cursor", "revision_of", "with_cursor")
+__all__ = ("UNREACHED", "is_cursor", "next_cursor", "revision_of", "with_cursor")
 
 UNREACHED: Final = -1  # the nonce of a revision that the cluster has not reached; 0 is an unknown nonce
 
@@ -19,6 +19,11 @@ class _WatchCursor(int):
     """A revision, with the nonce of the revision before it. `min` and `max` keep the nonce."""
 
     nonce: int
+
+
+def is_cursor(since: int) -> bool:
+    """Return whether a poll from `since` detects a different history."""
+    return isinstance(since, _WatchCursor)
 
 
 def revision_of(since: int) -> int:

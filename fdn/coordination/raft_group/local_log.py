@@ -287,7 +287,7 @@ class LocalLog:
             # A nonce of 0 would mean that the leader has none.
             new_stamp=lambda: make_stamp(random_bits(NONCE_BITS) or 1, int(self._wall() * 1000)),
         )
-        self.responder = Responder(self._me, group, self._loop, self._send_replies)
+        self.responder = Responder(self._me, group, self._loop, self._send_replies, self._identity.cluster_id)
         self._broadcaster = ChangeBroadcaster(group.machine, self._loop, self._broadcast_changes)
         self.autopilot = AutopilotDriver(
             self._consensus, group, self._loop, self._member.before_autopilot, self._member.update_status

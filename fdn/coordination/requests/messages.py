@@ -92,6 +92,7 @@ class KeyWatchReply(msgspec.Struct, frozen=True, array_like=True, tag="Changes")
         nonces: Identify the history before the request's `since`, and before `next`; see
             `fdn.coordination.key_value.watch_cursor`.
         skip: The `KeyWatchRequest.skip` of the revision's next page; 0 after its last page.
+        cluster_id: The id of the store's cluster, or empty. The first leaders of all clusters have the same nonce.
     """
 
     changes: tuple[KeyChange, ...]
@@ -100,6 +101,7 @@ class KeyWatchReply(msgspec.Struct, frozen=True, array_like=True, tag="Changes")
     is_of_set: bool = False
     nonces: tuple[int, int] = (0, 0)
     skip: int = 0
+    cluster_id: str = ""
 
 
 OTHER_HISTORY: Final = KeyWatchReply((), next=0, compacted=1)  # the watch's revision belongs to a discarded history

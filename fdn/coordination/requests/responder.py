@@ -87,6 +87,7 @@ class Responder:
         node: This node, as errors name it.
         group: The local Raft member, with its log and state machine.
         send: Sends the replies of one pass of the loop to one node.
+        cluster_id: The id of the cluster that the log belongs to.
 
     Attributes:
         presence: Finds the absent waiters. The owner passes it each change of the members and of the leader.
@@ -98,8 +99,10 @@ class Responder:
         group: RaftDriver,
         loop: asyncio.AbstractEventLoop,
         send: Callable[[str, list[ConsensusReply]], None],
+        cluster_id: str,
     ) -> None:
         self._node = node
+        self._cluster_id = cluster_id
         self._group = group
         self._loop = loop
         self._send = send
@@ -224,7 +227,8 @@ class Responder:
             before = UNREACHED if await self._is_ahead(since - 1, _WATCH_CONFIRM_S) else self._nonce_at(since - 1)
         except Error:  # without a majority, this node may only be behind
             return found
-        return msgspec.structs.replace(found, nonces=(before, self._nonce_at(found.next - 1)))
+        nonces = before, self._nonce_at(found.next - 1)
+        return msgspec.structs.replace(found, nonces=nonces, cluster_id=self._cluster_id)
 
     def _nonce_at(self, revision: int) -> int:
         machine = self._group.machine
