@@ -18,6 +18,7 @@ __all__ = (
     "MQTT_WILDCARD",
     "OLD_HANDLER_RUNS",
     "ORDER_FIELD_MISSING",
+    "POLICY_VARIES",
     "PUBLISHED_WHILE_CUT_OFF",
     "RATE_MAX_EXCEEDED",
     "UNKNOWN_ARGUMENT",
@@ -65,6 +66,12 @@ LIMIT_SKIPS_STREAMS: Final = WarningKind(
     harm="A node opens a streaming call to a service whose policy has `rate_max` or `calls_max`. "
     "These limits neither count nor refuse streaming calls.",
     remedy="limit streams with the service's concurrency=, or in an interceptor",
+)
+POLICY_VARIES: Final = WarningKind(
+    id="policy_varies",
+    harm="Calls to one service pass many different policies with the same limits. Each policy has its own rate limit, "
+    "concurrency limit and circuit breaker, so these do not bound the calls together.",
+    remedy="pass the same policy to each call, and give a varying time limit as the call's timeout",
 )
 RATE_MAX_EXCEEDED: Final = WarningKind(
     id="rate_max_exceeded",

@@ -5,9 +5,10 @@ from collections.abc import Callable
 from fdn._dataclass import dataclass
 from fdn.calls.retry_budget import RetryBudget
 from fdn.errors import Overloaded, Unreachable
-from fdn.registry.resilience.circuit_breaker import BreakerState
+from fdn.registry.resilience.adaptive_limit import CALLS_MAX, AdaptiveLimit
+from fdn.registry.resilience.circuit_breaker import BreakerState, CircuitBreaker
 from fdn.registry.resilience.latencies import LatencyHistogram
-from fdn.registry.resilience.shared_limits import SharedLimits
+from fdn.registry.resilience.rate_limiters import RateLimit
 from fdn.settings.policy import Policy
 
 __all__ = ("PolicyState", "SafeguardStats")
@@ -38,8 +39,6 @@ class PolicyState:
         service: The service's name.
         now: The time of creation.
         on_breaker: Called at each change of the breaker's state.
-        limits: The limits that this policy shares with other policies.
-        configured: The target's configured policy.
 
     Attributes:
         latencies: The latencies of the attempts that did not fail.
@@ -53,19 +52,17 @@ class PolicyState:
         now: float = 0.0,
         # Gets the new state, the number of failed attempts, and the number of all attempts that the breaker counted.
         on_breaker: Callable[[BreakerState, int, int], None] = lambda *_: None,
-        limits: SharedLimits | None = None,
-        configured: Policy | None = None,
     ) -> None:
         self.service = service
         self.policy = policy
         self._budget = RetryBudget(policy.retry_share_max, now)
         self.latencies = LatencyHistogram()
-        limits = limits or SharedLimits()
-        self._breaker = limits.breaker(service, policy, configured, on_breaker)
-        self._rate = limits.rate(service, policy, configured)
-        self._bulkhead = limits.bulkhead(service, policy, configured)
-        self._adaptive = self._bulkhead.adaptive
-        self._in_flight = 0  # this policy's part of the bulkhead's calls
+        self._breaker = CircuitBreaker(
+            policy.breaker_share, policy.breaker_calls_min, policy.breaker_open_s, on_breaker
+        )
+        self._rate = RateLimit(policy)
+        self._adaptive = AdaptiveLimit(policy.calls_min, policy.calls_max or CALLS_MAX) if policy.adaptive else None
+        self._in_flight = 0
         self.n_calls = self.n_failed = self.n_retried = self.n_hedged = self.n_won = 0
         self._n_refused = self._n_out_of_budget = 0
 
@@ -85,18 +82,17 @@ class PolicyState:
             Overloaded: A limit of the policy is reached.
         """
         policy = self.policy
-        in_flight = self._bulkhead.in_flight
         self.n_calls += 1
-        if policy.calls_max and in_flight >= policy.calls_max:
+        if policy.calls_max and self._in_flight >= policy.calls_max:
             self._n_refused += 1
             raise Overloaded(
-                f"{in_flight} calls to {self.service} are under way (calls_max)",
+                f"{self._in_flight} calls to {self.service} are under way (calls_max)",
                 hint="make fewer at once, or raise calls_max of its policy",
             )
-        if self._adaptive is not None and in_flight >= (allowed := self._adaptive.allowed(priority)):
+        if self._adaptive is not None and self._in_flight >= (allowed := self._adaptive.allowed(priority)):
             self._n_refused += 1
             raise Overloaded(
-                f"{in_flight} calls to {self.service} are under way; its adaptive limit for priority {priority} "
+                f"{self._in_flight} calls to {self.service} are under way; its adaptive limit for priority {priority} "
                 f"is {allowed}",
                 hint="try again later, pass a higher priority, or add instances; `fdn service policy` shows the limit",
             )
@@ -110,7 +106,6 @@ class PolicyState:
                     hint="call more slowly, or raise rate_max of its policy",
                 )
         self._in_flight += 1
-        self._bulkhead.in_flight += 1
 
     def observe_exempt(self, members: int, now: float) -> bool:
         """Record a request that `rate_max` does not count, and return whether the traffic stays within the rate."""
@@ -124,7 +119,6 @@ class PolicyState:
         if not was_attempted:
             self._rate.refund()
         self._in_flight -= 1
-        self._bulkhead.in_flight -= 1
 
     def take_retry(self, now: float) -> bool:
         """Take one attempt from the retry budget, and return whether there was one.
@@ -132,7 +126,7 @@ class PolicyState:
         Above an adaptive limit there is none.
         """
         # `allowed(0)` is the limit for calls of priority 0, the default.
-        is_over_limit = self._adaptive is not None and self._bulkhead.in_flight > self._adaptive.allowed(0)
+        is_over_limit = self._adaptive is not None and self._in_flight > self._adaptive.allowed(0)
         allowed = not is_over_limit and self._budget.take(self.n_calls, now)
         self._n_out_of_budget += not allowed
         return allowed
@@ -165,9 +159,9 @@ class PolicyState:
         if self._adaptive is None:
             return
         if is_dropped:
-            self._adaptive.on_drop(took_s, self._bulkhead.in_flight, now)
+            self._adaptive.on_drop(took_s, self._in_flight, now)
         else:
-            self._adaptive.on_reply(took_s, limit_s, self._bulkhead.in_flight, now)
+            self._adaptive.on_reply(took_s, limit_s, self._in_flight, now)
 
     def hedge_after_s(self, now: float) -> float:
         """Return how long to wait for the first instance before hedging at a second; 0 for no hedging."""

@@ -1,8 +1,11 @@
 """Rate limiters in constant memory: a token bucket and a sliding window."""
 
+import copy
 from typing import Protocol
 
-__all__ = ("RateLimiter", "SlidingWindow", "TokenBucket")
+from fdn.settings.policy import Policy
+
+__all__ = ("RateLimit", "RateLimiter", "SlidingWindow", "TokenBucket")
 
 
 class RateLimiter(Protocol):
@@ -69,3 +72,31 @@ class SlidingWindow:
     def refund(self) -> None:
         """Remove one call from the current window."""
         self._count = max(0, self._count - 1)
+
+
+class RateLimit:
+    """A rate limiter that also notices when requests outside its count exceed the rate."""
+
+    def __init__(self, policy: Policy) -> None:
+        kind = TokenBucket if policy.rate_kind == "bucket" else SlidingWindow
+        self._calls: RateLimiter = kind(policy.rate_window_s)
+        self._requests: RateLimiter | None = None  # counts all requests, from the first exempt one on
+
+    def update(self, most: float, now: float) -> bool:
+        """Return whether one more call may begin, and count it if so. `most` is the current limit per window."""
+        is_allowed = self._calls.update(most, now)
+        if is_allowed and self._requests is not None:
+            self._requests.update(most, now)
+        return is_allowed
+
+    def refund(self) -> None:
+        """Take back the call that `update` has just counted."""
+        self._calls.refund()
+        if self._requests is not None:
+            self._requests.refund()
+
+    def observe(self, most: float, now: float) -> bool:
+        """Record a request that the limit exempts, and return whether all requests together stay within the rate."""
+        if self._requests is None:
+            self._requests = copy.copy(self._calls)
+        return self._requests.update(most, now)

@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import dataclasses
 import functools
+from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final
 
@@ -24,7 +25,6 @@ from fdn.registry.balancing.pool import InstancePicker, InstanceStats
 from fdn.registry.resilience.circuit_breaker import BreakerState
 from fdn.registry.resilience.error_classification import is_failure, may_retry
 from fdn.registry.resilience.policy_state import PolicyState, SafeguardStats
-from fdn.registry.resilience.shared_limits import SharedLimits
 from fdn.registry.routing_table import RegistryDirectory
 from fdn.runtime.data.send_options import SendOptions
 from fdn.runtime.diagnostics.facts import BreakerChanged, Fact
@@ -32,7 +32,7 @@ from fdn.runtime.membership.view import EMPTY_VIEW, View
 from fdn.scopes.background import start_task
 from fdn.scopes.context import scope_var
 from fdn.settings.policy import Policy
-from fdn.warnings.messages import RATE_MAX_EXCEEDED
+from fdn.warnings.messages import POLICY_VARIES, RATE_MAX_EXCEEDED
 
 __all__ = ("ResilientCaller", "ServiceStats", "ServicesStats")
 
@@ -41,6 +41,7 @@ _ONCE: Final = Retry(0)
 _TARGETS_MAX: Final = 4096  # most cached pairs of target and policy
 _MATCHES_MAX: Final = 64  # most cached pickers of one target
 _SAFEGUARDS_MAX: Final = 1024
+_POOLS_MAX: Final = 32  # more policies with equal limits are computed for each call, and are no deliberate pools
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +143,7 @@ class ResilientCaller:
         self._targets: dict[tuple[str, Policy | None], _GuardedTarget | None] = {}
         # By service and policy. Unlike `_targets`, these states outlive changes of the registry.
         self._safeguards: dict[tuple[str, Policy], PolicyState] = {}
-        self._limits = SharedLimits()
+        self._pools: Counter[tuple[object, ...]] = Counter()  # the number of policies, by service and limits
 
     def on_view(self, view: View) -> None:
         """Take a new view of the cluster, and drop the cached targets if the registry has changed."""
@@ -423,24 +424,35 @@ class ResilientCaller:
         if effective is not None and offered and (policy is not None or effective.guards):
             is_idempotent = all(name in instance.idempotent for instance in offered)
             guarded = _GuardedTarget(
-                self._safeguard(offered[0].service, effective, configured),
-                is_idempotent,
-                is_per_call=policy is not None,
+                self._safeguard(offered[0].service, effective), is_idempotent, is_per_call=policy is not None
             )
             guarded.omits_rate = _omits_rate(effective, configured)
         if offered:  # otherwise every misspelt target would be cached
             self._targets[target, policy] = guarded
         return guarded
 
-    def _safeguard(self, service: str, policy: Policy, configured: Policy | None) -> PolicyState:
+    def _safeguard(self, service: str, policy: Policy) -> PolicyState:
         safeguard = self._safeguards.get((service, policy))
         if safeguard is None:
             if len(self._safeguards) >= _SAFEGUARDS_MAX:
                 self._safeguards = {key: one for key, one in self._safeguards.items() if not one.is_idle}
-            on_breaker = functools.partial(self._on_breaker, service)
-            safeguard = PolicyState(service, policy, self._now(), on_breaker, self._limits, configured)
+                self._pools.clear()
+            safeguard = PolicyState(service, policy, self._now(), functools.partial(self._on_breaker, service))
             self._safeguards[service, policy] = safeguard
+            self._count_pool(service, policy)
         return safeguard
+
+    def _count_pool(self, service: str, policy: Policy) -> None:
+        """Count a new policy, and warn if so many policies repeat its limits that the limits have no effect."""
+        limits = (policy.rate_max, policy.calls_max, policy.adaptive, policy.breaker_share)
+        if not any(limits):
+            return
+        self._pools[service, limits] += 1
+        if self._pools[service, limits] == _POOLS_MAX + 1:
+            detail = (
+                f"more than {_POOLS_MAX} different policies set the same limits, and each counts only its own calls"
+            )
+            self._caller.recorder.warnings.warn(POLICY_VARIES, f"calls to {service}", detail)
 
     def _on_breaker(self, service: str, state: BreakerState, failed: int, tries: int) -> None:
         if state is not BreakerState.TRIAL:

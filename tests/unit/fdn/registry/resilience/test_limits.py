@@ -12,32 +12,36 @@ from tests.unit.fdn.harness import World, until, virtual
 from tests.unit.fdn.registry.resilience.test_service import Stock, outcome, started
 
 
+@pytest.mark.parametrize("limits", [{"calls_max": 2}, {"rate_max": 2}])
+@virtual
+async def test_policies_with_equal_limits_are_separate_pools(limits: dict[str, Any]) -> None:
+    async with World() as world:
+        caller = await started(world, fdn.Policy(**limits), count=1, s0="slow")
+        pools = [None, fdn.Policy(**limits, try_timeout_s=5), fdn.Policy(**limits, try_timeout_s=30)]
+        await asyncio.gather(*(outcome(caller.call("stock.take", policy=policy)) for policy in pools * 3))
+        assert len(Stock.log) == 6
+
+
 @pytest.mark.parametrize(
-    ("limits", "order", "calls", "sent"),
+    ("limits", "policies", "warns"),
     [
-        ({"rate_max": 3, "rate_window_s": 3600}, "", 1100, 3),  # more policies than a node keeps states for
-        ({"breaker_share": 0.5, "breaker_calls_min": 4}, "crash", 20, 4),
+        ({"rate_max": 3}, 40, True),
+        ({"calls_max": 3}, 40, True),
+        ({"adaptive": True}, 40, True),
+        ({"breaker_share": 0.5}, 40, True),
+        ({"rate_max": 3}, 20, False),
+        ({}, 40, False),
     ],
 )
 @virtual
-async def test_policies_that_differ_in_another_field_share_a_limit(
-    limits: dict[str, Any], order: str, calls: int, sent: int
+async def test_a_limit_in_a_policy_that_varies_with_each_call_warns(
+    limits: dict[str, Any], policies: int, warns: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with World() as world:
-        caller = await started(world, count=1, s0=order)
-        for number in range(calls):
-            await outcome(caller.call("stock.take", policy=fdn.Policy(**limits, try_timeout_s=2 + number)))
-        assert len(Stock.log) == sent
-
-
-@pytest.mark.parametrize("limits", [{"calls_max": 3}, {"rate_max": 3}])
-@virtual
-async def test_a_call_that_repeats_the_configured_limit_shares_it(limits: dict[str, Any]) -> None:
-    async with World() as world:
-        caller = await started(world, fdn.Policy(**limits), count=1, s0="slow")
-        policies = [None, *(fdn.Policy(**limits, retries=retries) for retries in range(1, 6))]
-        await asyncio.gather(*(outcome(caller.call("stock.take", policy=policy)) for policy in policies))
-        assert len(Stock.log) == 3
+        caller = await started(world, count=1)
+        for number in range(40):
+            await caller.call("stock.take", policy=fdn.Policy(**limits, try_timeout_s=2 + number % policies))
+        assert ("[fdn warning policy_varies]" in caplog.text) is warns
 
 
 @virtual
