@@ -17,6 +17,7 @@ delays no small ones.
 Pure: no clock, no socket; `SendQueue` drives it. Wire format: `docs/spec/0001-wire.md`, section 4.12.
 """
 
+import math
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import chain
@@ -149,7 +150,8 @@ class TransferScheduler:
         self._waiting: deque[Transfer] = deque()
         # ids of transfers that began and were aborted; the receiver must be notified
         self._aborted: deque[int] = deque()
-        self._ended: dict[int, Envelope] = {}  # the envelopes of recently finished transfers, without their payloads
+        # the envelopes of recently finished transfers, without their payloads, each with the time of its end
+        self._ended: dict[int, tuple[Envelope, float]] = {}
         self.next_id = 1
         self._turns = 0  # chunks that were picked
         self._granted = 0  # the cumulative bulk window in bytes; 0 until the first grant
@@ -238,7 +240,13 @@ class TransferScheduler:
 
         A refusal may arrive after the end has left.
         """
-        return self._ended.pop(transfer_id, None)
+        return self._ended.pop(transfer_id)[0] if transfer_id in self._ended else None
+
+    def departure_times(self, kind: int) -> dict[int, float]:
+        """See `Connection.departure_times`."""
+        times = {envelope.id: at for envelope, at in self._ended.values() if envelope.kind == kind}
+        queued = (each.envelope for each in chain(self, self.order.followers))
+        return times | {envelope.id: math.inf for envelope in queued if envelope.kind == kind}
 
     def grant(self, total: int) -> None:
         """Raise the cumulative bulk window. A lower total is ignored.
@@ -395,7 +403,7 @@ class TransferScheduler:
             envelope.deadline_ms = max(1, int((transfer.deadline_at - now) * 1000))
         transfer.parts = ()
         self.order.remove(transfer)
-        self._ended[transfer.id] = envelope
+        self._ended[transfer.id] = envelope, now
         if len(self._ended) > _ENDED_MAX:
             del self._ended[next(iter(self._ended))]
         inner: bytes | None = None

@@ -245,6 +245,10 @@ class SendQueue(SendQueueDrain):
         """See `Connection.is_transmitting`."""
         return False
 
+    def departure_times(self, kind: int) -> dict[int, float]:
+        """See `Connection.departure_times`."""
+        return self._transfers.departure_times(kind)
+
     def drop_queued(self, reason: str) -> None:
         """See `Connection.drop_queued`."""
         for envelope in self._unsent():

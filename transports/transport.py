@@ -252,6 +252,12 @@ class Connection(Protocol):
     def is_transmitting(self) -> bool:
         """Whether the socket holds bytes that the peer's host has not acknowledged. False if that is unknown."""
 
+    def departure_times(self, kind: int) -> dict[int, float]:
+        """Return the loop times at which the recent chunked messages of one kind have left, by envelope id.
+
+        The time is infinite for a chunked message that is still queued, and for a message that waits behind one.
+        """
+
     def drop_queued(self, reason: str) -> None:
         """Drop the queued messages that need credit, and abort the transfers. `on_dropped` reports each message."""
 

@@ -51,6 +51,7 @@ __all__ = (
 )
 
 _STREAM_BITS: Final = 62
+_TRANSIT_S: Final = 1.0  # for a large copy's last chunks and its ACK; the initial timeout of RFC 6298
 
 
 class Reroute(NamedTuple):
@@ -347,8 +348,15 @@ class Sender:
         heapq.heappush(outbound.resends, (copy.resend_at, copy.number))
         return Transmission(copy, Tag(outbound.stream, outbound.floor, copy.previous))
 
-    def mark_retransmits(self, destination: Destination, now: float) -> None:
-        """Mark the copies whose retransmission time has passed as due. The driver must first read any waiting ACKs."""
+    def mark_retransmits(
+        self, destination: Destination, now: float, departures: Mapping[int, float] | None = None
+    ) -> None:
+        """Mark the copies whose retransmission time has passed as due. The driver must first read any waiting ACKs.
+
+        Args:
+            departures: When each large copy has left its connection, by number; infinite for a copy that has not.
+                A second transmission of a copy in transit would only take the bandwidth that the first one needs.
+        """
         outbound = self._streams.get(destination)
         if outbound is None:
             return
@@ -356,7 +364,12 @@ class Sender:
         while resends and resends[0][0] <= now:
             at, number = heapq.heappop(resends)
             copy = outbound.open.get(number)
-            if copy is not None and not copy.due and copy.resend_at == at:
+            if copy is None or copy.due or copy.resend_at != at:
+                continue
+            if departures and number in departures and departures[number] + _TRANSIT_S > now:
+                copy.resend_at = min(departures[number], now) + _TRANSIT_S
+                heapq.heappush(resends, (copy.resend_at, number))
+            else:
                 copy.due = True
                 outbound.retransmits.append(copy)
 

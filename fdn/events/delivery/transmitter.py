@@ -19,6 +19,7 @@ from fdn.runtime.data.data_links import DataLinks
 from fdn.runtime.links.link import Link
 from fdn.runtime.loops.loop_sleep import sleep_on
 from fdn.scopes.background import cancel, start_task
+from fdn.transports.channel import Channel
 from fdn.transports.transport import Connection, EventKind
 from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
@@ -181,7 +182,10 @@ class DeliveryTransmitter:
             # the event loop was blocked, so the ACK may be waiting unread
             self._set_timer(destination, now + self._blocked_s / 2)
         else:
-            self._sender.mark_retransmits(destination, now)
+            connection = self._connections.get(destination)
+            kind = Kind.EVENT if CHANNELS[destination[1]] is Channel.EVENTS else Kind.CAST
+            departures = None if connection is None else connection.departure_times(kind)
+            self._sender.mark_retransmits(destination, now, departures)
             self.send(destination)
 
 
