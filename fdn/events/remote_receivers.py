@@ -133,7 +133,7 @@ class RemoteReceivers:
                 node=target.node,
             ) from None
         self.links[target.node] = link
-        async with self._until(ends_at, f"node {target.node} granted no credit", target, event):
+        async with self._until(ends_at, connection, target, event):
             size = 0 if event.body is None else len(event.body)
             if target.options is None:
                 await connection.wait_capacity(size)
@@ -170,10 +170,12 @@ class RemoteReceivers:
         return False
 
     @contextlib.asynccontextmanager
-    async def _until(self, ends_at: float, what: str, target: SendTarget, event: Envelope) -> AsyncIterator[None]:
-        """Apply the deadline `ends_at`, and raise `DeadlineExceeded` with the reason `what` when it passes."""
+    async def _until(
+        self, ends_at: float, connection: Connection, target: SendTarget, event: Envelope
+    ) -> AsyncIterator[None]:
+        """Apply the deadline `ends_at` to a wait for a connection's capacity. Raise `DeadlineExceeded` at its end."""
         try:
-            async with timeout_at(lambda: self._allowances.extend(ends_at, target.node, event.to)):
+            async with timeout_at(lambda: self._allowances.extend(ends_at, target.node, event.to, connection)):
                 yield
         except TimeoutError:
-            raise too_slow(what, target, event) from None
+            raise too_slow(f"node {target.node} granted no credit", target, event) from None

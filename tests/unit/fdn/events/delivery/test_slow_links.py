@@ -36,3 +36,18 @@ async def test_a_message_in_transit_is_not_retransmitted(form):
             await asyncio.sleep(2.5)
         assert [attempt for _, attempt in arrivals] == [1] * 6
         assert arrivals[-1][0] - began_at < 15
+
+
+@pytest.mark.parametrize("options", [{}, {"key": "lobby"}], ids=str)
+@pytest.mark.parametrize("form", ["publish", "cast"])
+@virtual
+async def test_a_sender_waits_while_the_link_moves(form, options):
+    arrivals = []
+    async with Cluster(data=DataSettings(bulk_bytes_per_s=2e6)) as cluster:
+        camera = await cluster.start("camera")
+        await cluster.start("recorder", recorder(form, arrivals))
+        await cluster.settle()
+        for _ in range(20):
+            await getattr(camera, form)("frames", FRAME, **options)
+        await asyncio.sleep(20)
+        assert len(arrivals) == 20
