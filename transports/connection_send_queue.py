@@ -24,7 +24,7 @@ Terms:
 
 import functools
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from fdn.transports.buffer_ownership import has_borrowed, is_borrowed, snapshot
@@ -248,6 +248,12 @@ class SendQueue(SendQueueDrain):
     def departure_times(self, kind: int) -> dict[int, float]:
         """See `Connection.departure_times`."""
         return self._transfers.departure_times(kind)
+
+    def supersede_transfers(self, is_stale: Callable[[Envelope], bool]) -> None:
+        """See `Connection.supersede_transfers`."""
+        for transfer in self._transfers.pending:
+            if is_stale(transfer.envelope):
+                self._supersede(transfer)
 
     def drop_queued(self, reason: str) -> None:
         """See `Connection.drop_queued`."""

@@ -258,6 +258,9 @@ class Connection(Protocol):
         The time is infinite for a chunked message that is still queued, and for a message that waits behind one.
         """
 
+    def supersede_transfers(self, is_stale: Callable[[Envelope], bool]) -> None:
+        """Drop the chunked messages that `is_stale` selects, unless they have begun to leave."""
+
     def drop_queued(self, reason: str) -> None:
         """Drop the queued messages that need credit, and abort the transfers. `on_dropped` reports each message."""
 

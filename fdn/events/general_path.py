@@ -88,6 +88,8 @@ class GeneralPath:
             reached.update(route.nodes)
             # The trees serve the plain subscribers on other nodes. This node's subscribers and the queue groups remain.
             route = SubjectRoute((self._node,) if self._node in reached else (), route.groups)
+        for node in route.latest_nodes:
+            self._remote.supersede(node, event.to)
         later: list[SendTarget] = []
         plainly = not route.groups and options is None
         for target in map(SendTarget, route.nodes) if plainly else self._send_targets(route, event.to, options):

@@ -75,18 +75,20 @@ class SubjectRoute:
         only: The id of the only receiving node, for the fast path. Empty unless there is exactly one node and no group.
         is_stored: Whether the events must pass the stream gate first.
         is_stamped: Whether a draining node has plain subscribers. A client that moves may then get an event twice.
+        latest_nodes: The ids of the other nodes on which every matching subscription has `latest=True`.
         patterns: The subscribed patterns that match, by node.
         absent: The ids of the absent nodes, by queue group. The empty name stands for the plain subscribers.
         skipped: By absent node, the groups that lose an at-most-once event.
     """
 
-    __slots__ = ("absent", "groups", "is_stamped", "is_stored", "nodes", "only", "patterns", "skipped")
+    __slots__ = ("absent", "groups", "is_stamped", "is_stored", "latest_nodes", "nodes", "only", "patterns", "skipped")
 
     def __init__(self, nodes: tuple[str, ...], groups: tuple[QueueGroup, ...]) -> None:
         self.nodes = nodes
         self.groups = groups
         self.only = nodes[0] if len(nodes) == 1 and not groups else ""
         self.is_stored = self.is_stamped = False
+        self.latest_nodes: Collection[str] = ()
         self.patterns: dict[str, list[str]] = {}
         self.absent: dict[str, list[str]] = {}
         self.skipped: dict[str, list[str]] = {}
@@ -154,6 +156,7 @@ class Interests:
         self.vacancies = VacantGroups(0.0, float)
         self._view = EMPTY_VIEW
         self._blocked: set[tuple[str, str, str]] = set()  # the interests with `blocked`, as `_all` yields them
+        self._latest: set[tuple[str, str, str]] = set()  # the other nodes' interests with `latest`
         # a cache of decoded interests, filled only when this node publishes
         self._decoded: dict[bytes, tuple[Interest, ...]] = {}
         self._remote_interests: dict[str, _MemberInterests] = {}  # by node id
@@ -257,10 +260,13 @@ class Interests:
         groups: dict[str, dict[str, bool]] = {}  # True if the node's members are all blocked
         patterns: dict[str, list[str]] = {}
         absent: dict[str, dict[str, None]] = {}
+        wants_all: set[str] = set()
         for pattern, node, name in self.matching(subject):
             if self._is_absent(node):
                 absent.setdefault(name, {})[node] = None
                 continue
+            if (pattern, node, name) not in self._latest:
+                wants_all.add(node)
             if pattern not in patterns.setdefault(node, []):
                 patterns[node].append(pattern)
             if name:
@@ -269,6 +275,7 @@ class Interests:
             else:
                 plain[node] = None
         route = SubjectRoute(tuple(plain), tuple(self._group(name, nodes) for name, nodes in sorted(groups.items())))
+        route.latest_nodes = [node for node in plain if node not in wants_all]
         route.patterns = patterns
         route.absent = {name: list(nodes) for name, nodes in absent.items()}
         for name, nodes in absent.items():
@@ -313,6 +320,7 @@ class Interests:
     def _all(self) -> Iterator[tuple[str, str, str]]:
         """Yield the pattern, node id and queue group of every interest."""
         self._blocked.clear()
+        self._latest.clear()
         for interest in self._own():
             if interest.blocked:
                 self._blocked.add((interest.pattern, self._me, interest.queue))
@@ -327,6 +335,8 @@ class Interests:
                     continue  # a draining node gets events only for the clients that have yet to move
                 if interest.blocked:
                     self._blocked.add((interest.pattern, node, interest.queue))
+                if interest.latest:
+                    self._latest.add((interest.pattern, node, interest.queue))
                 yield interest.pattern, node, interest.queue
 
 

@@ -131,6 +131,7 @@ class LocalSubscriptions:
         self.pins = KeyPins()
         # the number of announced subscriptions, by pattern and queue group
         self._interest_counts: collections.Counter[tuple[str, str]] = collections.Counter()
+        self._latest_counts: collections.Counter[tuple[str, str]] = collections.Counter()  # those with `latest=True`
         self._interests: list[Interest] = []  # the keys of `_interest_counts`, sorted
         # The subscriptions that still get events, but are not announced.
         self._withdrawn: set[Subscription[Any]] = set()
@@ -195,7 +196,8 @@ class LocalSubscriptions:
         counts = collections.Counter((it.pattern, it.queue) for it in self._blocked - self._withdrawn)
         blocked = {key for key, count in counts.items() if count == self._interest_counts[key]}
         return tuple(
-            Interest(it.pattern, it.queue, blocked=(it.pattern, it.queue) in blocked) for it in self._interests
+            Interest(it.pattern, it.queue, blocked=(it.pattern, it.queue) in blocked, latest=it.latest)
+            for it in self._interests
         )
 
     def groups_of(self, pattern: str) -> list[str]:
@@ -240,14 +242,18 @@ class LocalSubscriptions:
         """
         key = (subscription.pattern, subscription.queue)
         self._interest_counts[key] += change
+        if subscription._is_latest and not subscription.queue:
+            self._latest_counts[key] += change
         place = bisect.bisect_left(self._interests, key, key=lambda each: (each.pattern, each.queue))
         if not self._interest_counts[key]:
-            del self._interest_counts[key], self._interests[place]
+            del self._interest_counts[key], self._latest_counts[key], self._interests[place]
             return True
-        is_new = change > 0 and self._interest_counts[key] == 1
-        if is_new:
-            self._interests.insert(place, Interest(*key))
-        return is_new
+        interest = Interest(*key, latest=self._latest_counts[key] == self._interest_counts[key])
+        if change > 0 and self._interest_counts[key] == 1:
+            self._interests.insert(place, interest)
+            return True
+        former, self._interests[place] = self._interests[place], interest
+        return former != interest
 
     def _invalidate(self) -> None:
         self._changes += 1

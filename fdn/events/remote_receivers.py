@@ -20,7 +20,7 @@ from fdn.runtime.membership.view import View
 from fdn.transports.channel import Channel
 from fdn.transports.errors import OversizedEnvelope
 from fdn.transports.transport import Connection
-from fdn.transports.wire.envelope import Envelope, Kind
+from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 
 __all__ = ("RemoteReceivers",)
 
@@ -90,6 +90,12 @@ class RemoteReceivers:
     def is_failing(self, node: str) -> bool:
         """Return whether the link to a node has failed to open, and is still not open."""
         return node in self._failing and self._still_fails(node, self._failing[node])
+
+    def supersede(self, node: str, subject: str) -> None:
+        """Drop a subject's large events that still wait for a node, because the node wants only the newest event."""
+        link = self.links.get(node)
+        if link is not None and link.connection is not None:
+            link.connection.supersede_transfers(lambda it: it.to == subject and _is_replaceable(it))
 
     def try_send(self, target: SendTarget, event: Envelope, deadline_at: float, client: ClientSender | None) -> bool:
         """Send an event to another node, unless it must wait. Return whether it was sent."""
@@ -179,3 +185,9 @@ class RemoteReceivers:
                 yield
         except TimeoutError:
             raise too_slow(f"node {target.node} granted no credit", target, event) from None
+
+
+def _is_replaceable(envelope: Envelope) -> bool:
+    """Return whether an envelope is an at-most-once event for plain subscribers only."""
+    meta = envelope.meta or {}
+    return envelope.kind == _EVENT and MetaKey.DELIVERY not in meta and MetaKey.GROUPS not in meta

@@ -108,12 +108,14 @@ class Interest(msgspec.Struct, frozen=True, omit_defaults=True):
         queue: The queue group, one member of which gets each event; empty for a subscriber that gets all.
         moving: Whether a client subscribes, and still has to move from this draining node to another one.
         blocked: Whether all members of the queue group on the node are blocked clients, so that other nodes go first.
+        latest: Whether all these subscriptions have `latest=True` and no group, so that a publisher may conflate.
     """
 
     pattern: str
     queue: str = ""
     moving: bool = False
     blocked: bool = False
+    latest: bool = False
 
 
 class Offers(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -120,7 +120,7 @@ class RecordAnnouncer:
         interests = self._interests()
         if not self.is_offering:
             wanted = self._of_clients()[1]
-            interests = tuple(it for it in interests if it in wanted)
+            interests = tuple(it for it in interests if Interest(it.pattern, it.queue) in wanted)
         names, patterns = self._moving()
         if names or patterns:
             marked = Offers(

@@ -51,3 +51,39 @@ async def test_a_sender_waits_while_the_link_moves(form, options):
             await getattr(camera, form)("frames", FRAME, **options)
         await asyncio.sleep(20)
         assert len(arrivals) == 20
+
+
+async def publish_to_a_preview(plain_pattern="", **options):
+    """Publish ten frames in 1 s to a node with a `latest=True` subscriber. Return each subscriber's frame numbers."""
+    previewed, recorded = [], []
+    async with Cluster(2, data=DataSettings(bulk_bytes_per_s=4e6)) as cluster:
+        await cluster[1].subscribe("frames.*", lambda frame: previewed.append(frame[0]), latest=True)
+        if plain_pattern:
+            await cluster[1].subscribe(plain_pattern, lambda frame: recorded.append(frame[0]))
+        await cluster.settle()
+        for number in range(10):
+            await cluster[0].publish("frames.lobby", bytes([number]) + FRAME, **options)
+            await asyncio.sleep(0.1)
+        await cluster[0].publish("frames.yard", bytes([10]) + FRAME)
+        await asyncio.sleep(6)
+    return previewed, recorded
+
+
+@virtual
+async def test_stale_events_for_a_latest_subscriber_do_not_cross_the_link():
+    previewed, _ = await publish_to_a_preview()
+    assert previewed[-2:] == [9, 10]
+    assert len(previewed) <= 5
+
+
+@pytest.mark.parametrize("pattern", ["frames.*", "frames.>"])
+@virtual
+async def test_a_plain_subscriber_beside_a_latest_one_gets_every_event(pattern):
+    _, recorded = await publish_to_a_preview(pattern)
+    assert recorded == list(range(11))
+
+
+@virtual
+async def test_acknowledged_events_for_a_latest_subscriber_are_not_replaced():
+    previewed, _ = await publish_to_a_preview(delivery="at_least_once")
+    assert sorted(previewed) == list(range(11))
