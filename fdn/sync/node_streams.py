@@ -232,6 +232,8 @@ class NodeSubscription(BlockingReader[Event[T] | Gap]):
                 self._defer_report()()
             if not self._fetched:
                 self._node._do(lambda: self._fetch(timeout))
+            elif (queue := self._subscription._queue).full:
+                queue.taken_while_full += 1  # waiting publishers see progress, although the next fetch is far off
             try:
                 event, receipt, self._series = self._fetched.popleft()
             except IndexError:  # no event came, or another thread has just closed the subscription

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
+import fdn.sync
 from fdn.sync.node_streams import iterate_on_thread
 
 
@@ -35,3 +36,17 @@ def test_an_iterators_exception_is_raised_after_its_items():
             await anext(items)
 
     asyncio.run(main())
+
+
+@pytest.mark.timeout(60)
+def test_reading_a_prefetched_event_is_progress_for_waiting_publishers():
+    with fdn.sync.Node(bind="tcp://127.0.0.1:0") as node, node.subscribe("frames", queue_max=3) as frames:
+        for number in range(3):
+            node.publish("frames", number)
+        assert next(frames).payload == 0  # fetches all three
+        for number in range(3, 6):
+            node.publish("frames", number)
+        queue = frames._subscription._queue
+        taken = queue.taken_while_full
+        assert next(frames).payload == 1
+        assert queue.taken_while_full > taken
