@@ -183,7 +183,7 @@ class DeliveryTransmitter:
             self._set_timer(destination, now + self._blocked_s / 2)
         else:
             connection = self._connections.get(destination)
-            kind = Kind.EVENT if CHANNELS[destination[1]] is Channel.EVENTS else Kind.CAST
+            kind = Kind.EVENT if destination[1] == Channel.EVENTS.value else Kind.CAST
             departures = None if connection is None else connection.departure_times(kind)
             self._sender.mark_retransmits(destination, now, departures)
             self.send(destination)
