@@ -2,7 +2,8 @@
 
 An attachment is a view of its sender's memory. That memory is one of these:
 
-- *Constant*: it and all its bases are read-only. It is never copied. Nor is shared memory, which its receivers map.
+- *Constant*: it and all its bases are read-only, and its owner is `bytes`, an array or a received message. It is never
+  copied. Nor is shared memory, which its receivers map.
 - *Borrowed*: the sender may change it once the send has returned. It is copied as it leaves, or when it must stay
   queued after the send returns. A socket never reads it later, because a buffer cannot be taken back from a socket.
 - *Lent*: the sender has passed `copy=False`, and changes it only after `flush`. A socket's use of it is tracked.
@@ -12,6 +13,8 @@ import contextlib
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, cast
+
+import msgspec
 
 from fdn.transports.copy_pool import CopyBuffer, copy_of
 from fdn.transports.parcel import Buffer, Parcel
@@ -152,11 +155,9 @@ def _is_constant(memory: object) -> bool:
             # a read-only array is constant if it owns its memory; otherwise its base decides
             if flags.writeable or (memory := getattr(memory, "base", None)) is None:
                 return not flags.writeable
-        else:
-            try:
-                return memoryview(memory).readonly  # type: ignore[arg-type]
-            except (TypeError, ValueError, BufferError):
-                # `as_strided` puts such a wrapper between a view and its owner
-                if (memory := getattr(memory, "base", None)) is None:
-                    return False
+        elif isinstance(memory, bytes | msgspec.Raw):
+            return True
+        # `as_strided` puts a wrapper between a view and its owner. A driver or a process may refill a read-only `mmap`.
+        elif (memory := getattr(memory, "base", None)) is None:
+            return False
     return False

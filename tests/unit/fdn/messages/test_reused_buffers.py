@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 import itertools
+import mmap
+import tempfile
 import threading
 from collections.abc import AsyncIterator
 
@@ -229,6 +231,19 @@ async def test_an_array_in_a_model_is_fixed_while_an_interceptor_holds_the_resul
 )
 def test_memory_is_constant_only_if_all_its_bases_are_read_only(memory, is_constant):
     assert can_change(memory) == can_change(memoryview(memory)) == (not is_constant)
+
+
+@virtual
+async def test_a_read_only_mapping_that_a_driver_refills_arrives_as_it_was_sent():
+    with tempfile.TemporaryFile(buffering=0) as driver:
+        driver.truncate(100_000)
+        ring = numpy.frombuffer(mmap.mmap(driver.fileno(), 0, access=mmap.ACCESS_READ), "u1")
+        async with Cluster(1) as cluster, await cluster[0].subscribe("frames") as frames:
+            for number in NUMBERS:
+                driver.seek(0)
+                driver.write(bytes([number]) * len(ring))
+                await cluster[0].publish("frames", {"image": ring})
+            assert numbers([(await anext(frames)).payload for _ in NUMBERS]) == NUMBERS
 
 
 @virtual
