@@ -33,10 +33,16 @@ _NO_TIME: Final = "no datetime equals NaT; send None"
 def is_array(value: object) -> bool:
     """Return whether `value` is an array that can be sent.
 
-    A subclass with extra state, such as a masked array, is not.
+    A subclass with extra state, such as a masked array, is not. OpenCV's `Mat` is.
     """
     numpy = imported("numpy")
-    return numpy is not None and type(value) in (numpy.ndarray, numpy.memmap, numpy.recarray)
+    kind: Any = type(value)
+    if numpy is None or not issubclass(kind, numpy.ndarray):
+        return False
+    if kind in (numpy.ndarray, numpy.memmap, numpy.recarray) or kind is getattr(imported("cv2"), "Mat", None):
+        return True
+    has_state = getattr(value, "__dict__", None) or getattr(kind, "__slots__", None)
+    return not has_state and getattr(kind, "__array_finalize__", None) is numpy.ndarray.__array_finalize__
 
 
 def is_array_type(kind: object) -> bool:

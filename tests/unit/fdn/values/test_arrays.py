@@ -1,6 +1,7 @@
 import json
 import subprocess
 import sys
+import types
 from typing import Any
 
 import numpy
@@ -169,3 +170,20 @@ def test_which_values_are_arrays_and_numbers():
 def test_nothing_of_this_imports_numpy_before_there_is_an_array():
     program = "import sys, fdn.messages.attachments as p; p.pack([1, b'x']); assert 'numpy' not in sys.modules"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
+def test_an_opencv_matrix_and_a_subclass_without_state_are_arrays(monkeypatch):
+    class Plain(numpy.ndarray):
+        pass
+
+    class Mat(numpy.ndarray):
+        def __array_finalize__(self, source):
+            self.wrap_channels = False
+
+    plain, matrix = numpy.arange(4).view(Plain), numpy.arange(4).view(Mat)
+    assert (is_array(plain), is_array(matrix)) == (True, False)
+    monkeypatch.setitem(sys.modules, "cv2", types.SimpleNamespace(Mat=Mat))
+    assert is_array(matrix)
+    assert rebuild(*describe(matrix)).tolist() == [0, 1, 2, 3]
+    plain.unit = "m"
+    assert not is_array(plain)
