@@ -383,6 +383,7 @@ class ClientSubscriptions:
         except Error as error:
             self._fail(session, number, error)
         finally:
+            subscription._leave()  # first, so that the returned events go to another member
             if (receipts := self._receipts.pop((session, number), None)) is not None:
                 self._probe.release(session)
                 receipts.give_back()

@@ -9,7 +9,7 @@ import functools
 import math
 import weakref
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from fdn.events.flows import ClientSender, EventFlows
 from fdn.events.interests import QueueGroup
@@ -27,6 +27,9 @@ from fdn.runtime.data.unsent import WaitingSenders
 from fdn.transports.channel import Channel
 from fdn.transports.wire.envelope import Envelope, Kind
 from fdn.values.progress import EXHAUSTED, NORMAL, RECHECKS, Hop, Path, Report, cycle_error, is_exhausted
+
+if TYPE_CHECKING:
+    from fdn.events.key_handover import KeyHandover
 
 __all__ = ("LocalReceivers", "LocalWaits", "name_of")
 
@@ -123,6 +126,8 @@ class LocalReceivers:
 
     Attributes:
         waits: Makes publishers wait for the full subscriptions.
+        subscriptions: The subscriptions of this node.
+        handover: Keeps the order of keys whose client leaves. Acknowledged delivery sets it.
         on_refused: Called for each at-least-once event of this node that a client of this node had no space for.
     """
 
@@ -137,13 +142,14 @@ class LocalReceivers:
         loop: asyncio.AbstractEventLoop,
     ) -> None:
         self._node = node
-        self._here = here
+        self._here = self.subscriptions = here
         self._flows = flows
         self._senders = senders
         self._drops = drops
         self._timeout_s = timeout_s
         self._loop = loop
         self.waits = LocalWaits(loop)
+        self.handover: KeyHandover | None = None
         self.on_refused: Callable[[], None] = lambda: None
 
     def may_take(self, group: str, subject: str) -> bool:
@@ -176,6 +182,11 @@ class LocalReceivers:
         target = SendTarget(self._node, plain, groups)
         target.issue = issue
         target.is_acknowledged = True
+        if issue and self.handover and (backlog := self.handover.must_wait_for(groups[0].name, event)):
+            delivery = self._delivery_of(target, event, deadline_at)
+            delivery.receipt = issue(delivery.envelope, groups[0].name, deadline_at)
+            self.handover.hold(backlog, delivery, delivery.receipt)
+            return True
         for waiting in self.try_send(target, event, deadline_at, None):
             with self._senders.waiting(Channel.EVENTS, (self._node,), event.to):
                 await self.wait_and_send(waiting, event, deadline_at)
@@ -219,16 +230,19 @@ class LocalReceivers:
             *(local.groups[group.name].next(event.meta) for group in groups),
         )
 
+    def _delivery_of(self, target: SendTarget, event: Envelope, deadline_at: float) -> Delivery:
+        envelope = Envelope(_EVENT, event.to, 0, 0, target.meta(event.meta), event.body)
+        prepare_local_delivery(envelope)
+        return Delivery(envelope, self._node, deadline_at, None, target.is_acknowledged)
+
     def deliver(
         self, subscriptions: Sequence[Subscription[Any]], target: SendTarget, event: Envelope, deadline_at: float
     ) -> None:
         """Deliver an event to local subscriptions, in the form that it would have after crossing the network."""
-        envelope = Envelope(_EVENT, event.to, 0, 0, target.meta(event.meta), event.body)
-        prepare_local_delivery(envelope)
-        delivery = Delivery(envelope, self._node, deadline_at, None, target.is_acknowledged)
+        delivery = self._delivery_of(target, event, deadline_at)
         # A target with `issue` is for one queue group, so it has only one subscription.
         if target.issue is not None and subscriptions and not subscriptions[0].closed:
-            delivery.receipt = target.issue(envelope, subscriptions[0].queue, deadline_at)
+            delivery.receipt = target.issue(delivery.envelope, subscriptions[0].queue, deadline_at)
             self._here.pins.add(subscriptions[0], delivery.receipt)
         for subscription in subscriptions:
             subscription.deliver(delivery, _NO_TICKET)
@@ -236,3 +250,5 @@ class LocalReceivers:
             delivery.handled()
             self._drops.report("event", event.to, "a client makes no progress, and its queue is at its limit")
             self.on_refused()
+        elif delivery.receipt is not None and self.handover is not None:
+            self.handover.track(subscriptions[0], delivery)

@@ -388,6 +388,11 @@ class Events:
         self, envelope: Envelope, peer: str, ticket: Ticket, deadline_at: float, receipt: Receipt | None
     ) -> DispatchOutcome:
         """Queue an event that needs an ACK at its subscriptions, and return the outcome."""
+        handover = self.publisher.local.handover
+        if receipt and handover and (backlog := handover.must_wait_for(receipt.group, envelope)):
+            self._n_received += 1
+            handover.hold(backlog, Delivery(envelope, peer, deadline_at, receipt, is_acknowledged=True), receipt)
+            return DispatchOutcome.ACCEPTED
         local = self._local.of(envelope.to)
         meta = envelope.meta or {}
         groups = meta.get(_GROUPS)
@@ -411,6 +416,8 @@ class Events:
         for subscription in targets:
             deliver = subscription.deliver  # CPython calls a local faster than a function that is an attribute
             deliver(delivery, ticket)
+        if handover is not None:
+            handover.track(targets[-1], delivery)
         return DispatchOutcome.REFUSED if delivery.is_refused else DispatchOutcome.ACCEPTED
 
     # -- shutdown

@@ -28,7 +28,16 @@ from fdn.runtime.data.data_plane import NoTicket, Ticket
 from fdn.transports.wire.envelope import Envelope, MetaKey
 from fdn.values.progress import EXHAUSTED, NORMAL, OVERFULL
 
-__all__ = ("COPIED_BYTES_MAX", "Delivery", "Dropped", "EventQueue", "Gap", "OverflowPolicy", "missed_of")
+__all__ = (
+    "COPIED_BYTES_MAX",
+    "Delivery",
+    "Dropped",
+    "EventQueue",
+    "Gap",
+    "OverflowPolicy",
+    "UnlimitedTicket",
+    "missed_of",
+)
 
 T = TypeVar("T")
 
@@ -109,6 +118,18 @@ class Delivery(msgspec.Struct, gc=False):
         """Report that one subscription has ended before it finished the event."""
         if self.receipt is not None:
             self.receipt.give_back()
+
+
+class UnlimitedTicket:
+    """A ticket without credit that lets a message enter a full queue. Its earlier place has bounded it."""
+
+    __slots__ = ("held",)
+
+    def __init__(self) -> None:
+        self.held = 0
+
+    def release(self) -> None:
+        """Do nothing: a local message holds no credit."""
 
 
 class Dropped:

@@ -11,7 +11,7 @@ False.
 """
 
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from fdn.scopes.process_exits import ends_task
 from fdn.transports.wire.envelope import Envelope, MetaKey
@@ -20,6 +20,16 @@ __all__ = ("Receipt", "attempt_of")
 
 _ATTEMPT: Final = int(MetaKey.ATTEMPT)
 _ATTEMPTS_MAX: Final = 2**31
+
+
+class ReceiptKeeper(Protocol):
+    """Can give a returned message to another receiver on this node: see `fdn.events.key_handover`."""
+
+    def takes_back(self, receipt: "Receipt") -> bool:
+        """Return whether the keeper takes a returned message, whose receipt then stays open."""
+
+    def on_end(self, receipt: "Receipt") -> None:
+        """Note that a receipt has ended."""
 
 
 class Receipt:
@@ -35,9 +45,10 @@ class Receipt:
         open: Number of subscriptions, or services, that have not finished the message.
         begun: Whether a handler or a reader has taken the message.
         revoked: Whether another node takes the message, so that this node skips it.
+        keeper: The first taker of the message if it is given back, or None.
     """
 
-    __slots__ = ("_on_end", "begun", "deadline_at", "envelope", "group", "open", "revoked")
+    __slots__ = ("_on_end", "begun", "deadline_at", "envelope", "group", "keeper", "open", "revoked")
 
     def __init__(
         self, envelope: Envelope, group: str, deadline_at: float, on_end: "Callable[[Receipt, bool], None]"
@@ -47,6 +58,7 @@ class Receipt:
         self.deadline_at = deadline_at
         self.open = 1
         self.begun = self.revoked = False
+        self.keeper: ReceiptKeeper | None = None
         self._on_end = on_end
 
     def begin(self) -> bool:
@@ -59,14 +71,23 @@ class Receipt:
         self.open -= 1
         if not self.open:
             self._on_end(self, True)
+            if self.keeper is not None:
+                self.keeper.on_end(self)
 
     def give_back(self) -> None:
         """Report that the subscription or service has ended before it finished the message."""
         if not self.group:
             self.handled()  # a plain subscriber that closes has declined the message
-        elif self.open > 0:
+        elif self.keeper is None or not self.keeper.takes_back(self):
+            self.return_to_sender()
+
+    def return_to_sender(self) -> None:
+        """Report the nack of a group's message, past the keeper."""
+        if self.open > 0:
             self.open = 0
             self._on_end(self, False)
+            if self.keeper is not None:
+                self.keeper.on_end(self)
 
     def end(self, error: BaseException | None) -> None:
         """Report the end of a handler from its worker task. A cancelled worker gives the message back."""

@@ -50,6 +50,7 @@ from fdn.events.delivery.wire_format import (
     read_query,
 )
 from fdn.events.interests import QueueGroup, SubjectRoute
+from fdn.events.key_handover import KeyHandover
 from fdn.events.pubsub import Events
 from fdn.handlers.dispatch import Dispatcher
 from fdn.handlers.worker_tasks import yield_to_loop
@@ -197,6 +198,8 @@ class AckedDelivery:
         )
         self._receipts = self.intake.receipts
         events.publisher.local.on_refused = self._count_refused
+        self._keys = events.publisher.local.handover = KeyHandover(events.publisher.local.subscriptions, bounds, loop)
+        self._keys.on_given_back = self.intake.send_acks
         self._local: LocalDelivery = LocalDelivery(here, self._receiver, self._receipts, dispatcher, events, loop)
         self._space_waiters: list[asyncio.Future[None]] = []
         self._drain_waiters: list[asyncio.Future[None]] = []
@@ -261,7 +264,7 @@ class AckedDelivery:
                 if guarantees.key
                 else self._events.publisher.general.pick(group, subject)
             )
-            if node == self._node:
+            if node == self._node or self._keys.backlog_of(group.name, guarantees.key, subject):
                 groups_here.append(group)
             else:
                 copies.append(((node, _EVENTS), group.name))
@@ -440,12 +443,13 @@ class AckedDelivery:
         self._stopping |= stopping
         count, unacked = 0, self._sender.unacked
         for receipt in self._receipts.open_receipts():
-            if receipt.group and (stopping or not receipt.begun):
+            # A receipt may have ended during this loop, together with an earlier one of its key.
+            if receipt.open > 0 and receipt.group and (stopping or not receipt.begun):
                 members = self._members(receipt.envelope.kind, receipt.envelope.to, receipt.group)
                 # revoked: another node can take the message, so this node must not handle it
                 receipt.revoked = any(node != self._node for node in members)
                 if receipt.revoked or (stopping and self._receipts.has_sender(receipt)):
-                    receipt.give_back()
+                    receipt.return_to_sender()
                     count += 1
         if count:
             _log.warning("the drain has ended: %d unhandled message(s) are given back", count, extra={"left": count})
@@ -731,7 +735,7 @@ class AckedDelivery:
             if left is None:
                 return None  # the queue group has no members any more
             node = node_of_key(guarantees.key, left.nodes) if guarantees.key else left.next()
-            if node != self._node:
+            if node != self._node and not self._keys.backlog_of(group.name, guarantees.key, message.to):
                 copy = message.copy()
                 self._submit(copy, [((node, _EVENTS), group.name)], "")
                 return copy

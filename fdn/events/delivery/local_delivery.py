@@ -14,6 +14,7 @@ from fdn.events.delivery.sender import (
     MessageCopy,
 )
 from fdn.events.pubsub import Events
+from fdn.events.queue import UnlimitedTicket
 from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.payloads import prepare_local_delivery
 from fdn.runtime.data.data_plane import NoTicket, Origin
@@ -22,18 +23,6 @@ from fdn.transports.wire.envelope import Envelope, Kind, MetaKey
 __all__ = ("LocalDelivery",)
 
 _NO_TICKET: Final = NoTicket()
-
-
-class _UnlimitedTicket:
-    """A ticket without credit that lets a message enter a full queue. The retransmit buffer has bounded it."""
-
-    __slots__ = ("held",)
-
-    def __init__(self) -> None:
-        self.held = 0
-
-    def release(self) -> None:
-        """Do nothing: a local message holds no credit."""
 
 
 class LocalDelivery:
@@ -70,7 +59,7 @@ class LocalDelivery:
         event = Envelope(Kind.EVENT, message.to, 0, 0, {**meta, int(MetaKey.GROUPS): [copy.group]}, message.body)
         prepare_local_delivery(event)
         receipt = self._ledger.issue_local(event, copy.group, message.deadline_at)
-        outcome = self._events.take(event, self._here.peer, _UnlimitedTicket(), message.deadline_at, receipt)
+        outcome = self._events.take(event, self._here.peer, UnlimitedTicket(), message.deadline_at, receipt)
         if outcome is not DispatchOutcome.ACCEPTED:
             self._ledger.discard(receipt)
         return outcome

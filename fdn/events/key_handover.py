@@ -1,0 +1,205 @@
+"""Keeps the order of a key's at-least-once events when a client leaves its queue group.
+
+The node tracks the unhandled events of each key at each client. After the client's subscription has ended, the key's
+new events wait until the client has handled or returned all older ones. The returned and the waiting events then move
+together, in order: to another member on this node, or else back to their senders.
+"""
+
+import asyncio
+import functools
+import logging
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+
+from fdn.events.local_subscriptions import LocalSubscriptions
+from fdn.events.queue import Delivery, UnlimitedTicket
+from fdn.events.subscriptions import Subscription
+from fdn.messages.delivery_receipt import Receipt, attempt_of
+from fdn.messages.subject_matching import PatternTrie
+from fdn.runtime.data.send_options import Key, key_of
+from fdn.scopes.background import cancel
+from fdn.settings import DeliverySettings
+from fdn.transports.wire.envelope import Envelope, MetaKey
+
+__all__ = ("KeyBacklog", "KeyHandover")
+
+_log: Final = logging.getLogger("fdn.messaging.delivery.courier")
+
+
+class KeyBacklog:
+    """The unhandled events of one key at one client's subscription.
+
+    Attributes:
+        events: All these events, oldest first.
+        waiting: The events that wait for the move, because they are new or the client has returned them.
+        timer: Ends the wait after `delivery.member_wait_s` without a handled event.
+    """
+
+    __slots__ = ("events", "key", "member", "timer", "waiting")
+
+    def __init__(self, member: Subscription[Any], key: Key) -> None:
+        self.member = member
+        self.key = key
+        self.events: dict[Receipt, Delivery] = {}
+        self.waiting: set[Receipt] = set()
+        self.timer: asyncio.TimerHandle | None = None
+
+
+class KeyHandover:
+    """The key backlogs of all clients of one node. All methods belong to the data plane's loop.
+
+    Attributes:
+        on_given_back: Called after events have been given back, so that no newer event precedes their redelivery.
+    """
+
+    def __init__(self, here: LocalSubscriptions, settings: DeliverySettings, loop: asyncio.AbstractEventLoop) -> None:
+        self._here = here
+        self._settings = settings
+        self._loop = loop
+        self._by_key: dict[tuple[str, Key], list[KeyBacklog]] = {}  # members of a group may differ in their patterns
+        self._by_receipt: dict[Receipt, KeyBacklog] = {}
+        self._waiting = 0
+        self._waiting_bytes = 0
+        self.on_given_back: Callable[[], None] = lambda: None
+
+    def backlog_of(self, group: str, key: Key | None, subject: str) -> KeyBacklog | None:
+        """Return the backlog that a new event must follow, or None."""
+        if key and self._by_key:
+            for backlog in self._by_key.get((group, key), ()):
+                if _trie_of(backlog.member.pattern).matching(subject):
+                    return backlog
+        return None
+
+    def must_wait_for(self, group: str, event: Envelope) -> KeyBacklog | None:
+        """Return the backlog of a leaving client that a new event must wait for, or None."""
+        backlog = self.backlog_of(group, key_of(event.meta), event.to) if self._by_key else None
+        if backlog is None or not backlog.member.closed:
+            return None
+        # Half of the limits, because the sender must still have its copy when the event is given back.
+        if 2 * self._waiting >= self._settings.unhandled_max:
+            self._stop_waiting(backlog, "unhandled_max")
+        elif 2 * self._waiting_bytes >= self._settings.unhandled_bytes_max:
+            self._stop_waiting(backlog, "unhandled_bytes_max")
+        else:
+            return backlog
+        return None
+
+    def hold(self, backlog: KeyBacklog, delivery: Delivery, receipt: Receipt) -> None:
+        """Keep a new event until its key moves."""
+        delivery.envelope.body = delivery.envelope.body.copy()  # frees the received frame
+        self._add(backlog, delivery, receipt)
+        self._set_waiting(backlog, receipt)
+        if backlog.timer is None:
+            self._restart_timer(backlog)
+
+    def track(self, member: Subscription[Any], delivery: Delivery) -> None:
+        """Note that a subscription has queued an event."""
+        receipt = delivery.receipt
+        if receipt is None or not (member._is_for_client and member.queue and receipt.group):
+            return
+        if delivery.is_refused or receipt.open <= 0 or not (key := key_of(receipt.envelope.meta)):
+            return
+        backlogs = self._by_key.setdefault((member.queue, key), [])
+        backlog = next((it for it in backlogs if it.member is member), None)
+        if backlog is None:
+            backlogs.append(backlog := KeyBacklog(member, key))
+        self._add(backlog, delivery, receipt)
+
+    def takes_back(self, receipt: Receipt) -> bool:
+        """Keep an event that a leaving client returns. Return False if its sender must get it instead."""
+        backlog = self._by_receipt[receipt]
+        if not backlog.member.closed:
+            return False
+        self._set_waiting(backlog, receipt)
+        self._move_if_finished(backlog)
+        return True
+
+    def on_end(self, receipt: Receipt) -> None:
+        """Forget an event that is handled, or that its sender has got back."""
+        backlog = self._by_receipt[receipt]
+        self._remove(backlog, receipt)
+        if backlog.timer is not None:
+            self._restart_timer(backlog)
+        self._move_if_finished(backlog)
+
+    def _add(self, backlog: KeyBacklog, delivery: Delivery, receipt: Receipt) -> None:
+        backlog.events[receipt] = delivery
+        self._by_receipt[receipt] = backlog
+        receipt.keeper = self
+
+    def _set_waiting(self, backlog: KeyBacklog, receipt: Receipt) -> None:
+        if receipt not in backlog.waiting:
+            backlog.waiting.add(receipt)
+            self._waiting += 1
+            self._waiting_bytes += len(receipt.envelope.body)
+
+    def _remove(self, backlog: KeyBacklog, receipt: Receipt) -> None:
+        del backlog.events[receipt], self._by_receipt[receipt]
+        receipt.keeper = None
+        if receipt in backlog.waiting:
+            backlog.waiting.remove(receipt)
+            self._waiting -= 1
+            self._waiting_bytes -= len(receipt.envelope.body)
+
+    def _restart_timer(self, backlog: KeyBacklog) -> None:
+        cancel(backlog.timer)
+        backlog.timer = self._loop.call_later(
+            self._settings.member_wait_s, self._stop_waiting, backlog, "member_wait_s"
+        )
+
+    def _stop_waiting(self, backlog: KeyBacklog, setting: str) -> None:
+        _log.warning(
+            "new events of the key %r overtake the %d event(s) that a draining client of the group %s has not handled: "
+            "finish its backlog sooner, or raise delivery.%s",
+            backlog.key,
+            len(backlog.events) - len(backlog.waiting),
+            backlog.member.queue,
+            setting,
+        )
+        self._move(backlog)
+
+    def _move_if_finished(self, backlog: KeyBacklog) -> None:
+        if len(backlog.waiting) == len(backlog.events) and self._move(backlog):
+            self.on_given_back()
+
+    def _move(self, backlog: KeyBacklog) -> bool:
+        """End a backlog, and pass its waiting events on in their order. Return whether a sender gets any back."""
+        cancel(backlog.timer)
+        selector = backlog.member.queue, backlog.key
+        self._by_key[selector].remove(backlog)
+        if not self._by_key[selector]:
+            del self._by_key[selector]
+        moving = [(receipt, it) for receipt, it in backlog.events.items() if receipt in backlog.waiting]
+        for receipt in tuple(backlog.events):
+            self._remove(backlog, receipt)
+        declined = [receipt for receipt, delivery in moving if not self._deliver_here(delivery, receipt)]
+        for receipt in declined:
+            receipt.give_back()
+        return bool(declined)
+
+    def _deliver_here(self, delivery: Delivery, receipt: Receipt) -> bool:
+        """Queue an event at another member on this node. Return False if no member takes it."""
+        envelope = delivery.envelope
+        group = self._here.of(envelope.to).groups.get(receipt.group)
+        attempt = attempt_of(envelope.meta)
+        # The sender gives up an event that ends one client after another.
+        if group is None or attempt >= self._settings.receivers_max:
+            return False
+        if receipt.begun:
+            envelope = msgspec.structs.replace(envelope, meta={**(envelope.meta or {}), int(MetaKey.ATTEMPT): attempt})
+            receipt.begun = False
+        delivery = msgspec.structs.replace(delivery, envelope=envelope)
+        member = group.next(envelope.meta)
+        self._here.pins.add(member, receipt)
+        member.deliver(delivery, UnlimitedTicket())
+        self.track(member, delivery)
+        return not delivery.is_refused
+
+
+@functools.lru_cache(maxsize=1024)
+def _trie_of(pattern: str) -> PatternTrie[str]:
+    trie: PatternTrie[str] = PatternTrie()
+    trie.add(pattern, pattern)
+    return trie
