@@ -42,7 +42,7 @@ from fdn.calls.frame_router import FrameRouter, by_channel
 from fdn.calls.retry import Retry
 from fdn.calls.send_barrier import SendBarrier
 from fdn.calls.stream_calls import StreamCaller
-from fdn.errors import Error, Unreachable
+from fdn.errors import Error
 from fdn.events.delivery.wire_format import SEQUENCE_BITS
 from fdn.handlers.dispatch import Dispatcher
 from fdn.messages.interceptors import Interceptor, sees_messages
@@ -63,7 +63,6 @@ from fdn.runtime.control.data_side import LoopSide
 from fdn.runtime.data.flow_credit import ALLOWANCES
 from fdn.runtime.data.send_options import NO_OPTIONS
 from fdn.runtime.data.shared_memory import NodeSharedMemory
-from fdn.runtime.diagnostics.call_site import call_site
 from fdn.runtime.diagnostics.facts import FactStream
 from fdn.runtime.diagnostics.journal import Journal
 from fdn.runtime.loops.fork import ForkGuard
@@ -783,22 +782,11 @@ class Assembly:
         return self._state == "starting" and bool(self._bound) and get_scope() is not None
 
     def _misuse_error(self) -> Error:
-        """Return the error for a node that is not running, or that is used from another thread than its loop's.
+        """Return the error for a node that is not running, or that is used from another thread than its loop's."""
+        from fdn.assembly.misuse import misuse_error
 
-        Sockets must not be used from two threads.
-        """
         self._guard.check()
-        if self._state == "stopping" and get_scope() is not None:  # a handler that is about to be cancelled
-            return Unreachable(f"this node is stopping{call_site()}", hint="call another node")
-        if self._state != "running" and not self._is_early_handler():
-            return Error(
-                f"this node is {self._state}{call_site()}",
-                hint="use it inside `async with fdn.Node(...)`, or after start()",
-            )
-        return Error(
-            f"node {self.name} lives on the event loop of another thread",
-            hint="use `fdn.sync.Node` from threads, or `asyncio.run_coroutine_threadsafe(..., loop)` with its loop",
-        )
+        return misuse_error(self.name, self._state, is_early_handler=self._is_early_handler())
 
 
 def _boottime() -> float:
