@@ -10,7 +10,7 @@ import itertools
 import logging
 import math
 import uuid
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence, Sized
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence, Sized
 from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict, TypeVar, TypeVarTuple, Unpack, overload
 
 from fdn.errors import BadRequest, Denied, Error
@@ -182,11 +182,24 @@ async def submit(  # type: ignore[misc]  # mypy matches no implementation with a
     return await store_task(port, task, name, new, has_id)
 
 
-async def store_task(port: Port, task: Callable[..., Any] | str, name: str, new: NewTask, has_id: bool) -> TaskRun[Any]:
-    """Store an encoded submission, and return its handle. `has_id` is whether the caller has chosen the id."""
-    if eager_ports:
+async def store_task(
+    port: Port,
+    task: Callable[..., Any] | str,
+    name: str,
+    new: NewTask,
+    has_id: bool,
+    queued: Awaitable[str] | None = None,
+) -> TaskRun[Any]:
+    """Store an encoded submission, and return its handle.
+
+    Args:
+        has_id: Whether the caller has chosen the id.
+        queued: The result of `TaskSender.enqueue`, if the caller has queued the submission already.
+    """
+    if eager_ports and queued is None:
         return eager_ports[-1].store(task, new)
-    run: TaskRun[Any] = TaskRun(port, task, await TaskSender.of(port).submit(name, new, has_generated_id=not has_id))
+    stored_id = await (queued or TaskSender.of(port).submit(name, new, has_generated_id=not has_id))
+    run: TaskRun[Any] = TaskRun(port, task, stored_id)
     run.is_merged = run.id != new.id
     return run
 

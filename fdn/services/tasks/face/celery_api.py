@@ -13,7 +13,7 @@ import contextlib
 import datetime
 import logging
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, cast, overload
 
 from fdn.errors import BadRequest, Error, Overloaded
@@ -211,8 +211,8 @@ class AsyncResult(Generic[_R]):
             self._task = known.function if known else name  # the function gives the result its type
         return TaskRun(port, self._task, self.id)
 
-    async def _store(self, port: Port, name: str, new: NewTask) -> None:
-        run = await store_task(port, self._task, name, new, has_id=True)
+    async def _store(self, port: Port, name: str, new: NewTask, queued: Awaitable[str] | None = None) -> None:
+        run = await store_task(port, self._task, name, new, has_id=True, queued=queued)
         self.id = run.id  # `unique` may have merged the submission into another task
         self._eager_run = run if eager_ports else None
         self._is_stored = True
@@ -319,7 +319,8 @@ def _store_in_background(node: "Node", handle: AsyncResult[Any], name: str, new:
         else:
             unstored.discard(storing)
 
-    handle._storing = node._runner.submissions.spawn(handle._store(node._port, name, new))
+    queued = TaskSender.of(node._port).enqueue(name, new)  # at once, so that no later submission overtakes it
+    handle._storing = node._runner.submissions.spawn(handle._store(node._port, name, new, queued))
     handle._storing.add_done_callback(on_ended)
     unstored.add(handle._storing)
 

@@ -87,6 +87,8 @@ class TaskSender:
         # By task name. A name is present here, or in `_waits`, exactly while a background task is due to send its
         # entries.
         self._submissions: dict[str, list[_Submission]] = {}
+        # the running uploads of queued submissions, by the future of the stored id
+        self._uploads: dict[asyncio.Future[str], asyncio.Task[None]] = {}
         # the early wait of each task in the batch just sent, or None without one; by name and id
         self._early_waits: dict[tuple[str, str], asyncio.Future[TaskEnd] | None] = {}
         self._awaited_name = ""  # the last name whose submitters have all awaited their results at once
@@ -151,27 +153,51 @@ class TaskSender:
     async def submit(self, name: str, task: NewTask, *, has_generated_id: bool = False) -> str:
         """Store one task, and return its id, or the id of the task into which it has merged."""
         # `blocks` marks a port of the blocking API, whose calls are not batched.
-        if self._port.blocks or len(task.packed) > INLINE_BYTES_MAX:
+        if self._port.blocks:
             return (await self.submit_all(name, [task]))[0]
+        return await self.enqueue(name, task, has_generated_id)
+
+    def enqueue(self, name: str, task: NewTask, has_generated_id: bool = False) -> "asyncio.Future[str]":
+        """Queue a task behind its name's earlier submissions on an asyncio port. Return the future of its stored id."""
         stored: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        if len(task.packed) > INLINE_BYTES_MAX:
+            has_generated_id = False  # a large task gets no early wait
+            upload = self._uploads[stored] = self._background.spawn(self._upload_queued(name, task, stored))
+            upload.add_done_callback(lambda _: self._uploads.pop(stored))
+            stored.add_done_callback(lambda _: upload.cancel())
         is_first = name not in self._submissions
         self._submissions.setdefault(name, []).append((task, stored, has_generated_id))
         if is_first:  # only after the append, because an eager task factory starts the coroutine at once
             self._background.spawn(self._send_submissions(name))
-        return await stored
+        return stored
 
     async def submit_all(self, name: str, tasks: Sequence[NewTask]) -> list[str]:
         """Store tasks in order, each after the upload of its large arguments, and return their ids."""
+        if earlier := self._submissions.get(name):
+            await asyncio.wait([stored for _, stored, _ in earlier])
         for task in tasks:
             if len(task.packed) > INLINE_BYTES_MAX:
-                task.file = file_of(task.packed)
-                for index, data in chunks_of(task.packed):
-                    await self.send_request(PutTaskChunk(name, task.file, index, data))
-                task.packed = outline_of(task.packed)
+                await self._upload(name, task)
         ids = []
         for start, end in _batches(tasks):
             ids += await self.send_request(_submission(name, list(tasks[start:end])))
         return ids
+
+    async def _upload(self, name: str, task: NewTask) -> None:
+        """Move a task's large arguments into a stored file."""
+        task.file = file_of(task.packed)
+        for index, data in chunks_of(task.packed):
+            await self.send_request(PutTaskChunk(name, task.file, index, data))
+        task.packed = outline_of(task.packed)
+
+    async def _upload_queued(self, name: str, task: NewTask, stored: "asyncio.Future[str]") -> None:
+        try:
+            await self._upload(name, task)
+        except Exception as error:
+            _settle(stored, error)
+        except asyncio.CancelledError:
+            stored.cancel()
+            raise
 
     async def download(self, name: str, file: StoredFile) -> bytes:
         """Return the content of a file."""
@@ -211,6 +237,11 @@ class TaskSender:
         try:
             while waiting:
                 _, end = next(_batches([task for task, _, _ in waiting[: PAGE_MAX + 1]]))
+                if self._uploads:  # no task overtakes one whose arguments are on their way
+                    if upload := self._uploads.get(waiting[0][1]):
+                        await asyncio.wait([upload])
+                        continue
+                    end = next((it for it in range(end) if waiting[it][1] in self._uploads), end)
                 # Leave out the submissions whose callers were cancelled: their futures are done.
                 if batch := [each for each in waiting[:end] if not each[1].done()]:
                     await self._send_with_waits(name, batch)

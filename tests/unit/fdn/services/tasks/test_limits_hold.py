@@ -1,0 +1,36 @@
+"""The order, the pauses and the rates of tasks hold where submissions, options and nodes meet."""
+
+import asyncio
+import itertools
+import time
+
+import pytest
+
+import fdn
+from fdn.testing import Cluster, virtual
+
+
+@virtual
+async def test_submissions_keep_their_order_whatever_their_size_and_method():
+    app, seen = fdn.App(), []
+
+    @app.task(per="tenant", ordered=True)
+    async def deliver(tenant: str, number: int, body: str) -> None:
+        seen.append(number)
+
+    @app.task
+    async def fan_out(node: fdn.Node) -> None:
+        deliver.delay("a", 0, "x" * 40_000)
+        deliver.delay("a", 1, "")
+        await node.submit(deliver, "a", 2, "")
+        deliver.delay("a", 3, "x" * 40_000)
+        await node.tasks.submit_many(deliver, [("a", 4, "")])
+        abandoned = asyncio.create_task(node.submit(deliver, "a", -1, "x" * 4_000_000))
+        await asyncio.sleep(0)
+        last = deliver.delay("a", 5, "")
+        abandoned.cancel()
+        await last.aget()
+
+    async with Cluster(1, app=app):
+        await fan_out.delay().aget(60)
+    assert seen == [0, 1, 2, 3, 4, 5]
