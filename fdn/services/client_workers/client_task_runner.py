@@ -274,4 +274,5 @@ class ClientTaskRunner(TaskRunner):
         if isinstance(error, Error) and isinstance(backoff_s := error.facts.get("retry_after_s"), int | float):
             # clamp the worker's value to between 0 and about 95 years
             report.pause_s = min(max(0.0, backoff_s), 3e9)
+            report.is_pause_requested = True
         return report

@@ -244,6 +244,7 @@ class RunReport(msgspec.Struct, array_like=True, gc=False):
         arguments: With `retry`: the stored arguments of the later runs, or empty. Version 0.4.0 ignores them.
             With `file`, they are only the outline of that file.
         parameters: The names for the new arguments of `retry` or `restarted`.
+        is_pause_requested: With `retry`: `pause_s` comes from `RetryAfter`, and not from `backoff`.
     """
 
     token: int
@@ -271,6 +272,7 @@ class RunReport(msgspec.Struct, array_like=True, gc=False):
     id: str = ""
     arguments: bytes = b""
     parameters: str = ""
+    is_pause_requested: bool = False
 
 
 class ReportRuns(_Message, tag="report"):

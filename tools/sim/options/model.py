@@ -79,6 +79,7 @@ class Task:
     place: tuple[float, int] = (0.0, 0)
     was_held_up: bool = False
     errors: int = 0
+    paused_until: float = 0.0  # by `RetryAfter`
     has_begun: bool = False
     holds_key: bool = False
     retried_at: float = -math.inf  # by a retry of many
@@ -249,7 +250,7 @@ class Model:
         task.call = call
         task.debounced_as = next(self._numbers)
         latest = task.submitted_at + _DEBOUNCE_PAUSES_MAX * debounce
-        self._delay(task, max(start_at, self.now, min(self.now + debounce, latest)))
+        self._delay(task, max(start_at, self.now, task.paused_until, min(self.now + debounce, latest)))
         self._drop_stale_retry(task)
 
     def _drop_stale_retry(self, task: Task) -> None:
@@ -258,6 +259,9 @@ class Model:
         newer = [it for it in later if it.debounced_as > max(first.number, first.debounced_as)]
         if newer and first.errors and first.state != "running":
             newer[-1].expires_at = max(newer[-1].expires_at, first.expires_at)
+            if first.paused_until > self.now:
+                newer[-1].paused_until = first.paused_until
+                newer[-1].due_at = max(newer[-1].due_at, first.paused_until)
             self._end(first, "cancelled")
 
     def cancel(self, name: str, id: str) -> bool:
@@ -275,6 +279,7 @@ class Model:
             self.names[name].unfinished.append(task)
             task.expires_at = math.inf
         task.errors = 0
+        task.paused_until = 0.0
         self._delay(task, self.now)
         return True
 
@@ -389,6 +394,7 @@ class Model:
             self._end(task, "failed")
         else:
             task.errors += 1
+            task.paused_until = retry_after and self.now + retry_after
             task.holds_key = name.options.ordered
             self._delay(task, self.now + (retry_after or name.options.backoff * 2 ** (task.errors - 1)))
             self._drop_stale_retry(task)

@@ -170,7 +170,7 @@ class TaskAdmission:
                 if task.debounce_s is None:
                     return target.id
                 record = target
-            due_at = debounced_until(task, record.submitted_at, now)
+            due_at = max(debounced_until(task, record.submitted_at, now), record.paused_until)
             record.unique = str(task.unique or "")
             record.debounced_at = 0.0 if task.debounce_s is None else now
         record.packed, record.file = task.packed, task.file
@@ -204,10 +204,14 @@ class TaskAdmission:
     def drop_stale_retry(self, key: str, now: float) -> None:
         """Cancel a unique key's first task if its retry would delay a task with newer arguments.
 
-        The newer task gets the later of the two expiries.
+        The newer task gets the later of the two expiries, and the pause that `RetryAfter` has requested.
         """
         if key and (found := self._unique.stale_retry(key)) is not None:
             stale, newer = found
+            if stale.paused_until > now:
+                newer.paused_until = stale.paused_until
+                newer.due_at = max(newer.due_at, stale.paused_until)
+                self._store.touch(newer)
             if newer.expires_at:
                 self._store.unindex(newer)
                 newer.expires_at = stale.expires_at and max(stale.expires_at, newer.expires_at)

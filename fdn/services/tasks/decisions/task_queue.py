@@ -200,6 +200,7 @@ class TaskQueue:
         """Make an ended or scheduled task ready to run, with all its retries."""
         self.store.unindex(record)
         record.errors = 0
+        record.paused_until = 0.0
         if record.state != "scheduled":
             record.finished_at, record.expires_at, record.progress = 0.0, 0.0, None
             record.merges = 0
@@ -291,6 +292,7 @@ class TaskQueue:
                 self.store.tally("retried")
                 self._keys.retain_key(record)
                 now = self.store.next_time(now)
+                record.paused_until = now + report.pause_s if report.is_pause_requested else 0.0
                 self.release(record, "waiting", now, now + report.pause_s)
                 self.admission.drop_stale_retry(record.unique, now)
                 # expire it now, so that the next task of its unique key competes for the freed slot

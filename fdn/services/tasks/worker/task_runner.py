@@ -681,7 +681,7 @@ class TaskRunner:
                 "task %s %s raised %s, and runs again in %.3g s", self._name, grant.id, kind, backoff_s, extra=fields
             )
             release_frames(error)
-            return RunReport(grant.token, "retry", packed, pause_s=backoff_s)
+            return RunReport(grant.token, "retry", packed, pause_s=backoff_s, is_pause_requested=isinstance(error, RetryAfter))
         log_failure(_log, error, "task %s %s failed", self._name, grant.id, **fields)
         return RunReport(grant.token, "failed", packed)
 

@@ -34,3 +34,24 @@ async def test_submissions_keep_their_order_whatever_their_size_and_method():
     async with Cluster(1, app=app):
         await fan_out.delay().aget(60)
     assert seen == [0, 1, 2, 3, 4, 5]
+
+
+@pytest.mark.parametrize("run_s", [0, 1.5])  # the second submission arrives during the pause, or during the run
+@virtual
+async def test_a_debounced_submission_waits_for_the_pause_of_retry_after(run_s):
+    app, seen = fdn.App(), []
+
+    @app.task(unique="tenant", debounce="200ms", retries=5)
+    async def push(tenant: str, version: int) -> None:
+        seen.append(version)
+        await asyncio.sleep(run_s)
+        if version == 0:
+            raise fdn.RetryAfter("60")
+
+    async with Cluster(1, app=app) as cluster:
+        for version in range(5):
+            run = await cluster[0].submit(push, "a", version)
+            await asyncio.sleep(1)
+        assert seen == [0]
+        await run.result(120)
+    assert seen == [0, 4]
