@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from fdn.errors import BadRequest, Error
 from fdn.values.durations import Duration, to_seconds
@@ -16,6 +16,9 @@ __all__ = (
     "TaskContext",
 )
 
+# A pause this close to the present time since 1970 is a point in time, as in the header `X-RateLimit-Reset`.
+_EPOCH_NEAR_S: Final = 32 * 86_400.0
+
 
 class RetryAfter(Exception):
     """Raised by a task or a step to request another run after a delay. The run counts towards `retries`.
@@ -23,7 +26,8 @@ class RetryAfter(Exception):
     `retry_on` need not list it. `no_retry` excludes it only by naming `RetryAfter` itself, not a base class.
 
     Args:
-        pause: A duration, or the value of the HTTP header `Retry-After`.
+        pause: A duration, or the value of the HTTP header `Retry-After`. A number within 32 days of the present
+            time since 1970, in seconds or milliseconds, is the end of the pause.
         args: New values of the first parameters, for all later runs. The other parameters keep their values.
         kwargs: New values of parameters by name, for all later runs.
 
@@ -49,7 +53,11 @@ class RetryAfter(Exception):
 
         if isinstance(pause, str) and (date := parsedate_tz(pause)) is not None:
             pause = mktime_tz(date) - time.time()
-        self.pause_s = min(max(0.0, to_seconds("pause", pause, longest=None, required=True)), 3e9)
+        pause_s, now = to_seconds("pause", pause, longest=None, required=True), time.time()
+        for ends_at in (pause_s, pause_s / 1000):
+            if abs(ends_at - now) < _EPOCH_NEAR_S < now:
+                pause_s = ends_at - now
+        self.pause_s = min(max(0.0, pause_s), 3e9)
         super().__init__(self.pause_s)
         if args is not None or kwargs is not None:
             from fdn.services.tasks.value_encoding import pack_value

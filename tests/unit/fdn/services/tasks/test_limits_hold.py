@@ -55,3 +55,11 @@ async def test_a_debounced_submission_waits_for_the_pause_of_retry_after(run_s):
         assert seen == [0]
         await run.result(120)
     assert seen == [0, 4]
+
+
+@pytest.mark.parametrize("per_second", [1, 1000])
+def test_retry_after_reads_a_time_since_1970(per_second):
+    now = int(time.time())
+    assert 0 < fdn.RetryAfter(str((now + 3600) * per_second)).pause_s <= 3600
+    assert fdn.RetryAfter((now - 5) * per_second).pause_s == 0
+    assert fdn.RetryAfter("10000d").pause_s == 864e6
