@@ -81,6 +81,7 @@ class WorkerPool:
     Attributes:
         size: The number of calls that run at once.
         start_failure: The reason why no further worker process can start, or empty.
+        on_started: Called when a process that was started for a call is ready.
 
     Raises:
         ConfigError: An option is invalid.
@@ -126,6 +127,7 @@ class WorkerPool:
         self._counts = dict.fromkeys(("waiting", "running", "runs", "started", "died", "timed_out", "recycled"), 0)
         self._is_closed = False
         self.start_failure = ""
+        self.on_started: Callable[[], None] = lambda: None
         # the running tasks of `_start_for_calls`
         self._starts: set[asyncio.Task[None]] = set()
         self._worker_waiters = 0  # calls that have a slot, and wait for a worker
@@ -135,6 +137,11 @@ class WorkerPool:
     def capacity(self) -> int:
         """The number of calls that can run at once now: `size`, or the living workers while no other can start."""
         return sum(it.is_usable and it.runs > 0 for it in self._workers) if self.start_failure else self.size
+
+    @property
+    def ready(self) -> int:
+        """The number of living workers that have finished their start."""
+        return sum(it.is_usable and (it.runs > 0 or it in self._idle) for it in self._workers)
 
     async def wait_startable(self) -> None:
         """Return when `start_failure` is empty, or the pool is closed."""
@@ -360,6 +367,7 @@ class WorkerPool:
                 try:
                     self._idle.append(await self._start_worker(function))
                     self._shrink_later()
+                    self.on_started()
                     break
                 except Exception as error:
                     self._set_start_failure(error.message if isinstance(error, Error) else message_of(error))

@@ -117,6 +117,9 @@ class TaskRunner:
         self._function = function_of(definition)
         # The executor of the function: the event loop, threads, or a `pool` of worker processes.
         self._place = FunctionExecutor(host.runner, self._name, pool=pool, function=self._function)
+        self._is_paced = bool(self._policy.rate or self._policy.key_gap_s or self._policy.shared)
+        if self._place.pool is not None and self._is_paced:
+            self._place.pool.on_started = self._offer_more
         if self._signature.takes_flow and not definition.is_workflow:
             raise ConfigError(f"task {self._name} takes fdn.Flow", hint="declare it with @app.workflow")
         self._loop = asyncio.get_running_loop()
@@ -257,6 +260,8 @@ class TaskRunner:
         A blocked thread without a grant still occupies a slot.
         """
         size = self._slots.size if self._place.pool is None else self._place.pool.capacity
+        if self._is_paced and self._place.pool is not None:
+            size = min(size, self._place.pool.ready + 1)  # tasks that wait for starting processes would begin together
         return size + self._slots.lent - sum(it not in self._held for it in self._blocked)
 
     def _free_capacity(self) -> int | None:
