@@ -34,11 +34,13 @@ class CurrentRun(NamedTuple):
         node: Its node, or None on a client.
         unstored: The tasks that it has submitted from the loop, and whose storing is in flight or has failed.
         threads: The calls of `asyncio.to_thread` that still run although their await was cancelled.
+        task: The name and the id of the task or workflow.
     """
 
     node: CurrentNode | None
     unstored: set[asyncio.Task[None]]
     threads: "set[ThreadRun]"
+    task: tuple[str, str] = ("", "")
 
 
 current_run_var = contextvars.ContextVar[CurrentRun | None]("fdn_current_run", default=None)

@@ -111,7 +111,7 @@ class FunctionExecutor:
             run = run._copy()._note(call=(function, args, kwargs))
         current = None
         if run is not None and run.kind in _DURABLE_KINDS:
-            current_run_var.set(current := CurrentRun(self._runner.node, set(), set()))
+            current_run_var.set(current := CurrentRun(self._runner.node, set(), set(), (run.name, run.id)))
         try:
             result = await self._begin(run, function, args, kwargs, limits)
         finally:

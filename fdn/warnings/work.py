@@ -38,6 +38,7 @@ __all__ = (
     "STEP_REPLACED",
     "STEP_SKIPPED",
     "TASK_ID_REUSED",
+    "TASK_MERGED_INTO_ITSELF",
     "TASK_OUTLIVES_CHILD",
     "TIMER_NAME_CONFLICT",
     "UNIQUE_KEY_CHANGED",
@@ -212,6 +213,11 @@ TASK_ID_REUSED: Final = WarningKind(
     harm="A submission has the `id=` of a cancelled task, or of a task with other options. It stores nothing.",
     remedy="use a new id=, or repeat the first options; retry() runs a cancelled or scheduled task now",
     is_refused=True,
+)
+TASK_MERGED_INTO_ITSELF: Final = WarningKind(
+    id="task_merged_into_itself",
+    harm="A running task submits other arguments or a later start under its own unique key. No further run follows.",
+    remedy="pass debounce=0, which stores a task that starts after the running one",
 )
 TASK_OUTLIVES_CHILD: Final = WarningKind(
     id="task_outlives_child",

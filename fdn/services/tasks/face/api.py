@@ -13,7 +13,10 @@ import uuid
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence, Sized
 from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict, TypeVar, TypeVarTuple, Unpack, overload
 
+import msgspec
+
 from fdn.errors import BadRequest, Denied, Error
+from fdn.runner.current_node import current_run_var
 from fdn.services.tasks.face.bulk_changes import cancel_or_retry_all
 from fdn.services.tasks.face.call_types import Keyword, KeywordCall, Option, Supplied
 from fdn.services.tasks.face.definition import definition_of
@@ -40,6 +43,7 @@ from fdn.services.tasks.time_filter import TIME_FILTER_PAGE_MAX, skipped_text
 from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration
 from fdn.values.time_parsing import Moment, read_moment
+from fdn.warnings.work import TASK_MERGED_INTO_ITSELF
 
 if TYPE_CHECKING:
     from fdn.services.tasks.face.eager import EagerPort
@@ -201,7 +205,18 @@ async def store_task(
     stored_id = await (queued or TaskSender.of(port).submit(name, new, has_generated_id=not has_id))
     run: TaskRun[Any] = TaskRun(port, task, stored_id)
     run.is_merged = run.id != new.id
+    if run.is_merged and (current := current_run_var.get()) is not None and current.task == (name, run.id):
+        await _warn_of_lost_successor(port, name, run.id, new)
     return run
+
+
+async def _warn_of_lost_successor(port: Port, name: str, own_id: str, new: NewTask) -> None:
+    """Warn if a submission that has merged into its own submitter asks for more than that run does."""
+    with contextlib.suppress(Error):  # the submission has succeeded
+        own = await TaskSender.of(port).send_request(GetTask(own_id, name))
+        given = msgspec.msgpack.decode(new.packed)
+        if new.after_s or new.at or given != msgspec.msgpack.decode(msgspec.msgpack.encode((own.args, own.kwargs))):
+            port.warnings.warn(TASK_MERGED_INTO_ITSELF, f"task {name}", "its submission merges into its own run")
 
 
 class Tasks(TaskNameMethods):

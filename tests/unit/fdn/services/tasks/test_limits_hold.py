@@ -106,3 +106,23 @@ async def test_a_rate_takes_one_task_at_a_time_for_processes_that_have_not_start
         await cluster[0].tasks.resume(paced)
         await asyncio.gather(*(it.result(60) for it in runs))
         assert all(it.slots > 1 for it in await cluster[0].tasks.counts(paced))
+
+
+@pytest.mark.parametrize(("options", "pages"), [({}, [0]), ({"debounce": 0}, [0, 1, 2])])
+@virtual
+async def test_a_task_that_merges_its_next_page_into_itself_warns(options, pages, caplog):
+    app, seen = fdn.App(), []
+
+    @app.task(unique="tenant")
+    async def fetch(tenant: str, page: int, node: fdn.Node) -> None:
+        seen.append(page)
+        await node.submit(fetch, tenant, page) if not options else None  # an equal submission loses nothing
+        assert "task_merged_into_itself" not in caplog.text
+        if page < 2:
+            await node.submit(fetch, tenant, page + 1, **options)
+
+    async with Cluster(1, app=app) as cluster:
+        await (await cluster[0].submit(fetch, "a", 0)).result(60)
+        await asyncio.sleep(10)
+    assert seen == pages
+    assert ("task_merged_into_itself" in caplog.text) == (not options)
