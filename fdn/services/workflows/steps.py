@@ -17,7 +17,13 @@ from fdn.runner.slots import HeldSlots, Slots
 from fdn.scopes.process_exits import contain_exits
 from fdn.services.tasks.context import TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition, define_task
-from fdn.services.tasks.face.retries import pack_values, replaced_values, requested_pause_s, retry_arguments_refusal, stored_values
+from fdn.services.tasks.face.retries import (
+    pack_values,
+    replaced_values,
+    requested_pause_s,
+    retry_arguments_refusal,
+    stored_values,
+)
 from fdn.services.tasks.face.signature import TaskSignature
 from fdn.services.tasks.records import StepRow
 from fdn.services.tasks.worker.execution import limits_of

@@ -206,16 +206,29 @@ async def store_task(
     run: TaskRun[Any] = TaskRun(port, task, stored_id)
     run.is_merged = run.id != new.id
     if run.is_merged and (current := current_run_var.get()) is not None and current.task == (name, run.id):
-        await _warn_of_lost_successor(port, name, run.id, new)
+        await _warn_of_lost_successor(port, task, run.id, new)
     return run
 
 
-async def _warn_of_lost_successor(port: Port, name: str, own_id: str, new: NewTask) -> None:
+async def _warn_of_lost_successor(port: Port, task: Callable[..., Any] | str, own_id: str, new: NewTask) -> None:
     """Warn if a submission that has merged into its own submitter asks for more than that run does."""
-    with contextlib.suppress(Error):  # the submission has succeeded
+    name, definition = definition_of(task)
+
+    def by_parameter(packed: bytes) -> object:
+        args, kwargs = msgspec.msgpack.decode(packed)
+        if definition is None:
+            return args, kwargs
+        call = definition.signature.stored.bind(*args, **kwargs)
+        call.apply_defaults()
+        return call.arguments
+
+    with contextlib.suppress(Error, TypeError, ValueError):  # the submission has succeeded
         own = await TaskSender.of(port).send_request(GetTask(own_id, name))
-        given = msgspec.msgpack.decode(new.packed)
-        if new.after_s or new.at or given != msgspec.msgpack.decode(msgspec.msgpack.encode((own.args, own.kwargs))):
+        if (
+            new.after_s
+            or new.at
+            or by_parameter(new.packed) != by_parameter(msgspec.msgpack.encode((own.args, own.kwargs)))
+        ):
             port.warnings.warn(TASK_MERGED_INTO_ITSELF, f"task {name}", "its submission merges into its own run")
 
 

@@ -116,7 +116,8 @@ async def test_a_task_that_merges_its_next_page_into_itself_warns(options, pages
     @app.task(unique="tenant")
     async def fetch(tenant: str, page: int, node: fdn.Node) -> None:
         seen.append(page)
-        await node.submit(fetch, tenant, page) if not options else None  # an equal submission loses nothing
+        if not options:
+            await node.submit(fetch, tenant, page=page)  # an equal submission loses nothing
         assert "task_merged_into_itself" not in caplog.text
         if page < 2:
             await node.submit(fetch, tenant, page + 1, **options)
