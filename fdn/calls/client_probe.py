@@ -1,8 +1,8 @@
 """Detects dead clients by probing them.
 
 A client that crashes sends no goodbye, and libzmq reports the lost connection only on a send. So the node periodically
-sends a no-op message to each client whose open work may stay silent. Such work is a long call, an unread stream, or a
-service that the client offers.
+sends a no-op message to each client whose open work may stay silent. Such work is an unread stream, or a service that
+the client offers.
 """
 
 import asyncio

@@ -59,7 +59,7 @@ from fdn.runtime.data.outlets import send_to_client
 from fdn.runtime.data.send_options import NO_OPTIONS, SendOptions, options_from_wire
 from fdn.runtime.links.link import Link
 from fdn.runtime.links.sessions import Session
-from fdn.scopes.background import cancel, start_task
+from fdn.scopes.background import start_task
 from fdn.scopes.context import Scope, forwarded_scope, inherited_meta, one_way_scope, scope_var
 from fdn.settings import Settings
 from fdn.transports.parcel import Body
@@ -73,7 +73,6 @@ _raw = msgspec.msgpack.Decoder(msgspec.Raw)
 _ATTEMPTS_MAX = 3  # attempts, while stopping nodes refuse the call
 _REFUSAL_BYTES_MAX: Final = 1024
 _SMALL_CALL_BYTES: Final = 4096  # `calls.client_calls_max` bounds the memory of such calls, so they hold no ticket
-_LONG_CALL_S: Final = 0.5  # the age from which a call's client is probed
 _START_POLL_S: Final = 0.01
 _BURST_S: Final = 0.05  # for this long, equal refusals share one span
 # MessagePack `true`: the payload of a ping whose reply waits until the client's messages have reached their nodes
@@ -183,7 +182,6 @@ class Gateway:
         self._backlogs = queues.backlogs
         self._fence = queues.fence
         self._probe = probe
-        self._long_call_timer: asyncio.TimerHandle | None = None
         self._node = node
         self._loop = loop
         self._in_flight_max = settings.calls.in_flight_max
@@ -254,8 +252,6 @@ class Gateway:
         self._by_client[origin] = calls
         self._by_owner[owner] = owned + 1
         self._in_flight += 1
-        if self._long_call_timer is None:
-            self._long_call_timer = self._loop.call_later(_LONG_CALL_S, self._watch_long_calls)
         if envelope.meta:
             forwarded.scope = forwarded_scope(envelope.meta, forwarded.began + timeout_s)
         route = self._fast_route(origin, envelope, forwarded.began)
@@ -386,7 +382,6 @@ class Gateway:
 
     async def close(self) -> None:
         """Cancel all calls in flight, and wait for their tasks."""
-        cancel(self._long_call_timer)
         tasks = self._tasks()
         for task in tasks:
             task.cancel()
@@ -401,16 +396,6 @@ class Gateway:
             self._handover.report_waiting(origin, ping.id)
         else:
             self._queues.reply_when_routed(origin, ping, ticket)
-
-    def _watch_long_calls(self) -> None:
-        """Probe each client whose oldest call is long, because only a probe detects that the client has died."""
-        for calls in self._by_client.values():
-            oldest = next(iter(calls.values()))
-            # A minimal client may take its next message for the reply, so a client without `handover` gets no probe.
-            if oldest.origin.has_handover and not oldest.watched and self._now() - oldest.began >= _LONG_CALL_S:
-                oldest.watched = True
-                self._probe.watch(oldest.origin)
-        self._long_call_timer = self._loop.call_later(_LONG_CALL_S, self._watch_long_calls) if self._by_client else None
 
     def _calls(self) -> list[_ForwardedCall]:
         return [forwarded for calls in self._by_client.values() for forwarded in calls.values()]
@@ -552,7 +537,7 @@ class Gateway:
         forwarded.sender = StreamSender(REPLY_STREAM, envelope.id, origin.outlet(), window, self._loop)
         if has_request_stream(envelope):
             forwarded.incoming = receive_items(origin, envelope.id, self._window, self._loop)
-        if not forwarded.watched and (window is not None or forwarded.incoming is not None):
+        if window is not None or forwarded.incoming is not None:
             forwarded.watched = True  # a stream may stay silent indefinitely, so only a probe detects a dead client
             self._probe.watch(origin)
 

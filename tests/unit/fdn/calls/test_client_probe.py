@@ -4,7 +4,6 @@ from typing import Any
 import msgspec
 
 from fdn.calls.client_probe import ClientProbe
-from fdn.testing import Cluster, until
 from fdn.transports.wire.envelope import Kind
 from tests.unit.fdn.harness import virtual
 from tests.unit.fdn.runtime.harness import FakeListener
@@ -67,26 +66,3 @@ async def test_a_gone_client_is_given_up_and_a_slow_client_is_not():
     watching.watch(gone)
     await asyncio.sleep(10)
     assert given_up == [gone]
-
-
-@virtual
-async def test_the_call_of_a_killed_client_is_cancelled():
-    steps = []
-
-    async def drive() -> None:
-        steps.append("run")
-        try:
-            await asyncio.sleep(300)
-        finally:
-            steps.append("halt")
-
-    async with Cluster(1) as cluster:
-        cluster[0].serve("drive", drive)
-        client = cluster.client(0)
-        call = asyncio.ensure_future(client.call("drive", timeout=200))
-        await until(lambda: steps)
-        for socket in list(client._sockets._open.values()):  # as the process's end does, without a BYE
-            socket.cable.close(socket._listener.forget, socket._source)
-        await until(lambda: "halt" in steps, timeout_s=4)
-        call.cancel()
-        await asyncio.gather(call, return_exceptions=True)
