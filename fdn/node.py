@@ -306,8 +306,8 @@ class Node(
     async def stop(self) -> None:
         """Drain, leave the cluster, and release all resources, within `drain_timeout_s + stop_timeout_s`.
 
-        Repeated calls are harmless. In the handler of a call, this method only begins the stop, so that the caller gets
-        its reply. In a timer or an event handler, it does not return: the stop's end cancels that run.
+        Repeated calls are harmless. In a handler, this method does not return: the stop cancels that run.
+        The drain first waits `drain_timeout_s` for the run, except in a timer or for an at-most-once event.
         """
         if self._guard.forked or self._state in ("new", "stopped"):
             return

@@ -14,7 +14,6 @@ from fdn.calls.arrivals import Arrivals
 from fdn.calls.send_barrier import SendBarrier
 from fdn.handlers.draining import DrainReport, DrainStage, Stage, drain
 from fdn.runtime.diagnostics.facts import DrainStageEnded
-from fdn.scopes.context import get_scope
 
 if TYPE_CHECKING:
     from fdn.assembly.client_gateways import ClientGateways
@@ -78,14 +77,8 @@ class RemainingWork:
             half_time.cancel()
 
     async def wait_for_stop(self, stopping: "asyncio.Task[None]") -> None:
-        """Wait for the node's stop, which must not wait for a handler that has requested it.
-
-        The handler of a call does not wait, because its reply must leave before the stop ends. The run of a timer or
-        a subscription waits, and is exempt from the drain.
-        """
-        task, scope = asyncio.current_task(), get_scope()
-        if scope is not None and scope.call_id and scope.deadline_at and self._dispatcher.owns(task):
-            return
+        """Wait for the node's stop. A timer or an at-most-once event that waits here is exempt from the drain."""
+        task = asyncio.current_task()
         self._kernel.runner.stop_waiters.add(task)
         exempting = self._kernel.loop.call_soon(self._events.exempt, task)  # the handler is suspended by then
         try:

@@ -233,12 +233,10 @@ class HandledSubscription(Subscription[Any]):
         return bool(self._unfinished or self._queue.count)
 
     def exempt(self, task: object) -> None:
-        """Count the event of the handler that is suspended in `task` as handled, because it awaits the node's stop."""
+        """Exempt the handler that is suspended in `task` from the drain, unless its event must be acknowledged."""
         job = self._workers.job_of(task)
-        if job is not None and job not in self._stopping_jobs:
+        if job is not None and job.delivery.receipt is None and job not in self._stopping_jobs:
             self._stopping_jobs.append(job)
-            job.delivery.handled()
-            job.delivery = msgspec.structs.replace(job.delivery, receipt=None)
             self._on_idle()
 
     async def close(self) -> None:

@@ -306,10 +306,6 @@ class Dispatcher(QueuedJobs):
                 service.concurrency = concurrency
                 self._workers[service.name].resize(concurrency)
 
-    def owns(self, task: object) -> bool:
-        """Return whether a task is a worker of one of the application's services."""
-        return any(it.owns(task) for name, it in self._workers.items() if not self._services[name].system)
-
     def lacks_default_workers(self) -> bool:
         """Return whether a service with the default `concurrency` has a queue while nearly all its workers are busy."""
         return any(it.is_tunable and self._workers[it.name].is_exhausted for it in self._services.values())

@@ -300,10 +300,6 @@ class WorkerTasks:
         """Return the jobs whose handlers are suspended, the oldest first."""
         return list(self._running)
 
-    def owns(self, task: object) -> bool:
-        """Return whether a task is one of the workers."""
-        return task in self._tasks
-
     def job_of(self, task: object) -> Any:
         """Return the job whose handler is suspended in a worker's task, or None."""
         return next((job for job, it in self._running.items() if type(it) is _SuspendedJob and it._task is task), None)

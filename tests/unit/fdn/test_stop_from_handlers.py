@@ -1,14 +1,14 @@
-"""A node's drain does not wait for the handler that stops the node."""
+"""A node's drain does not wait for the timer or the at-most-once event that stops the node."""
 
 import asyncio
 
 import pytest
 
 import fdn
-from fdn.testing import Cluster, virtual
+from fdn.testing import Cluster, until, virtual
 
 
-@pytest.mark.parametrize("kind", ["event", "acknowledged event", "timer"])
+@pytest.mark.parametrize("kind", ["event", "timer"])
 @virtual
 async def test_a_handler_stops_its_node_promptly_and_other_work_finishes(kind, caplog):
     app, done = fdn.App("robot"), []
@@ -27,7 +27,7 @@ async def test_a_handler_stops_its_node_promptly_and_other_work_finishes(kind, c
     async with Cluster(1) as cluster:
         node = await cluster.start("robot", app)
         if kind != "timer":
-            await cluster[0].publish("quit", delivery="at_most_once" if kind == "event" else "at_least_once")
+            await cluster[0].publish("quit")
         async with asyncio.timeout(5):
             await node.wait_stopped()
         assert done == ["work"]
@@ -35,19 +35,44 @@ async def test_a_handler_stops_its_node_promptly_and_other_work_finishes(kind, c
 
 
 @virtual
-async def test_a_call_that_stops_its_node_gets_its_reply():
-    app = fdn.App("robot")
+async def test_a_call_that_stops_its_node_cleans_up_after_the_other_work():
+    app, done = fdn.App("robot"), []
 
     @app.service("quit")
-    async def leave(node: fdn.Node) -> str:
-        await node.stop()
-        return "bye"
+    async def leave(node: fdn.Node) -> None:
+        try:
+            await node.stop()
+        finally:
+            done.append("clean-up")
+
+    @app.service("work")
+    async def work() -> None:
+        await asyncio.sleep(1)
+        done.append("work")
 
     async with Cluster(1) as cluster:
         node = await cluster.start("robot", app)
-        async with asyncio.timeout(4):
-            assert await cluster[0].call("quit") == "bye"
-            await node.wait_stopped()
+        await cluster[0].cast("work")
+        await asyncio.gather(cluster[0].call("quit"), node.wait_stopped(), return_exceptions=True)
+        assert done == ["work", "clean-up"]
+
+
+@virtual
+async def test_another_member_gets_the_acknowledged_event_whose_handler_stops_its_node():
+    takers = []
+
+    async def work(node: fdn.Node) -> None:
+        takers.append(node)
+        if len(takers) == 1:
+            await node.stop()
+
+    app = fdn.App("worker")
+    app.subscribe("job", queue="workers")(work)
+    async with Cluster(1) as cluster:
+        workers = {await cluster.start(name, app) for name in "ab"}
+        await cluster.settle()
+        await cluster[0].publish("job", delivery="at_least_once")
+        await until(lambda: set(takers) == workers, timeout_s=40)
 
 
 @virtual
