@@ -241,7 +241,6 @@ class SendQueueDrain(abc.ABC):
         self._lender: Lender | None = None  # set if the peer is on this host
         self._clock_stamp_sent_at = 0.0
 
-        self.chunk_sent_at = 0.0
         self._counts = _Counts()
         self._has_logged_drop = False
 
@@ -714,7 +713,6 @@ class SendQueueDrain(abc.ABC):
             logger.error("a large message cannot be sent: %s; dropped", chunk.failure)
         size = len(chunk.frame) + sum(map(len, chunk.attachments))
         self._writable = self._write(chunk.frame, chunk.attachments)
-        self.chunk_sent_at = now
         if window is not None:
             window.on_sent(size)
         self._window.spend(

@@ -365,10 +365,6 @@ class Connection(Protocol):
         """Raise the bulk window: the cumulative bytes of the large messages that may begin on this connection."""
 
     @property
-    def chunk_sent_at(self) -> float:
-        """The loop time at which the latest chunk of a large message has left; 0.0 before the first chunk."""
-
-    @property
     def bulk_full(self) -> bool:
         """Whether the queue of large messages is full, so that their senders should `wait_capacity`.
 

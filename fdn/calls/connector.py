@@ -167,7 +167,7 @@ class Connector:
         """
         lanes = self._data_links.lanes(node, Channel.DATA)
         try:
-            async with timeout_at(lambda: self.allowances.extend(deadline_at, node, cast, lanes.links[0].connection)):
+            async with timeout_at(lambda: self.allowances.extend(deadline_at, node, cast)):
                 with self._senders.waiting(Channel.DATA, (node,), ANY_TARGET):
                     link, connection = await lanes.reach(options, 0 if body is None else len(body), called)
         except TimeoutError:
@@ -190,7 +190,7 @@ class Connector:
         if self._refuses:
             raise Overloaded(f"the queue to node {node} is full (data.when_full)", hint=_BACKPRESSURE_HINT, node=node)
         try:
-            async with timeout_at(lambda: self.allowances.extend(deadline_at, node, cast, connection)):
+            async with timeout_at(lambda: self.allowances.extend(deadline_at, node, cast)):
                 with self._senders.waiting(Channel.DATA, (node,), ANY_TARGET):
                     await connection.wait_capacity(size)
         except TimeoutError:

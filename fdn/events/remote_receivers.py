@@ -139,7 +139,7 @@ class RemoteReceivers:
                 node=target.node,
             ) from None
         self.links[target.node] = link
-        async with self._until(ends_at, connection, target, event):
+        async with self._until(ends_at, f"node {target.node} granted no credit", target, event):
             size = 0 if event.body is None else len(event.body)
             if target.options is None:
                 await connection.wait_capacity(size)
@@ -176,15 +176,13 @@ class RemoteReceivers:
         return False
 
     @contextlib.asynccontextmanager
-    async def _until(
-        self, ends_at: float, connection: Connection, target: SendTarget, event: Envelope
-    ) -> AsyncIterator[None]:
-        """Apply the deadline `ends_at` to a wait for a connection's capacity. Raise `DeadlineExceeded` at its end."""
+    async def _until(self, ends_at: float, what: str, target: SendTarget, event: Envelope) -> AsyncIterator[None]:
+        """Apply the deadline `ends_at`, and raise `DeadlineExceeded` with the reason `what` when it passes."""
         try:
-            async with timeout_at(lambda: self._allowances.extend(ends_at, target.node, event.to, connection)):
+            async with timeout_at(lambda: self._allowances.extend(ends_at, target.node, event.to)):
                 yield
         except TimeoutError:
-            raise too_slow(f"node {target.node} granted no credit", target, event) from None
+            raise too_slow(what, target, event) from None
 
 
 def _is_replaceable(envelope: Envelope) -> bool:

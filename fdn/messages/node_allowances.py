@@ -25,7 +25,6 @@ from fdn.values.progress import NO_REPORT, RECHECKS, Path, Report, cycle_error, 
 
 if TYPE_CHECKING:
     from fdn.messages.received_reports import Reports
-    from fdn.transports.transport import Connection
 
 __all__ = ("NodeAllowances",)
 
@@ -102,14 +101,8 @@ class NodeAllowances:
         found = (self.report_on(node, name) for node, it in self._reports.items() for name in it.receivers_of(target))
         return [report for report in found if report is not NO_REPORT]
 
-    def extend(self, deadline_at: float, node: str, target: str, connection: "Connection | None" = None) -> float:
-        """Return a deadline as it stands after the progress of the receiver for which a message waits.
-
-        Args:
-            connection: The connection for whose capacity the message waits. Each chunk that leaves it is progress.
-        """
-        if connection is not None and connection.bulk_full:
-            deadline_at = extended(deadline_at, connection.chunk_sent_at)
+    def extend(self, deadline_at: float, node: str, target: str) -> float:
+        """Return a deadline as it stands after the progress of the receiver for which a message waits."""
         if (reports := self._reports.get(node)) is None:
             return deadline_at
         blocker = self.blocker(node, target)

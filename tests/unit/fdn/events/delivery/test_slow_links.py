@@ -1,6 +1,7 @@
 """Large messages between two nodes whose link needs seconds for each."""
 
 import asyncio
+import contextlib
 
 import pytest
 
@@ -38,19 +39,30 @@ async def test_a_message_in_transit_is_not_retransmitted(form):
         assert arrivals[-1][0] - began_at < 15
 
 
-@pytest.mark.parametrize("options", [{}, {"key": "lobby"}], ids=str)
 @pytest.mark.parametrize("form", ["publish", "cast"])
 @virtual
-async def test_a_sender_waits_while_the_link_moves(form, options):
-    arrivals = []
-    async with Cluster(data=DataSettings(bulk_bytes_per_s=2e6)) as cluster:
+async def test_a_sender_beside_a_busy_one_does_not_wait_forever(form):
+    async with Cluster(data=DataSettings(bulk_bytes_per_s=8e6)) as cluster:
         camera = await cluster.start("camera")
-        await cluster.start("recorder", recorder(form, arrivals))
+        await cluster.start("recorder", recorder(form, []))
         await cluster.settle()
-        for _ in range(20):
-            await getattr(camera, form)("frames", FRAME, **options)
-        await asyncio.sleep(20)
-        assert len(arrivals) == 20
+
+        async def send() -> None:
+            with contextlib.suppress(fdn.DeadlineExceeded):
+                await getattr(camera, form)("frames", FRAME)
+
+        async def flood() -> None:
+            while True:
+                await send()
+
+        flooding = asyncio.create_task(flood())
+        try:
+            await asyncio.sleep(1)
+            async with asyncio.timeout(30):
+                await send()
+        finally:
+            flooding.cancel()
+            await asyncio.gather(flooding, return_exceptions=True)
 
 
 async def publish_to_a_preview(plain_pattern="", **options):
