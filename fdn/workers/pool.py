@@ -81,7 +81,6 @@ class WorkerPool:
     Attributes:
         size: The number of calls that run at once.
         start_failure: The reason why no further worker process can start, or empty.
-        on_started: Called with the seconds that a start for a call has taken, when the process is ready.
 
     Raises:
         ConfigError: An option is invalid.
@@ -127,7 +126,6 @@ class WorkerPool:
         self._counts = dict.fromkeys(("waiting", "running", "runs", "started", "died", "timed_out", "recycled"), 0)
         self._is_closed = False
         self.start_failure = ""
-        self.on_started: Callable[[float], None] = lambda _: None
         # the running tasks of `_start_for_calls`
         self._starts: set[asyncio.Task[None]] = set()
         self._worker_waiters = 0  # calls that have a slot, and wait for a worker
@@ -137,11 +135,6 @@ class WorkerPool:
     def capacity(self) -> int:
         """The number of calls that can run at once now: `size`, or the living workers while no other can start."""
         return sum(it.is_usable and it.runs > 0 for it in self._workers) if self.start_failure else self.size
-
-    @property
-    def ready(self) -> int:
-        """The number of living workers that have finished their start."""
-        return sum(it.is_usable and (it.runs > 0 or it in self._idle) for it in self._workers)
 
     async def wait_startable(self) -> None:
         """Return when `start_failure` is empty, or the pool is closed."""
@@ -362,13 +355,11 @@ class WorkerPool:
         backoff.
         """
         backoff_s = _RETRY_MIN_S
-        began = time.monotonic()
         try:
             while sum(worker.is_usable for worker in self._workers) < self.size:
                 try:
                     self._idle.append(await self._start_worker(function))
                     self._shrink_later()
-                    self.on_started(time.monotonic() - began)
                     break
                 except Exception as error:
                     self._set_start_failure(error.message if isinstance(error, Error) else message_of(error))

@@ -117,10 +117,6 @@ class TaskRunner:
         self._function = function_of(definition)
         # The executor of the function: the event loop, threads, or a `pool` of worker processes.
         self._place = FunctionExecutor(host.runner, self._name, pool=pool, function=self._function)
-        self._is_paced = bool(self._policy.rate or self._policy.key_gap_s or self._policy.shared)
-        if self._place.pool is not None and self._is_paced:
-            self._place.pool.on_started = self._pause_after_start
-        self._late_starts = 0  # runs that have waited for a process, and whose interval of the rate has not passed
         if self._signature.takes_flow and not definition.is_workflow:
             raise ConfigError(f"task {self._name} takes fdn.Flow", hint="declare it with @app.workflow")
         self._loop = asyncio.get_running_loop()
@@ -261,9 +257,6 @@ class TaskRunner:
         A blocked thread without a grant still occupies a slot.
         """
         size = self._slots.size if self._place.pool is None else self._place.pool.capacity
-        if self._is_paced and self._place.pool is not None:
-            # Tasks that wait for starting processes would begin together.
-            size = 0 if self._late_starts else min(size, self._place.pool.ready + 1)
         return size + self._slots.lent - sum(it not in self._held for it in self._blocked)
 
     def _free_capacity(self) -> int | None:
@@ -278,17 +271,6 @@ class TaskRunner:
         # All offered slots are taken, and the capacity has grown beyond them.
         if self.held >= self._offered < self._capacity():
             self._renew_pull()
-
-    def _pause_after_start(self, late_s: float) -> None:
-        """Take no task for one interval of the rate, because a run begins `late_s` after the leader has counted it."""
-
-        def resume() -> None:
-            self._late_starts -= 1
-            self._offer_more()
-
-        self._late_starts += 1
-        self._renew_pull()
-        self._loop.call_later(min(late_s, max(self._policy.gap_s, self._policy.key_gap_s)), resume)
 
     async def _await_workers(self, pool: "WorkerPool") -> None:
         await pool.wait_startable()

@@ -91,23 +91,6 @@ async def test_a_younger_app_does_not_raise_the_rate_of_another_apps_names():
     assert 15 <= len(starts) <= 22
 
 
-def start_time() -> float:
-    return time.monotonic()
-
-
-@virtual
-async def test_a_rate_takes_one_task_at_a_time_for_processes_that_have_not_started():
-    app = fdn.App()
-    paced = app.task(rate="1000/s", processes=3)(start_time)
-    async with Cluster(1, app=app) as cluster:
-        await cluster[0].tasks.pause(paced)
-        runs = [await cluster[0].submit(paced) for _ in range(6)]
-        assert [it.slots for it in await cluster[0].tasks.counts(paced)] == [1]
-        await cluster[0].tasks.resume(paced)
-        await asyncio.gather(*(it.result(60) for it in runs))
-        assert all(it.slots > 1 for it in await cluster[0].tasks.counts(paced))
-
-
 @pytest.mark.parametrize(("options", "pages"), [({}, [0]), ({"debounce": 0}, [0, 1, 2])])
 @virtual
 async def test_a_task_that_merges_its_next_page_into_itself_warns(options, pages, caplog):
