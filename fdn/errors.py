@@ -384,16 +384,14 @@ def to_wire(error: BaseException, *, node: str = "") -> dict[str, Any]:
         with contextlib.suppress(Exception):  # a user's subclass may be broken
             return _fdn_error_to_wire(error, node)
     kind = type(error)
-    name = kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
-    details: dict[str, Any] = {"type": name}
-    if hasattr(kind, "_wire_details"):  # `RetryAfter` is in a higher layer
-        details |= error._wire_details()  # type: ignore[attr-defined]
     return {
         "code": RemoteError.wire_code,
         "message": _head(message_of(error), MESSAGE_BYTES_MAX),
         "node": node,
         "traceback": _tail(traceback_text(error), TRACEBACK_BYTES_MAX),
-        "details": details,
+        "details": {
+            "type": kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
+        },
     }
 
 

@@ -71,10 +71,6 @@ class RetryAfter(Exception):
             except BadRequest as error:
                 self._arguments_error = error.message, error.hint
 
-    def _wire_details(self) -> dict[str, Any]:
-        """Return the facts that a caller's `RemoteError` gets. A subclass's constructor may have set no pause."""
-        return {"retry_after_s": self.pause_s} if hasattr(self, "pause_s") else {}
-
     def __str__(self) -> str:
         return f"the task asks for a retry in {self.pause_s:g} s, which needs one of its retries="
 

@@ -15,15 +15,9 @@ from fdn.runner.function_executor import FunctionExecutor
 from fdn.runner.slot_lending import holding_var
 from fdn.runner.slots import HeldSlots, Slots
 from fdn.scopes.process_exits import contain_exits
-from fdn.services.tasks.context import TaskContext
+from fdn.services.tasks.context import RetryAfter, TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition, define_task
-from fdn.services.tasks.face.retries import (
-    pack_values,
-    replaced_values,
-    requested_pause_s,
-    retry_arguments_refusal,
-    stored_values,
-)
+from fdn.services.tasks.face.retries import pack_values, replaced_values, retry_arguments_refusal, stored_values
 from fdn.services.tasks.face.signature import TaskSignature
 from fdn.services.tasks.records import StepRow
 from fdn.services.tasks.worker.execution import limits_of
@@ -213,8 +207,7 @@ class StepWorkers:
             return
         if replaced:
             row.packed = pack_error(error, raises, replaced)
-        if (backoff_s := requested_pause_s(error)) is None:
-            backoff_s = step.retry_backoff_s(row.attempts - 1)
+        backoff_s = error.pause_s if isinstance(error, RetryAfter) else step.retry_backoff_s(row.attempts - 1)
         # `due_at` is a duration here, and 0 would mean no timer.
         row.state, row.due_at = "waiting", max(backoff_s, 1e-6)
 

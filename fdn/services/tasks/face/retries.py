@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from fdn.errors import BadRequest, Conflict, RemoteError
+from fdn.errors import BadRequest, Conflict
 from fdn.scopes.scope_blocks import warn_in_process
 from fdn.services.tasks.arguments import split_arguments
 from fdn.services.tasks.context import RetryAfter
@@ -27,7 +27,6 @@ __all__ = (
     "next_arguments",
     "pack_values",
     "replaced_values",
-    "requested_pause_s",
     "retry_arguments_refusal",
     "stored_values",
     "within_limit",
@@ -60,16 +59,6 @@ class RetryRule(NamedTuple):
         else:
             is_chosen = issubclass(kind, self.retry_on) and not issubclass(kind, self.no_retry)
         return self.has_retries and is_chosen
-
-
-def requested_pause_s(error: BaseException) -> float | None:
-    """Return the pause of a `RetryAfter`, also from an exception group or a called service; None for other errors."""
-    if isinstance(error, RetryAfter):
-        return error.pause_s
-    if isinstance(error, BaseExceptionGroup):
-        return max((it for it in map(requested_pause_s, error.exceptions) if it is not None), default=None)
-    pause_s = error.facts.get("retry_after_s") if isinstance(error, RemoteError) else None
-    return min(max(0.0, pause_s), 3e9) if isinstance(pause_s, float) else None
 
 
 def replaced_values(signature: "TaskSignature", error: BaseException) -> dict[str, Any]:

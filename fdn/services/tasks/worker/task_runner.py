@@ -57,7 +57,7 @@ from fdn.scopes.process_exits import ends_task
 from fdn.services.tasks import messages
 from fdn.services.tasks.context import RetryAfter, TaskContext
 from fdn.services.tasks.face.definition import TaskDefinition
-from fdn.services.tasks.face.retries import next_arguments, requested_pause_s, retry_arguments_refusal, within_limit
+from fdn.services.tasks.face.retries import next_arguments, retry_arguments_refusal, within_limit
 from fdn.services.tasks.messages import ISOLATED_FROM_CRASHES, PULL_WAIT_S, PullReply, RunReport, TaskGrant
 from fdn.services.tasks.requests import INLINE_BYTES_MAX, STEP_BYTES_MAX, StoredFile, TaskProgress
 from fdn.services.tasks.value_encoding import chunks_of, file_of, join_file_chunks, outline_of, pack_value, too_large
@@ -675,14 +675,15 @@ class TaskRunner:
         is_unsendable = isinstance(error, BadRequest) and error.facts.get("bad_result")
         if may_retry and not is_unsendable and definition.retry_rule(grant.errors).should_retry(type(error)):
             backoff_s = definition.retry_backoff_s(grant.errors) * (1 + _JITTER * self._host.rng.random())
-            pause_s = requested_pause_s(error)
-            backoff_s = backoff_s if pause_s is None else pause_s
+            backoff_s = error.pause_s if isinstance(error, RetryAfter) else backoff_s
             kind = type(error).__name__
             _log.info(
                 "task %s %s raised %s, and runs again in %.3g s", self._name, grant.id, kind, backoff_s, extra=fields
             )
             release_frames(error)
-            return RunReport(grant.token, "retry", packed, pause_s=backoff_s, is_pause_requested=pause_s is not None)
+            return RunReport(
+                grant.token, "retry", packed, pause_s=backoff_s, is_pause_requested=isinstance(error, RetryAfter)
+            )
         log_failure(_log, error, "task %s %s failed", self._name, grant.id, **fields)
         return RunReport(grant.token, "failed", packed)
 

@@ -1,7 +1,6 @@
 """The order, the pauses and the rates of tasks hold where submissions, options and nodes meet."""
 
 import asyncio
-import itertools
 import time
 
 import pytest
@@ -110,27 +109,3 @@ async def test_a_task_that_merges_its_next_page_into_itself_warns(options, pages
         await asyncio.sleep(10)
     assert seen == pages
     assert ("task_merged_into_itself" in caplog.text) == (not options)
-
-
-@pytest.mark.parametrize("source", ["group", "service"])
-@virtual
-async def test_the_pause_of_a_wrapped_retry_after_replaces_the_backoff(source):
-    app, starts = fdn.App(), []
-
-    @app.service("gateway")
-    class Gateway:
-        async def post(self) -> None:
-            raise fdn.RetryAfter("30")
-
-    @app.task(retries=2, backoff="100ms")
-    async def send(node: fdn.Node) -> None:
-        starts.append(asyncio.get_running_loop().time())
-        if source == "service":
-            await node.call("gateway.post")
-        async with asyncio.TaskGroup() as group:
-            group.create_task(Gateway().post())
-
-    async with Cluster(1, app=app) as cluster:
-        with pytest.raises(fdn.RemoteError):
-            await (await cluster[0].submit(send)).result(120)
-    assert [round(late - early) for early, late in itertools.pairwise(starts)] == [30, 30]
