@@ -10,8 +10,7 @@ towards the concurrency.
 
 The names may declare different values. An *author* is the node or client worker that has declared a name's options. The
 youngest author, which is the one that started last, sets the common limit. If its names differ, the strictest rate and
-the lowest concurrency apply. A name with a stricter rate than the common one still keeps it, together with the names
-that have declared an equal or stricter rate.
+the lowest concurrency apply.
 
 Invariant: an author cannot change the limit of a name that the access rules forbid it to serve. So if the values
 differ, only authors that may serve all names set the common limit. The values of any other, *restricted* author form an
@@ -66,7 +65,7 @@ class _LimitAccount(msgspec.Struct, array_like=True, eq=False):
 
 
 class _PartialLimit(NamedTuple):
-    """The additional limit that a restricted or an older author has declared.
+    """The additional limit that a restricted author has declared.
 
     Attributes:
         owner: The name whose options give the values.
@@ -110,7 +109,7 @@ class _LimitRow(msgspec.Struct):
         """Return the limits of restricted authors, unless a younger author with at least their rights exists.
 
         Each limit covers the names that its author may serve. It also covers each name whose own restricted author has
-        declared an equal or stricter value. An older author's rate that is stricter than the common one is a limit too.
+        declared an equal or stricter value.
         """
         members = self.members
         restricted = [
@@ -124,11 +123,6 @@ class _LimitRow(msgspec.Struct):
             paced = own + [it for it in others if _values_of(it)[0] >= gap_s]
             counted = own + [it for it in others if 0 < _values_of(it)[1] <= concurrency]
             limits.append(_PartialLimit(owner, paced if gap_s else [], counted if concurrency else []))
-        common_gap_s = self.policy.gap_s
-        slower = [it for it in members.values() if not it.foreign and it.asked.policy.gap_s > common_gap_s]
-        for owner in slower:
-            paced = [it for it in slower if it.asked.policy.gap_s >= owner.asked.policy.gap_s]
-            limits.append(_PartialLimit(owner, paced, []))
         return limits
 
     @property

@@ -64,32 +64,6 @@ def test_retry_after_reads_a_time_since_1970(per_second):
     assert fdn.RetryAfter("10000d").pause_s == 864e6
 
 
-@virtual
-async def test_a_younger_app_does_not_raise_the_rate_of_another_apps_names():
-    slow, fast, starts = fdn.App("slow"), fdn.App("fast"), []
-
-    async def note() -> None:
-        starts.append(asyncio.get_running_loop().time())
-
-    async def other() -> None:
-        await note()
-
-    slow.task(name="a", rate="2/s", shared="api")(note)
-    slow.task(name="b", rate="2/s", shared="api")(other)
-
-    @fast.task(rate="10/s", shared="api")
-    async def quick() -> None: ...
-
-    async with Cluster(1, app=slow) as cluster:
-        await asyncio.sleep(5)
-        await cluster.start("n2", fast)
-        await (await cluster[0].submit(quick)).result(60)
-        for name in "ab":
-            await cluster[0].tasks.submit_many(name, [()] * 30)
-        await asyncio.sleep(10)
-    assert 15 <= len(starts) <= 22
-
-
 @pytest.mark.parametrize(("options", "pages"), [({}, [0]), ({"debounce": 0}, [0, 1, 2])])
 @virtual
 async def test_a_task_that_merges_its_next_page_into_itself_warns(options, pages, caplog):
