@@ -310,7 +310,7 @@ class TaskRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
         merges: The number of submissions from outside its named group that have merged into the task.
         parameters: The names for the positional arguments, or empty; see `fdn.values.stored_arguments`.
         is_last_run: Whether the task is cancelled if its present run does not end it.
-        paused_until: The end of a pause that `RetryAfter` has requested, or 0. No debounced submission shortens it.
+        paused_until: The end of a pause that `RetryAfter` has requested, or 0. Debounced submissions wait for it.
     """
 
     id: str

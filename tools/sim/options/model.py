@@ -250,7 +250,8 @@ class Model:
         task.call = call
         task.debounced_as = next(self._numbers)
         latest = task.submitted_at + _DEBOUNCE_PAUSES_MAX * debounce
-        self._delay(task, max(start_at, self.now, task.paused_until, min(self.now + debounce, latest)))
+        pause_end = task.paused_until if task.paused_until < task.expires_at else 0.0
+        self._delay(task, max(start_at, self.now, pause_end, min(self.now + debounce, latest)))
         self._drop_stale_retry(task)
 
     def _drop_stale_retry(self, task: Task) -> None:
@@ -261,7 +262,8 @@ class Model:
             newer[-1].expires_at = max(newer[-1].expires_at, first.expires_at)
             if first.paused_until > self.now:
                 newer[-1].paused_until = first.paused_until
-                newer[-1].due_at = max(newer[-1].due_at, first.paused_until)
+                if first.paused_until < newer[-1].expires_at:
+                    newer[-1].due_at = max(newer[-1].due_at, first.paused_until)
             self._end(first, "cancelled")
 
     def cancel(self, name: str, id: str) -> bool:

@@ -170,7 +170,7 @@ class TaskAdmission:
                 if task.debounce_s is None:
                     return target.id
                 record = target
-            due_at = max(debounced_until(task, record.submitted_at, now), record.paused_until)
+            due_at = max(debounced_until(task, record.submitted_at, now), _pause_end(record))
             record.unique = str(task.unique or "")
             record.debounced_at = 0.0 if task.debounce_s is None else now
         record.packed, record.file = task.packed, task.file
@@ -208,14 +208,14 @@ class TaskAdmission:
         """
         if key and (found := self._unique.stale_retry(key)) is not None:
             stale, newer = found
-            if stale.paused_until > now:
-                newer.paused_until = stale.paused_until
-                newer.due_at = max(newer.due_at, stale.paused_until)
-                self._store.touch(newer)
             if newer.expires_at:
                 self._store.unindex(newer)
                 newer.expires_at = stale.expires_at and max(stale.expires_at, newer.expires_at)
                 self._store.index(newer)
+            if stale.paused_until > now:
+                newer.paused_until = stale.paused_until
+                newer.due_at = max(newer.due_at, _pause_end(newer))
+                self._store.touch(newer)
             text = f"task {self._store.name} {stale.id} has failed, and the newer task {newer.id} replaces its retry"
             self._queue.cancel(
                 stale.id, now, error=Cancelled(text, hint="wait for the newer task", replaced_by=newer.id)
@@ -277,3 +277,8 @@ class TaskAdmission:
         target.errors = 0
         store.files.delete(target.file)
         self._keys.release_key(target)
+
+
+def _pause_end(record: TaskRecord) -> float:
+    """Return the end of the pause that a debounced submission waits for, or 0 if it would expire in that pause."""
+    return 0.0 if 0 < record.expires_at <= record.paused_until else record.paused_until

@@ -83,3 +83,23 @@ async def test_a_task_that_merges_its_next_page_into_itself_warns(options, pages
         await asyncio.sleep(10)
     assert seen == pages
     assert ("task_merged_into_itself" in caplog.text) == (not options)
+
+
+@pytest.mark.parametrize(("expires", "start_s"), [("30s", 2), ("100s", 60)])
+@pytest.mark.parametrize("run_s", [0, 1.5])
+@virtual
+async def test_a_debounced_submission_skips_a_pause_in_which_it_would_expire(run_s, expires, start_s):
+    app, starts = fdn.App(), []
+
+    @app.task(unique="tenant", debounce="200ms", retries=5, expires=expires)
+    async def push(tenant: str, version: int) -> None:
+        starts.append(asyncio.get_running_loop().time())
+        await asyncio.sleep(run_s)
+        if version == 0:
+            raise fdn.RetryAfter("60")
+
+    async with Cluster(1, app=app) as cluster:
+        await cluster[0].submit(push, "a", 0)
+        await asyncio.sleep(1)
+        await (await cluster[0].submit(push, "a", 1)).result(120)
+    assert starts[1] - starts[0] == pytest.approx(start_s, abs=2)
