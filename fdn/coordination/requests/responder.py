@@ -102,7 +102,8 @@ class Responder:
         cluster_id: str,
     ) -> None:
         self._node = node
-        self._cluster_id = cluster_id
+        # A recovery, whose id begins with 00, continues the history. Its leaders' nonces show a watch any loss.
+        self._cluster_id = "" if cluster_id.startswith("00") else cluster_id
         self._group = group
         self._loop = loop
         self._send = send
