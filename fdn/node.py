@@ -467,7 +467,7 @@ class Node(
         for subscription in subscriptions:
             self._events.add(**self._subscription_options(subscription), decoder=PLAIN)
         if len(grouped := [it for it in subscriptions if it.queue]) > 1:
-            from fdn.events.split_groups import warn_of_split_groups  # imported late, because few programs need it
+            from fdn.assembly.split_groups import warn_of_split_groups  # imported late: few programs need it
 
             warn_of_split_groups(grouped, self._warnings.warn)
         for name, part in self._parts.declared.items():
