@@ -182,11 +182,15 @@ def _play(simulation: Simulation, nodes: int, faults: Sequence[Fault]) -> Figure
     return {"retried": story.retried}
 
 
+def _plan_no_faults(simulation: Simulation, nodes: int) -> tuple[Fault, ...]:
+    return ()
+
+
 RETRIES: Final = Scenario(
     name="retries",
     summary="generated pipelines of steps and children fail, and are retried until they succeed",
     nodes=1,
-    plan=lambda simulation, nodes: (),
+    plan=_plan_no_faults,
     play=_play,
     counted={kind: kind for kind in _KINDS},
     summed=("retried",),
