@@ -1,4 +1,4 @@
-"""What the import of an app does to the logging and the environment, which `fdn run` has read and set before."""
+"""Applies or reports the logging and environment that an app's import sets, after `fdn run` has read its settings."""
 
 import contextlib
 import functools

@@ -1,4 +1,4 @@
-"""What happens to the services and locks of a pid that ends."""
+"""The end of a pid withdraws its services from the routes, and its crash releases its locks."""
 
 import sys
 import threading

@@ -1,4 +1,4 @@
-"""What a manual retry of a workflow keeps and repeats. The tests see only effects."""
+"""A manual retry of a workflow keeps some work, and repeats the rest. The tests see only effects."""
 
 import asyncio
 import contextlib
