@@ -15,11 +15,16 @@ __all__ = ("rank_in_as_completed",)
 
 _ITERATOR: Final[Any] = getattr(asyncio.tasks, "_AsCompletedIterator", None)  # from Python 3.13
 _CODE: Final = (asyncio.as_completed if _ITERATOR is None else _ITERATOR.__init__).__code__
+_SUSPENDS: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 
 
 def rank_in_as_completed(coroutine: Any) -> list[bytes] | None:
     """Return a sort key that is stable across replays, or None unless `as_completed` is creating the task."""
-    frame: Any = sys._getframe(3)  # the caller of `loop.create_task`
+    frame: Any = sys._getframe(3)  # the caller of `loop.create_task`, or a wrapper of that method
+    while frame.f_globals is not vars(asyncio.tasks):
+        # A wrapper is a plain function that `as_completed` does not call itself. Anything else is the workflow's code.
+        if frame.f_code.co_flags & _SUSPENDS or (frame := frame.f_back) is None or frame.f_code is _CODE:
+            return None
     while frame.f_code is not _CODE:
         if frame.f_globals is not vars(asyncio.tasks):
             return None

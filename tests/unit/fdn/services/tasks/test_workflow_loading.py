@@ -194,3 +194,35 @@ async def test_unloading_cancels_the_idle_workers_of_a_pool():
         await cluster[0].submit(pool)
         await cluster.advance(5)
         assert [it.cancelled() for it in workers] == [True] * 3
+
+
+@pytest.mark.parametrize("wrapper", ["child", "tracer"])
+@virtual
+async def test_a_later_wrapper_of_create_task_keeps_the_order_of_as_completed(wrapper):
+    app, started, loop = fdn.App(), [], asyncio.get_running_loop()
+
+    @app.child
+    async def idle() -> None:
+        await asyncio.Event().wait()
+
+    async def branch(number: int) -> None:
+        started.append(number)
+
+    @app.workflow
+    async def order(flow: fdn.Flow) -> bool:
+        await flow.step(asyncio.sleep, 3)
+        for each in asyncio.as_completed([branch(number) for number in range(30)]):
+            await each
+        return asyncio.create_task(asyncio.sleep(0)).starter is globals()
+
+    async with Cluster(1, app=app) as cluster:
+        run = await cluster[0].submit(order)
+        await asyncio.sleep(1)
+        if wrapper == "child":
+            await cluster[0].spawn(idle)
+        else:
+            create_task = loop.create_task
+            loop.create_task = lambda *arguments, **options: create_task(*arguments, **options)
+        is_starter_known = await run.result(10)
+        assert started == [*range(30)]
+        assert is_starter_known
