@@ -13,7 +13,7 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fdn.errors import Error
+from fdn.errors import Error, Unreachable
 from fdn.keys.sealed_secrets import CONFIG_PREFIX, is_sealed, seal
 from fdn.services.config.model import (
     DRIFT_ENDED,
@@ -72,8 +72,9 @@ class ConfigUpkeep:
         replies, missing = await self._replica.request_members("local", unset=tuple(repairs))
         now = self._port.now()
         earlier, self._agreed_at = self._agreed_at, {}
-        if missing.keys() & {self._replica.name, *self._replica.records()}:
-            return {}
+        if silent := missing.keys() & {self._replica.name, *self._replica.records()}:
+            # A restart during the request leaves the peers as they were, so the caller must not wait for their change.
+            raise Unreachable(f"{', '.join(sorted(silent))} did not answer")
         unneeded = {}
         for path, repair in repairs.items():
             if have_one_value(replies.values(), path):

@@ -7,6 +7,7 @@ import pytest
 
 import fdn
 from fdn.services.config.layers import LayerValue
+from fdn.services.config.replica import ConfigReplica
 from fdn.testing import Cluster, until, virtual
 from tests.unit.fdn.services.config.shop import ask, started
 
@@ -109,10 +110,36 @@ async def test_a_drift_repair_lasts_until_the_local_values_agree(author):
         await asyncio.sleep(80)
         assert {it.now.batch for it in configs} == {1}
         deploy_batch(cluster[0], 4)
-        await until(lambda: {it.now.batch for it in configs} == {4}, 15)
+        await until(lambda: {it.now.batch for it in configs} == {4}, timeout_s=15)
         await configs[0].set(batch=1)
         await asyncio.sleep(15)
         assert {it.now.batch for it in configs} == {1}
+
+
+@pytest.mark.parametrize("silent_s", [5, 10])
+@virtual
+async def test_a_drift_repair_ends_soon_after_a_silent_member_answers(silent_s, monkeypatch):
+    async with started() as (cluster, configs):
+        deploy_batch(cluster[2], 4)
+        await ask(cluster[0], "fix")
+        await asyncio.sleep(5)
+        request_members = ConfigReplica.request_members
+
+        async def miss(self, op, *arguments, **fields):
+            """As if a member had restarted during the request, which leaves the peers as they were."""
+            replies, missing = await request_members(self, op, *arguments, **fields)
+            if op != "local":
+                return replies, missing
+            silent = next(iter(self.records()))
+            return {name: it for name, it in replies.items() if name != silent}, {silent: "silent"}
+
+        with monkeypatch.context() as patch:
+            patch.setattr(ConfigReplica, "request_members", miss)
+            deploy_batch(cluster[0], 4)
+            deploy_batch(cluster[1], 4)
+            await asyncio.sleep(silent_s)
+            assert {it.now.batch for it in configs} == {1}
+        await until(lambda: {it.now.batch for it in configs} == {4}, timeout_s=3)
 
 
 @pytest.mark.parametrize("number", [1, None])
