@@ -73,7 +73,7 @@ async def test_a_rollback_after_a_reverted_trial_spares_the_stable_release(endin
         before = config.now
         if ending == "failure":
             await cluster[canary].stop()
-            await until(lambda: node._config_holder().tree.saved.state.head.trial is None, 90)
+            await until(lambda: node._config_holder().tree.saved.state.head.trial is None, timeout_s=90)
         else:
             assert [(await cluster[canary].config(Shop).rollback(why="17")).state for _ in range(2)] == ["reverted"] * 2
         with pytest.raises(fdn.Conflict, match="release 2 is already reverted"):

@@ -245,7 +245,7 @@ async def test_undo_before_waits_for_the_thread_of_its_step_or_the_step_is_named
             await run.cancel()
         await cluster.advance(blocked_s)
         await thread.end()
-        await until(lambda: "delete" in effects, 60)
+        await until(lambda: "delete" in effects)
         await cluster.advance(1)
         is_named = "step create may remain" in str((await run.info()).warnings)
     assert (effects[1:], is_named) == ((["end", "delete"], False) if blocked_s < 30 else (["delete", "end"], True))

@@ -373,9 +373,9 @@ async def test_a_schedule_keeps_its_due_time_when_an_ended_run_stops_late():
 
     async with Cluster(1, app=app) as cluster:
         await cluster[0].tasks.schedule(report, id="a", cron="*/10 * * * * *")
-        await until(lambda: ids, 15)
+        await until(lambda: ids, timeout_s=15)
         await cluster[0].tasks.cancel_all()
-        await until(lambda: ids[1:], 15)
+        await until(lambda: ids[1:], timeout_s=15)
         assert ids == ["a@2026-01-01T00:00:10Z", "a@2026-01-01T00:00:20Z"]
 
 
