@@ -29,8 +29,9 @@ T = TypeVar("T")
 _CHARACTERS_MAX: Final = 256
 _TOKEN: Final = r"[^\s.*>\x00-\x1f\x7f-\x9f]+"
 _SUBJECT: Final = re.compile(rf"{_TOKEN}(\.{_TOKEN})*")
-_PATTERN: Final = re.compile(rf"((\*|{_TOKEN})\.)*(\*|>|{_TOKEN})")
-_QUEUE: Final = re.compile(r"[A-Za-z0-9._-]{1,100}")
+# Only a subscriber needs these two, so `re` compiles them at their first use.
+_PATTERN: Final = rf"((\*|{_TOKEN})\.)*(\*|>|{_TOKEN})"
+_QUEUE: Final = r"[A-Za-z0-9._-]{1,100}"
 _SYSTEM: Final = "fdn"
 
 
@@ -97,14 +98,14 @@ def valid_queue(queue: object) -> str:
     """
     if not queue:
         return ""
-    if not isinstance(queue, str) or not _QUEUE.fullmatch(queue):
+    if not isinstance(queue, str) or not re.fullmatch(_QUEUE, queue):
         raise ConfigError(f"queue={queue!r}", hint="use 1 to 100 of A-Z a-z 0-9 . _ -")
     return queue
 
 
 def is_pattern(pattern: str) -> bool:
     """Return whether a text is a valid subject or pattern, including the system's."""
-    return len(pattern) <= _CHARACTERS_MAX and _PATTERN.fullmatch(pattern) is not None and _has_utf8(pattern)
+    return len(pattern) <= _CHARACTERS_MAX and re.fullmatch(_PATTERN, pattern) is not None and _has_utf8(pattern)
 
 
 def _has_utf8(text: str) -> bool:

@@ -17,12 +17,13 @@ FEATURE: Final = "dtypes"  # the feature in a client's HELLO that says that it a
 # The prefix of an extended dtype. An older receiver quotes the dtype in its error, which thus names the remedy.
 _EXTENDED: Final = "needs fdn 0.5: "
 _HEAD_BYTES: Final = 32  # the dtype begins within this many bytes of an array's MessagePack extension
-# a byte order, and then a boolean, integer, float, complex, timedelta (m) or datetime (M) with its size in bytes
-_NUMBER: Final = re.compile(
-    r"[|<>](?:b1|[iu][1248]|f[248]|c8|c16|[mM]8(?:\[(?:Y|M|W|D|h|m|s|ms|us|ns|ps|fs|as)\])?)", re.ASCII
-)
-# fixed-width Unicode (U), bytes (S) or raw data (V), with its length
-_TEXT: Final = re.compile(r"(?:[<>]U|\|[SV])[1-9][0-9]{0,7}", re.ASCII)
+# The kinds of numbers, with their size in bytes. A timedelta (m) or a datetime (M) may have a unit.
+_PLAIN_KINDS: Final = ("b1", "i1", "i2", "i4", "i8", "u1", "u2", "u4", "u8", "f2", "f4", "f8", "c8", "c16", "m8", "M8")
+_UNITS: Final = ("Y", "M", "W", "D", "h", "m", "s", "ms", "us", "ns", "ps", "fs", "as")
+_KINDS: Final = (*_PLAIN_KINDS, *(f"{kind}8[{unit}]" for kind in "mM" for unit in _UNITS))
+_NUMBERS: Final = frozenset(byte_order + kind for byte_order in "|<>" for kind in _KINDS)
+# fixed-width Unicode (U), bytes (S) or raw data (V), with its length; `re` compiles it at the first use
+_TEXT: Final = r"(?:[<>]U|\|[SV])[1-9][0-9]{0,7}"
 _ITEM_BYTES_MAX: Final = 1 << 30  # numpy 1 computes sizes and offsets in 32 bits
 _LENGTH_MAX: Final = 1024 * 1024  # of a wire form, in characters
 _DEPTH_MAX: Final = 16
@@ -49,7 +50,7 @@ def write_dtype(dtype: Any, *, is_record_array: bool = False) -> str:
         TypeError: The dtype cannot be sent.
     """
     plain: str = dtype.str
-    if _NUMBER.fullmatch(plain):
+    if plain in _NUMBERS:
         return plain
     import json  # imported lazily, to keep the start of a client fast
 
@@ -77,7 +78,7 @@ def read_dtype(text: object) -> tuple[Any, bool]:
     """
     import numpy
 
-    if isinstance(text, str) and _NUMBER.fullmatch(text):
+    if isinstance(text, str) and text in _NUMBERS:
         return numpy.dtype(text), False
     import json
 
@@ -113,7 +114,7 @@ def _form_of(dtype: Any, depth: int) -> Any:
     """Describe a dtype as a type string, or a structure as a dict for JSON. `depth` is the nesting still allowed."""
     if not is_structure(dtype):
         # A dtype of another package may pose as raw bytes.
-        if not (_NUMBER.fullmatch(dtype.str) or _TEXT.fullmatch(dtype.str)) or dtype != dtype.str:
+        if not (dtype.str in _NUMBERS or re.fullmatch(_TEXT, dtype.str)) or dtype != dtype.str:
             raise ValueError(f"{dtype!s:.40} has no wire form")
         return dtype.str
     _check_structure(dtype.itemsize, depth)
@@ -138,7 +139,7 @@ def _dtype_of(form: Any, depth: int) -> Any:
     import numpy
 
     match form:
-        case str() if _NUMBER.fullmatch(form) or _TEXT.fullmatch(form):
+        case str() if form in _NUMBERS or re.fullmatch(_TEXT, form):
             return numpy.dtype(form)
         case {"fields": list(fields), "itemsize": int(itemsize)}:
             _check_structure(itemsize, depth)
