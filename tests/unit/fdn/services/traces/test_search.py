@@ -13,11 +13,11 @@ async def test_concurrent_searches_share_one_pass():
     async with Cluster() as cluster:
         n1, n2, _ = await started(cluster)
         ids = [await n1.call("order", 0) for _ in range(5)]
-        with mock.patch.object(search, "_matching", wraps=search._matching) as passes:
+        await ask(n2, "trace.spans", keys=[])
+        searching = n2._parts.get("traces")._search  # other nodes in this process may search for the same seeded ids
+        with mock.patch.object(searching, "_candidates", wraps=searching._candidates) as passes:
             found = await asyncio.gather(*(ask(n2, "trace.spans", keys=[bytes.fromhex(it)]) for it in ids))
-        # The patch also sees the searches of every other node in this process.
-        wanted = {bytes.fromhex(it) for it in ids}
-        assert [it.args[1] for it in passes.call_args_list if it.args[1] & wanted] == [wanted]
+        assert passes.call_count == 1
         assert [[record[0] for record in records] for records, _ in found] == [[it, it] for it in ids]
 
 
