@@ -159,7 +159,7 @@ class TransferScheduler:
         self._begun = 0
         self._small_bytes_due = 0  # bytes of small messages that go before the next chunk
         self._ungrouped = 0  # transfers that must still leave singly
-        self._resumes_at = 0.0  # pacing: when the next chunk may leave
+        self.resumes_at = 0.0  # pacing: when the next chunk may leave
         # 0.0 means no pacing
         self._s_per_byte = 0.0 if limits.bulk_bytes_per_s == float("inf") else 1 / limits.bulk_bytes_per_s
         self.full = False
@@ -180,14 +180,9 @@ class TransferScheduler:
         """Whether a chunk goes ahead of waiting small messages, which have sent as many bytes as the last chunk."""
         return self._small_bytes_due <= 0
 
-    @property
-    def resumes_at(self) -> float:
-        """The time at which pacing allows the next chunk; 0.0 without pacing."""
-        return self._resumes_at
-
     def pause_until(self, at: float) -> None:
         """Send no chunk before the time `at`."""
-        self._resumes_at = max(self._resumes_at, at)
+        self.resumes_at = max(self.resumes_at, at)
 
     def on_small(self, size: int) -> None:
         """Count a batch of small messages that has left."""
@@ -282,7 +277,7 @@ class TransferScheduler:
         """Return whether `next_chunk` has a message to send."""
         if self._aborted:
             return True
-        return now >= self._resumes_at and (self._next_to_begin() is not None or self._pick(departed) is not None)
+        return now >= self.resumes_at and (self._next_to_begin() is not None or self._pick(departed) is not None)
 
     def expire(self, now: float) -> list[Transfer]:
         """Drop and return the transfers whose deadline has passed."""
@@ -309,7 +304,7 @@ class TransferScheduler:
         if self._aborted:
             # an end without a body aborts its transfer
             return TransferChunk(encode_batch((Envelope(Kind.CHUNK, "", self._aborted.popleft()),)), ())
-        if now < self._resumes_at:
+        if now < self.resumes_at:
             return None
         if not self._s_per_byte and (group := self._next_group(now, departed, takes_whole)):
             return group
@@ -334,7 +329,7 @@ class TransferScheduler:
         chunk, view = self._cut(transfer, length, 0)
         self._small_bytes_due = len(view)
         if self._s_per_byte:
-            self._resumes_at = max(now, self._resumes_at) + len(view) * self._s_per_byte
+            self.resumes_at = max(now, self.resumes_at) + len(view) * self._s_per_byte
         self._update_full()
         return TransferChunk(join_batch((chunk,)), (view,))
 

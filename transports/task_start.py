@@ -36,7 +36,11 @@ def start_task(
     """Do what `loop.create_task` does by default, under any task factory. None is the running loop."""
     if loop is None:
         loop = asyncio.get_running_loop()
-    task = _start_lazily(work, loop, name, context)
+    factory = loop.get_task_factory()
+    if factory is None or getattr(factory, "__self__", None) is loop:  # the virtual loop's own factory is lazy
+        task = loop.create_task(work, name=name, context=context)
+    else:
+        task = _start_lazily(work, loop, name, context)
     if loop in before_cancel_all:
         # An attribute works under any task factory. The reference is weak, so that a task forms no cycle.
         task.cancel = functools.partial(_cancel_guarded, weakref.ref(task))  # type: ignore[method-assign]
@@ -69,9 +73,6 @@ def _start_lazily(
     name: str | None,
     context: contextvars.Context | None,
 ) -> asyncio.Task[_T]:
-    factory = loop.get_task_factory()
-    if factory is None or getattr(factory, "__self__", None) is loop:  # the virtual loop's own factory is lazy
-        return loop.create_task(work, name=name, context=context)
     is_early = True
 
     async def lazily() -> _T:

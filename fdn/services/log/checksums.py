@@ -115,8 +115,9 @@ def batch_crc(batch: EventBatch, changes: bytes) -> int:
 
 def with_header_crc(batch: EventBatch) -> bytes:
     """Return the column `changes`. Its last key holds a checksum of the changes and the whole header."""
-    parts = *_recounted(memoryview(batch.changes or FOLDED), 1), _CRC_KEY
-    return b"".join((*parts, _header_crc(batch, *parts)))
+    head, entries = _recounted(memoryview(batch.changes or FOLDED), 1)
+    crc = zlib.crc32(_CRC_KEY, zlib.crc32(entries, zlib.crc32(head, _header_crc(batch))))
+    return b"".join((head, entries, _CRC_KEY, crc.to_bytes(4)))
 
 
 def verified_changes(header: EventBatch, stored: bytes) -> bytes | None:
@@ -124,17 +125,14 @@ def verified_changes(header: EventBatch, stored: bytes) -> bytes | None:
     if stored[-4 - len(_CRC_KEY) : -4] != _CRC_KEY:
         return None
     view = memoryview(stored)
-    if stored[-4:] != _header_crc(header, view[:-4]):
+    if stored[-4:] != zlib.crc32(view[:-4], _header_crc(header)).to_bytes(4):
         raise Corrupt(f"batch {header.index} fails its checksum")
     changes = b"".join(_recounted(view[: -4 - len(_CRC_KEY)], -1))
     return b"" if changes == FOLDED else changes
 
 
-def _header_crc(it: EventBatch, *changes: bytes | memoryview) -> bytes:
-    crc = zlib.crc32(b"%d %d %d %d %a" % (it.index, it.epoch, it.last, it.total_bytes, float(it.time)))
-    for part in changes:
-        crc = zlib.crc32(part, crc)
-    return crc.to_bytes(4)
+def _header_crc(it: EventBatch) -> int:
+    return zlib.crc32(b"%d %d %d %d %a" % (it.index, it.epoch, it.last, it.total_bytes, float(it.time)))
 
 
 def _recounted(encoded: memoryview, by: int) -> tuple[bytes, memoryview]:
