@@ -102,6 +102,7 @@ def test_an_exception_after_any_call_leaves_the_counts_of_the_send_queue_right()
 
 
 ENDS_WITHOUT_EXIT_HANDLERS = """
+exit_before = os._exit
 if not os.fork():
     import fdn.scopes.child_exit, fdn.sync
     fdn.scopes.child_exit._HOOK_S = 60
@@ -111,7 +112,7 @@ if not os.fork():
     os._exit(7)
 import fdn.sync
 with fdn.sync.Client(sys.argv[1], timeout=20):
-    print(os.waitstatus_to_exitcode(os.wait()[1]), type(os._exit) is type(os.fork))
+    print(os.waitstatus_to_exitcode(os.wait()[1]), os._exit is exit_before)
 """
 
 
