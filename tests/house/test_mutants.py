@@ -10,6 +10,7 @@ import pytest
 from tools.sim import mutants
 from tools.sim.command import play
 from tools.sim.scenarios import SCENARIOS
+from tools.testing.drill_process import run_tests
 
 ROOT = Path(__file__).parents[2]
 PATCHES = sorted((ROOT / "tests" / "mutants").rglob("*.patch"))
@@ -61,6 +62,14 @@ def test_only_a_drill_that_fails_for_the_bugs_sake_catches_it(tmp_path, monkeypa
     assert "stale: AttributeError" in rows["a/renamed"]["reason"]
     assert "cannot be applied" in rows["a/moved"]["reason"]
     assert "has not run without the patch" in rows["b/lost"]["reason"]
+
+
+def test_a_drill_shares_no_temporary_folder_and_leaves_none(tmp_path):
+    (tmp_path / "conftest.py").write_text("def pytest_addoption(parser): parser.addoption('--long', nargs='?')")
+    (tmp_path / "test_it.py").write_text("def test_it(tmp_path): raise ValueError(tmp_path.parents[1])")
+    (result,) = run_tests(tmp_path, ["test_it.py"])
+    assert result.reason.startswith("ValueError: /")
+    assert not Path(result.reason.removeprefix("ValueError: ")).exists()
 
 
 def test_at_least_twelve_mutants_exist():

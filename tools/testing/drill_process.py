@@ -9,6 +9,7 @@ import importlib.util
 import multiprocessing
 import os
 import sys
+import tempfile
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
@@ -44,16 +45,20 @@ def run_tests(root: Path, tests: Sequence[str], patched_files: Path | None = Non
     """Run tests by their node ids. With `patched_files`, a folder shaped like `root`, stop at the first failure."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(_PRELOADED)
-    with concurrent.futures.ProcessPoolExecutor(1, context) as process:
-        return process.submit(_run_here, root, tests, patched_files).result()
+    # In a shared folder, parallel runs of pytest race to delete old runs, and the loser's warning is an error.
+    with (
+        tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as temp,
+        concurrent.futures.ProcessPoolExecutor(1, context) as process,
+    ):
+        return process.submit(_run_here, root, tests, patched_files, temp).result()
 
 
-def _run_here(root: Path, tests: Sequence[str], patched_files: Path | None) -> list[CaseResult]:
+def _run_here(root: Path, tests: Sequence[str], patched_files: Path | None, temp: str) -> list[CaseResult]:
     os.chdir(root)
     os.environ["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     sys.dont_write_bytecode = False  # or each process would compile the product
-    options = [*_OPTIONS, *_XDIST_MARKER]
+    options = [*_OPTIONS, *_XDIST_MARKER, f"--basetemp={temp}/run"]
     if patched_files is not None:
         sys.meta_path.insert(0, _PatchedFinder(root, patched_files))
         options.append("--exitfirst")
