@@ -13,6 +13,9 @@ An event is *watched*, which means tracked, in three cases:
 
 A subscription limits only the number of unacknowledged events. To limit their bytes, the member closes its subscription
 when `_held_bytes` reaches `queue_bytes_max`, and subscribes again below half of that.
+
+The events that wait for stalled PULLs can fill a subscription's window, although another PULL is idle. The window is
+then *jammed*. The member closes that subscription too, and subscribes again for a new window.
 """
 
 import asyncio
@@ -30,6 +33,8 @@ __all__ = ("DurableMember",)
 
 _log = logging.getLogger("fdn.bridge.one_way")
 _UNACKNOWLEDGED_MAX: Final = 256
+_JAM_S: Final = 0.25  # a full window counts as jammed after this time without an acknowledgement
+_HELD_MAX: Final = 512  # the unacknowledged events of all windows, for each connection
 # the largest untracked event; a full ZeroMQ queue of these must fit into the enlarged buffer
 _SMALL_BYTES: Final = 2048
 _FRAME_BYTES: Final = 42  # the overhead of one frame on the wire, under CURVE
@@ -45,6 +50,7 @@ class DurableMember:
         self._unread = UnreadEvents(socket)
         self._handlers: set[asyncio.Task[Any]] = set()  # the handlers that wait until their event is safe
         self._held_bytes = 0  # the bytes of those handlers' events
+        self._window: set[asyncio.Task[Any]] = set()  # those handlers that the present subscription has started
         self._watched = 0  # the number of events that the handover tracks
         self._is_member = False
         self._narrowed: dict[int, float] = {}  # the connections whose kernel buffer has been made small
@@ -61,23 +67,42 @@ class DurableMember:
             await self._leave(closing)
 
     async def _take_until_full(self, closing: TaskSet) -> None:
-        """Stay subscribed while the held events are below the byte limit.
+        """Stay subscribed while the held events are below the byte limit, and the window is not jammed.
 
         Then close the subscription in the background, which lets its handlers finish.
         """
         socket = self._socket
         options = socket.options
         concurrency = min(options.limit, _UNACKNOWLEDGED_MAX)
+        self._window = set()
         events = await self._client.subscribe(options.name, self._send, durable=options.queue, concurrency=concurrency)
         if not self._is_member:
             self._is_member = True
             _log.info("%s has joined the group %s", socket, options.queue)
+        jam = start_task(self._until_jammed(concurrency))
+        jam.add_done_callback(lambda _: socket.changed.set())
         try:
             await socket.run_while(
-                events.wait_closed(), lambda: socket.connections and self._held_bytes < socket.queue_bytes_max
+                events.wait_closed(),
+                lambda: socket.connections and self._held_bytes < socket.queue_bytes_max and not jam.done(),
             )
         finally:
+            jam.cancel()
             closing.keep(start_task(events.close())).add_done_callback(lambda _: socket.changed.set())
+
+    async def _until_jammed(self, window_size: int) -> None:
+        """Return when the window is full and makes no progress, although a PULL could take an event."""
+        socket = self._socket
+        while True:
+            acknowledged = socket.sent + socket.queued
+            await asyncio.sleep(_JAM_S)
+            if (
+                len(self._window) >= window_size
+                and socket.sent + socket.queued == acknowledged
+                and len(self._handlers) + window_size <= _HELD_MAX * len(socket.connections)
+                and self._handover.has_idle_connection()
+            ):
+                return
 
     async def _leave(self, closing: TaskSet) -> None:
         """Let the handlers finish while a PULL is connected. A cancelled handler gives its event back to the stream."""
@@ -112,6 +137,7 @@ class DurableMember:
         task = asyncio.current_task()
         assert task is not None
         self._handlers.add(task)
+        self._window.add(task)
         self._watched += is_watched
         self._hold(size)
         try:
@@ -121,6 +147,7 @@ class DurableMember:
             raise
         finally:
             self._handlers.remove(task)
+            self._window.discard(task)
             self._watched -= is_watched
             self._hold(-size)
         self._unread.on_acknowledged(event.stream, event.sequence)

@@ -98,6 +98,10 @@ class EventHandover:
         self._wake()
         return event.safe
 
+    def has_idle_connection(self) -> bool:
+        """Return whether ZeroMQ has taken every event, and a connection is clear."""
+        return not self._unsent and any(it.is_clear for it in self._socket.connections.send_states().values())
+
     def _wake(self) -> None:
         self._woken.set()
         if not self._is_running:

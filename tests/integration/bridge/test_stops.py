@@ -79,6 +79,31 @@ def test_a_stalled_durable_pull_leaves_the_events_to_the_other(link, stored, cur
     assert sorted(arrived) == sorted(events)
 
 
+@pytest.mark.parametrize("ending", ["they read on", "the bridge stops"])
+@pytest.mark.parametrize(
+    ("traits", "size", "stalls", "limit"), [("ipc", 100, 1, 32), ("tcp", 20_000, 5, 1000), ("tcp curve", 20_000, 1, 10)]
+)
+def test_stalled_durable_pulls_that_hold_the_whole_window_stop_no_other(
+    link, stored, curve, tmp_path, traits, size, stalls, limit, ending
+):
+    events, group = stored(900, size)
+    keys, options = curve if "curve" in traits else ("", {})
+    line = f"pull bind={f'ipc://{tmp_path}/s' if 'ipc' in traits else free_port()} {group} {keys} limit={limit}"
+    bridge = link(line)
+    quick = bridge.program(rcvhwm=10, rcvbuf=65536, **options)
+    arrived = [quick.recv()]
+    stalled = [bridge.program(rcvhwm=1, rcvbuf=65536, **options) for _ in range(stalls)]
+    arrived += [quick.recv() for _ in range(450)]
+    if ending == "the bridge stops":
+        bridge.counts()
+        link(line)
+    missing = events - set(arrived)
+    while missing:
+        arrived.append(zmq.select([*stalled, quick], [], [], PATIENCE_S)[0][0].recv())
+        missing.discard(arrived[-1])
+    assert ending == "the bridge stops" or len(arrived) == len(events)
+
+
 @pytest.mark.parametrize("kernel", KERNELS[1:])
 def test_a_durable_pull_with_keys_needs_no_counter_of_the_kernel(link, stored, curve, monkeypatch, kernel):
     imitate_kernel(monkeypatch, kernel)
