@@ -36,7 +36,7 @@ from fdn.transports.parcel import ATTACHED_BYTES_MIN, Buffer, Parcel, lay_out
 from fdn.transports.priority_queue import RankedQueue
 from fdn.transports.send_order import HeldMessage, OnExpired, OrderedMessage, SendOrder, SendRank, order_keys
 from fdn.transports.send_queue_drain import QueuedBatch, SendQueueDrain
-from fdn.transports.shm.handles import as_handles, handle_weight
+from fdn.transports.shm.handles import as_handles, handle_weight, lendable_segment
 from fdn.transports.transport import ATTACHMENTS, CHUNKS, RUN_FEATURES, SENT
 from fdn.transports.wire.batch_trace import BATCH_TRACE
 from fdn.transports.wire.envelope import Envelope, Kind
@@ -472,8 +472,8 @@ class SendQueue(SendQueueDrain):
             return False
         if self._lender is None or len(parcel.body) > self._limits.body_bytes_max:
             return True
-        # `_lender` is set for a peer on this host; `as_handles` replaces the shared parts with small handles
-        return any(len(part) > whole_bytes_max for part in as_handles(parcel.attachments)[0])
+        # `_lender` is set for a peer on this host
+        return any(len(part) > whole_bytes_max and lendable_segment(part) is None for part in parcel.attachments)
 
     def _is_exempt_queue_tight(self) -> bool:
         """Whether medium replies must wait as transfers, which have a higher limit, so that a burst is not dropped."""

@@ -22,6 +22,7 @@ __all__ = (
     "as_handles",
     "handle_frames",
     "handle_weight",
+    "lendable_segment",
     "read_handle",
 )
 
@@ -79,13 +80,18 @@ class ReceivedHandle:
         return self.length
 
 
+def lendable_segment(part: object) -> Segment | None:
+    """Return the segment of an attachment that can travel as a handle, or None."""
+    segment = segment_of(part)
+    return None if segment is None or segment.is_lost else segment  # logind's RemoveIPC unlinks files that are in use
+
+
 def as_handles(attachments: Sequence[Any]) -> tuple[list[Any], list[int]]:
     """Return the attachments with a `SegmentHandle` in place of each that lies in a segment, and those indexes."""
     parts: list[Any] = []
     places: list[int] = []
     for place, part in enumerate(attachments):
-        segment = segment_of(part)
-        if segment is not None and not segment.is_lost:  # logind's RemoveIPC unlinks files that are in use
+        if (segment := lendable_segment(part)) is not None:
             parts.append(SegmentHandle(segment, _offset(segment, part), len(part)))
             places.append(place)
         else:
@@ -131,11 +137,14 @@ def read_handle(frame: Any) -> ReceivedHandle:
 def _offset(segment: Segment, part: Any) -> int:
     if len(part) == segment.nbytes:
         return 0
+    if not segment.address:
+        segment.address = _address(segment)
+    return _address(part) - segment.address
+
+
+def _address(buffer: Any) -> int:
     # Python exposes no buffer address, but numpy does. A program that sends parts of a segment has numpy anyway.
     import numpy
 
-    def address(buffer: Any) -> int:
-        where: int = numpy.frombuffer(buffer, numpy.uint8).__array_interface__["data"][0]
-        return where
-
-    return address(part) - address(segment)
+    address: int = numpy.frombuffer(buffer, numpy.uint8).__array_interface__["data"][0]
+    return address

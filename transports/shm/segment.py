@@ -46,12 +46,14 @@ class Segment(mmap.mmap):
         nbytes: The length of the mapping.
         shared_fd: The descriptor that holds the lock.
         own: Whether this process created the segment, and may write to it.
+        address: The start of the mapping in this process; 0 until a handle needs it.
     """
 
     names: list[str]
     nbytes: int
     shared_fd: int
     own: bool
+    address: int = 0
 
     __hash__ = object.__hash__
 

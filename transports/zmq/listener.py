@@ -38,7 +38,7 @@ from fdn.transports.zmq.detour_intake import DetourIntake
 from fdn.transports.zmq.monitor import Monitor
 from fdn.transports.zmq.reactor import Reactor, SocketPump
 from fdn.transports.zmq.reply_backlog import ListenerReplyBacklog
-from fdn.transports.zmq.sockets import make_socket, milliseconds, read_message, send_frame, send_message
+from fdn.transports.zmq.sockets import SEND_MORE, make_socket, milliseconds, read_message, send_frame, send_message
 from fdn.transports.zmq.tcp_backoff import backoff_s, bound_backoff
 from fdn.transports.zmq.tcp_path import leaves_host, sample_window
 from fdn.transports.zmq.unread_limit import ConnectionTally, ListenerTallies, Traffic, shut_down_connection
@@ -47,7 +47,6 @@ from fdn.transports.zmq.zap import USER_ID, require_curve
 __all__ = ("ZmqListener",)
 
 logger = logging.getLogger("transports.zmq.listener")
-_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)  # combining two flags takes as long as a send
 _SENT, _GONE = SendOutcome.SENT, SendOutcome.GONE  # members of an enum are slow to look up
 # the longest wait in `close` for libzmq to free the port
 _UNBIND_MS_MAX = 200
@@ -249,7 +248,7 @@ class ZmqListener:
             return SendOutcome.FULL
         try:
             # The first frame fails if the peer is gone or its queue is full; the further frames cannot fail.
-            send_frame(self._socket, source, _MORE)
+            send_frame(self._socket, source, SEND_MORE)
             if attachments:
                 send_message(self._socket, frame, attachments)
             else:

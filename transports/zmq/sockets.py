@@ -13,8 +13,17 @@ from fdn.transports.endpoint import Endpoint
 from fdn.transports.limits import Limits
 from fdn.transports.parcel import Buffer
 
-__all__ = ("keep_collector_at_exit", "make_socket", "milliseconds", "read_message", "send_frame", "send_message")
+__all__ = (
+    "SEND_MORE",
+    "keep_collector_at_exit",
+    "make_socket",
+    "milliseconds",
+    "read_message",
+    "send_frame",
+    "send_message",
+)
 
+SEND_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)  # combining two flags takes as long as a send
 _ACCEPT_QUEUE = 4096  # in a join storm all nodes dial their seed at once, and libzmq's 100 would drop most attempts
 
 # Below this a copy is cheaper than keeping libzmq's message alive.
@@ -100,9 +109,9 @@ def send_message(socket: "zmq.Socket[bytes]", frame: bytes, attachments: Sequenc
     Raises:
         zmq.Again: The socket's queue is full; nothing was sent.
     """
-    socket.send(frame, zmq.NOBLOCK | zmq.SNDMORE)
+    socket.send(frame, SEND_MORE)
     for part in attachments[:-1]:  # only the first frame can find the queue full
-        _send_part(socket, part, zmq.NOBLOCK | zmq.SNDMORE)
+        _send_part(socket, part, SEND_MORE)
     _send_part(socket, attachments[-1], zmq.NOBLOCK)
 
 
