@@ -81,13 +81,15 @@ def test_large_events_are_dropped_while_each_sub_is_full(link, logged, client):
     bridge = link("sub")
     bridge.program(subscribe=b"massive.", rcvhwm=1, rcvbuf=4096)
     logged("has subscribed")
-    events = numbered(45)
-    for event in events[:3]:
+    # The bridge judges a SUB by the kernel's buffer, which ZeroMQ's thread refills late on a busy machine. A burst
+    # could pass whole in such a moment. Eight events exceed what the SUB and the kernels take.
+    for count, event in enumerate(numbered(45), 1):
         client.publish("massive.more", event)
-    # The bridge judges a SUB by the kernel's buffer, which ZeroMQ's thread fills late on a busy machine.
-    eventually("the connection is congested", bridge.socket.connections.congested, PATIENCE_S)
-    for event in events[3:]:
-        client.publish("massive.more", event)
+        if count >= 8:
+            eventually("the bridge has the event", lambda count=count: bridge.socket.received == count, PATIENCE_S)
+            eventually("the connection is congested", bridge.socket.connections.congested, PATIENCE_S)
+        if bridge.socket.drops.count:
+            break
     logged("a SUB is too slow")
     assert bridge.socket.queued < 25
 
