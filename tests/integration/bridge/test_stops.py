@@ -10,6 +10,7 @@ import socket
 import pytest
 import zmq
 
+from fdn.bridge.large_messages import FrameReleases
 from fdn.hosting.processes.ports import free_port
 from fdn.testing import ProcessCluster, eventually
 from fdn.testing.node_process import first_line
@@ -77,6 +78,24 @@ def test_a_stalled_durable_pull_leaves_the_events_to_the_other(link, stored, cur
     while len(arrived) < count:
         arrived.append(zmq.select([stalled, quick], [], [], PATIENCE_S)[0][0].recv())
     assert sorted(arrived) == sorted(events)
+
+
+def test_a_stalled_durable_pull_stops_no_other_while_the_releases_of_frames_lag(link, stored, monkeypatch, tmp_path):
+    def run_one_callback(releases):
+        releases._is_woken = False
+        if releases._due:
+            releases._due.popleft()()
+            releases._loop.call_soon(releases._run_callbacks)
+        releases._on_released()
+
+    monkeypatch.setattr(FrameReleases, "_run_callbacks", run_one_callback)
+    events, group = stored(1500, 100)
+    bridge = link(f"pull bind=ipc://{tmp_path}/s {group}")
+    quick = bridge.program()
+    arrived = {quick.recv() for _ in range(300)}
+    bridge.program(rcvhwm=1)
+    arrived |= {quick.recv() for _ in range(1000)}
+    assert len(arrived & events) == 1300
 
 
 @pytest.mark.parametrize("ending", ["they read on", "the bridge stops"])
