@@ -5,6 +5,9 @@ events and none are lost with a reply. Each pull lists the earlier pulls whose e
 
 A reply that was long in transit is confirmed by pulling again, because the leader may have given its events to another
 consumer.
+
+After a *rewind*, the feed delivers no event until the leader has taken back the unstarted ones. So no later event
+overtakes them.
 """
 
 import asyncio
@@ -97,6 +100,9 @@ class GroupFeed:
         # unreported outcomes, as in `EventOutcome`: sequence, pull, kind, error and traceback
         self._outcomes: list[tuple[int, int, str, str, str]] = []
         self._has_outcomes = asyncio.Event()
+        self._rewind_outcomes = 0  # the leading outcomes that the leader must confirm to complete a rewind
+        # the number of the last pull that was sent, and of the last one that was sent before a rewind
+        self._sent = self._outdated = 0
 
     async def run(self) -> None:
         """Pull and report until cancelled.
@@ -115,6 +121,17 @@ class GroupFeed:
         """Queue an outcome for the leader. `kind` is one of `EventOutcome.kind`."""
         self._outcomes.append((sequence, pull, kind, *(("", "") if error is None else _format_error(error))))
         self._has_outcomes.set()
+
+    def give_back(self, run: EventRun) -> int:
+        """Report the events of a run as unstarted, and return their number."""
+        count = len(run.events)
+        while run.events:
+            self.report(run.pull, run.events.pop()[0].sequence, "unbegun")
+        return count
+
+    def rewind(self) -> None:
+        """Deliver no further event until the leader has confirmed the outcomes so far."""
+        self._rewind_outcomes, self._outdated = len(self._outcomes), self._sent
 
     async def leave(self) -> None:
         """Report the last outcomes, and leave the group. Call it after `run` has ended."""
@@ -140,20 +157,32 @@ class GroupFeed:
                 self._holding[number], take = len(events), iter(events).__next__
                 # The events come as one flat list, and `reply["runs"]` has the attempt numbers of each run.
                 runs = ([(take(), attempt) for attempt in run][::-1] for run in reply["runs"])
-                self._on_runs(
-                    [EventRun(self, number, run, loop_time() + min(UNSTARTED_S, 2 * heartbeat_s)) for run in runs]
-                )
+                stale_at = loop_time() + min(UNSTARTED_S, 2 * heartbeat_s)
+                self._deliver(number, [EventRun(self, number, run, stale_at) for run in runs])
             number += 1
+
+    def _deliver(self, pull: int, runs: list[EventRun]) -> None:
+        """Pass the runs of a pull to the owner, or give them back if a rewind has outdated that pull."""
+        if pull != self._outdated:
+            self._on_runs(runs)
+            return
+        for run in runs:
+            self.give_back(run)
+        self.rewind()
+
+    def _pull_count(self) -> int:
+        return 0 if self._rewind_outcomes else self._wanted()
 
     async def _pull(self, number: int, heartbeat_s: float) -> tuple[float, PulledEvents]:
         """Wait for capacity or for the next heartbeat, and pull. Return the time of the request, and its reply."""
-        if not self._wanted():
+        if not self._pull_count():
             with contextlib.suppress(TimeoutError):  # a pull for no events is the heartbeat
                 async with asyncio.timeout(heartbeat_s):
-                    while not self._wanted():
+                    while not self._pull_count():
                         self.capacity_changed.clear()
                         await self.capacity_changed.wait()
-        pull = PullEvents(*self._identity, number, self._wanted(), set(self._holding))
+        self._sent = number
+        pull = PullEvents(*self._identity, number, self._pull_count(), set(self._holding))
         # `stands` is the wire name of the long-poll flag.
         pull.stands = self._may_long_poll and bool(pull.count) and not self._holding and not self.problem
         return loop_time(), await self._send_request(pull, POLL_S)
@@ -178,6 +207,9 @@ class GroupFeed:
         report = self.next_report(leave=leave)
         await with_retries(lambda: self._send_request(report), _RETRY_BACKOFF_S, on_retry=self._on_retry)
         del self._outcomes[: len(report.outcomes)]
+        if self._rewind_outcomes:
+            self._rewind_outcomes = max(0, self._rewind_outcomes - len(report.outcomes))
+            self.capacity_changed.set()
         for outcome in report.outcomes:
             # `outcome[1]` is the pull, which is forgotten with its last event.
             if left := self._holding.pop(outcome[1]) - 1:

@@ -37,7 +37,7 @@ from fdn.system_requests.watch_iterator import WatchIterator
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
-__all__ = ("ReplayCursor", "find_former_streams", "find_streams", "replay", "stream_uid")
+__all__ = ("ReplayCursor", "find_former_streams", "find_streams", "replay", "stream_exists", "stream_uid")
 
 _log = logging.getLogger("fdn.services.consumers.replay")
 _FOLLOW_INTERVAL_S: Final = 0.1  # between polls of several streams; a single stream uses a long poll instead
@@ -167,6 +167,14 @@ async def stream_uid(port: Port, stream: str, pattern: str, timeout_s: float | N
     except DeadlineExceeded as error:  # a client times out before its node can name the reason
         error.hint += f"; a stream needs running nodes with a data_dir: see `fdn stream info {stream}`"
         raise
+
+
+async def stream_exists(port: Port, stream: str, pattern: str, uid: str, backoff_s: float) -> bool:
+    """Return whether the stream with this uid still exists. Wait through an outage."""
+    try:
+        return await with_retries(lambda: stream_uid(port, stream, pattern), backoff_s) == uid
+    except NotFound:
+        return False
 
 
 async def _later_streams(port: Port, pattern: str, cursors: list[ReplayCursor]) -> list[str]:

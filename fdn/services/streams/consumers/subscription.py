@@ -62,7 +62,7 @@ from fdn.services.streams.consumers.readers import (
     requests_var,
     thread_var,
 )
-from fdn.services.streams.consumers.replay import find_former_streams, find_streams, stream_uid
+from fdn.services.streams.consumers.replay import find_former_streams, find_streams, stream_exists, stream_uid
 from fdn.services.streams.consumers.requests import (
     POLL_S,
     PULL_EVENTS_MAX,
@@ -70,7 +70,6 @@ from fdn.services.streams.consumers.requests import (
     SettleEvents,
 )
 from fdn.services.streams.consumers.spanning_keys import SpanningKeyDetector
-from fdn.system_requests.retry import with_retries
 from fdn.system_requests.typed import Port
 from fdn.values.durations import Duration, to_seconds
 from fdn.values.exception_reports import release_frames
@@ -451,7 +450,8 @@ class DurableSubscription(Generic[T]):
         """Pause or resume fetching and starting events. Used while the client that handles them is blocked."""
         if is_paused != self._is_paused:
             self._is_paused = is_paused
-            self._give_back(list(self._runs))
+            for feed in self._feeds.values():
+                self._rewind(feed)
             self._wake(len(self._idle))
 
     def _stop(self) -> None:
@@ -557,31 +557,25 @@ class DurableSubscription(Generic[T]):
         except Error as error:
             # `changed` marks a group with a new pattern. Otherwise the group was removed, or its whole stream was.
             if isinstance(error, NotFound) and not error.facts.get("changed"):
-                if await self._exists(feed.stream, uid):
+                if await stream_exists(self._port, feed.stream, self.pattern, uid, _REJOIN_S):
                     raise
             elif not self._is_declared:
                 raise
             elif isinstance(error, NotFound):
                 await self._finish(feed)
             _log.warning("durable subscription %s has lost stream %s: %s", self.durable, feed.stream, error)
-            self._give_back([run for run in self._runs if run.feed is feed])
+            self._rewind(feed)
             del self._feeds[feed.stream]
             self._rejoin.set()
 
     async def _finish(self, feed: GroupFeed) -> None:
         """Let the running handlers of a changed group finish, for a short while, and leave the group."""
-        self._give_back([run for run in self._runs if run.feed is feed])
+        self._rewind(feed)
         with contextlib.suppress(TimeoutError, Error):
             async with asyncio.timeout(_LEAVE_S):
                 while self._running:  # noqa: ASYNC110  # rare, and an event would cost every handler run
                     await asyncio.sleep(_YIELD_INTERVAL_S)
                 await feed.leave()
-
-    async def _exists(self, stream: str, uid: str) -> bool:
-        try:
-            return await with_retries(lambda: stream_uid(self._port, stream, self.pattern), _REJOIN_S) == uid
-        except NotFound:
-            return False
 
     # -- events
 
@@ -606,10 +600,10 @@ class DurableSubscription(Generic[T]):
         self._loop.call_later(0 if self.closed or self._is_paused else UNSTARTED_S, self._on_stale, runs)
 
     def _on_stale(self, runs: list[EventRun]) -> None:
-        """Give back the unstarted events of `runs`, and reset the prefetch count if there were any."""
+        """If the runs of one pull have unstarted events, rewind their feed and reset the prefetch count."""
         if any(run.events for run in runs):
             self._prefetch.count = 0
-            self._give_back(runs)
+            self._rewind(runs[0].feed, runs)
 
     def _wake(self, count: int) -> None:
         while count and self._idle:
@@ -619,10 +613,12 @@ class DurableSubscription(Generic[T]):
                 count -= 1
 
     def _give_back(self, runs: list[EventRun]) -> None:
-        for run in runs:
-            while run.events:
-                self._unstarted -= 1
-                run.feed.report(run.pull, run.events.pop()[0].sequence, "unbegun")
+        self._unstarted -= sum(run.feed.give_back(run) for run in runs)
+
+    def _rewind(self, feed: GroupFeed, runs: Sequence[EventRun] = ()) -> None:
+        """Give back `runs` and all queued runs of their feed, so that no later event overtakes them."""
+        self._give_back([*runs, *(run for run in self._runs if run.feed is feed)])
+        feed.rewind()
 
     async def _begin(self) -> _Started | None:
         """Wait for an event that may begin. Returns None once the subscription is closed."""
@@ -662,7 +658,9 @@ class DurableSubscription(Generic[T]):
         if error is not None:
             self.failed += 1
             self._failures.report(event.subject, error)
-        if kind != "handled" or self._closing is not None:
+        if kind == "unbegun":
+            self._rewind(run.feed, [run])
+        elif kind != "handled" or self._closing is not None:
             self._give_back([run])
         elif run.events:
             self._runs.appendleft(run)
