@@ -24,7 +24,7 @@ from fdn.runtime.diagnostics.log_ring import clipped
 from fdn.runtime.diagnostics.redaction import redacted
 from fdn.scopes.context import loop_time
 from fdn.services.log.records import StoredEvent
-from fdn.services.streams.consumers.event import unpack_events
+from fdn.services.streams.consumers.event import order_key, unpack_events
 from fdn.services.streams.consumers.options import DurableOptions
 from fdn.services.streams.consumers.requests import (
     POLL_S,
@@ -128,6 +128,13 @@ class GroupFeed:
         while run.events:
             self.report(run.pull, run.events.pop()[0].sequence, "unbegun")
         return count
+
+    def needs_rewind(self, runs: list[EventRun]) -> bool:
+        """Return whether an unstarted event has no key.
+
+        The leader keeps a key's order. A key's events also go stale so often that rewinds would slow the group.
+        """
+        return not all(order_key(run.events[0][0], self._options.ordered_by) for run in runs if run.events)
 
     def rewind(self) -> None:
         """Deliver no further event until the leader has confirmed the outcomes so far."""

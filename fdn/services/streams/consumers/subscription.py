@@ -600,10 +600,12 @@ class DurableSubscription(Generic[T]):
         self._loop.call_later(0 if self.closed or self._is_paused else UNSTARTED_S, self._on_stale, runs)
 
     def _on_stale(self, runs: list[EventRun]) -> None:
-        """If the runs of one pull have unstarted events, rewind their feed and reset the prefetch count."""
+        """Give back the unstarted events of one pull's `runs`, and reset the prefetch count if there were any."""
         if any(run.events for run in runs):
             self._prefetch.count = 0
-            self._rewind(runs[0].feed, runs)
+            if runs[0].feed.needs_rewind(runs):
+                self._rewind(runs[0].feed, runs)
+            self._give_back(runs)
 
     def _wake(self, count: int) -> None:
         while count and self._idle:

@@ -5,6 +5,7 @@ import random
 
 import pytest
 
+from fdn.services.streams.consumers.feed import GroupFeed
 from fdn.testing import virtual
 from tests.unit.fdn.services.streams.consumers.orders import group, ordering
 
@@ -62,3 +63,18 @@ async def test_the_event_of_an_abandoned_read_is_not_overtaken():
         assert (await read).payload == 5
         events._abandon(read)  # as after Ctrl-C in a blocking read
         assert [(await anext(events)).payload for _ in range(15)] == list(range(5, 20))
+
+
+@virtual
+async def test_the_stale_events_of_a_key_cost_no_rewind(monkeypatch):
+    seen, rewinds = [], []
+    monkeypatch.setattr(GroupFeed, "rewind", lambda feed: rewinds.append(feed))
+
+    async def bill(key: int, order: int):
+        await asyncio.sleep(0.6)
+        seen.append(order)
+
+    async with ordering(events=[{"key": 1, "order": it} for it in range(8)]) as cluster:
+        await cluster[0].subscribe("orders.>", bill, durable="billing", concurrency=8, ordered_by="key")
+        await cluster.advance(10)
+        assert (seen, rewinds) == (list(range(8)), [])
