@@ -171,6 +171,7 @@ class Assembly:
         self._has_joined = asyncio.Event()
         self._draining = False
         self._hands_over = False  # whether this node drains, and its clients can move to another member
+        self._has_default_folder = False  # whether fdn has chosen the `data_dir`, and no setting states it
         self._has_drained_for_stop = False
         self._discovery: DiscoveryLoop | None = None
         self._import_s = 0.0  # the time that the command line took to import the node and its apps
