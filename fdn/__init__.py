@@ -266,7 +266,7 @@ __all__ = (
 )
 
 # The build reads this too (setup.cfg), so it must stay a plain string.
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 # The module of each public name. A name of `__all__` that is missing here comes from `fdn.errors`.
 _DEFINING_MODULES: Final = {

@@ -53,7 +53,7 @@ verdict: Final = Targets(
 def run(arguments: Sequence[str]) -> int:
     """Run the soak and print its figures. Returns 1 for a loss, anything stored or done twice, or a failed call."""
     parser = RunParser("soak upgrade", __doc__)
-    parser.option("--against", "44a80b53", "the commit of the former version")
+    parser.option("--against", "97aa6bf83", "the commit of the former version")
     parser.option("--seconds", 2.0, "that health is watched after each restart")
     parser.add_argument("--ignore", action="append", default=[], metavar="ID", help="passed to `fdn upgrade run`")
     parser.new_folder()

@@ -1,6 +1,6 @@
 # Builds and installs libfdn. docs/reference/c-library.md describes its use.
 cmake_minimum_required(VERSION 3.18)
-project(fdn VERSION 0.6.0 DESCRIPTION "The C client of fdn clusters" LANGUAGES C)
+project(fdn VERSION 0.7.0 DESCRIPTION "The C client of fdn clusters" LANGUAGES C)
 
 include(CMakePackageConfigHelpers)
 include(GNUInstallDirs)
