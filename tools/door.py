@@ -55,17 +55,13 @@ def test(root: Path, arguments: Sequence[str]) -> int:
     allowed = next((answers[word] for word in reversed(arguments) if word in answers), None)
     parser = argparse.ArgumentParser("python3 -m tools test", add_help=False, allow_abbrev=False)
     parser.add_argument("--python")
-    parser.add_argument("--released")
     options, rest = parser.parse_known_args([word for word in arguments if word not in answers])
     python = str(environment.ensure(root, _DEV, os.path.expanduser(options.python))) if options.python else ""
 
     def install() -> None:
-        if allowed or options.released or not checks.runs_core(rest):
+        if allowed or not checks.runs_core(rest):
             print(components.ensure(root, install_system=allowed), flush=True)
 
-    if options.released is not None:
-        install()
-        return checks.released_tests(root, options.released, rest, python)
     return checks.test(root, rest, install, python)
 
 
@@ -144,7 +140,6 @@ _DEV: Final = frozenset({"dev"})
 _TEST_OPTIONS: Final = """
   --all                   the whole suite, with other languages, outside servers and the manual's snippets
   --rest                  the tests outside the core
-  --released COMMIT       that commit's public tests and snippets, on today's product
   --quick                 the checks, the short unit tests, and the tests of the folders that differ from main
   --long                  the whole suite, the studies and the whole benchmarks
   --coverage              report the lines that ran, by package, subprocesses included

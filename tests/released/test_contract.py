@@ -15,8 +15,8 @@ from tools.benches.against import unpacked
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
-COMMIT = "44a80b53"
-VERSION = "0.5.0"
+COMMIT = "97aa6bf83"
+VERSION = "0.6.0"
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""The list of public modules is true, and covers the programs of every release."""
+"""The list of public modules is true, and covers the programs that write and open the releases' data."""
 
 import importlib
 import re
@@ -16,7 +16,7 @@ def test_a_public_module_is_a_file_that_type_checkers_find(module):
     assert found.__spec__.has_location
 
 
-def test_the_programs_of_the_releases_import_only_public_modules():
+def test_the_programs_of_the_stored_data_import_only_public_modules():
     kits = [path for path in Path(__file__).parent.rglob("*.py") if not path.name.startswith("test_")]
     code = "\n".join(path.read_text(encoding="utf-8") for path in kits)
     imported = set(re.findall(r"^\s*(?:from|import) (fdn[\w.]*)", code, re.MULTILINE))

@@ -15,11 +15,12 @@ RELEASES = {
     "ac953b2b": "0.3.0",
     "ae4fae5b": "0.4.0",
     "44a80b53": "0.5.0",
+    "97aa6bf83": "0.6.0",
 }
 
 
 def test_the_version_exceeds_every_recorded_release():
-    recorded = {"30fc6cd", *(it.parent.name for it in HERE.glob("*/api.txt"))}
+    recorded = {it.parent.name for it in HERE.glob("*/stored.tar.xz")}
     assert recorded == {*RELEASES}, "add the new release to RELEASES"
     assert version_key(fdn.__version__) > max(map(version_key, RELEASES.values())), (
         "raise `__version__` in fdn/__init__.py"

@@ -13,7 +13,7 @@ from tools.progress import Step
 from tools.testing import coverage_report, foundation_ledger
 from tools.testing.selection import changed_files, quick_files
 
-__all__ = ("CHECKS", "become_pytest", "check", "long_tests", "released_tests", "runs_core", "test")
+__all__ = ("CHECKS", "become_pytest", "check", "long_tests", "runs_core", "test")
 
 _BIN: Final = Path(sys.executable).parent
 
@@ -93,14 +93,6 @@ def test(root: Path, arguments: Sequence[str], install: Callable[[], None], pyth
 def runs_core(arguments: Sequence[str]) -> bool:
     """Return whether `test` runs the core of the suite, because no argument chooses tests from the whole suite."""
     return not any(word.startswith(_CHOOSING) or _names_tests(word) for word in arguments)
-
-
-def released_tests(root: Path, commit: str, arguments: Sequence[str], python: str = "") -> int:
-    """Run the public tests of the release `commit` on today's product."""
-    from tools.testing import released  # here, because it imports fdn, which is only in .venv
-
-    pytest = [python or sys.executable, "-m", "pytest", *_in_parallel(_WORKERS), *_for_pytest(arguments)]
-    return released.run(root, commit, pytest)
 
 
 def long_tests(root: Path, arguments: Sequence[str]) -> int:

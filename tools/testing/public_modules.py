@@ -1,4 +1,4 @@
-"""The one list of public modules. The API reference prints it, and the tests of releases are held to it."""
+"""The one list of public modules. The API reference prints it, and the programs of stored data are held to it."""
 
 from typing import Final
 

@@ -1,4 +1,3 @@
-# ruff: noqa: PT017
 """Write stored.tar.xz and expect.json anew, with the fdn of this interpreter: make_stored.py COMMIT DOCS OLDER_API_TXT
 
 Dead letters keep a traceback with the paths of this folder and of fdn. Run it from neutral paths, on a host with a neutral name.
@@ -16,8 +15,8 @@ import time
 from pathlib import Path
 from typing import Any
 
+from cluster import HERE, NAMES, Record, plain, run, shown, wait_for
 from reading import read
-from record import HERE, NAMES, Record, plain, run, shown, wait_for
 
 from fdn.cli import main
 

@@ -1,7 +1,7 @@
 """Does this version still open what 2b81f31b has stored?
 
 Unpacks stored.tar.xz in a scratch folder, starts nodes on it, and compares with expect.json. Exit status 0 or 1; the last
-line says which. `--keep` leaves the scratch folder. `--only killed` skips the cluster that stopped in order.
+line says which. `--keep` leaves the scratch folder. `--years 30` moves the wall clock of the nodes ahead.
 """
 
 import json
@@ -16,13 +16,13 @@ import traceback
 from pathlib import Path
 from typing import Any
 
+from cluster import HERE, NAMES, Record, plain, run, shown, wait_for
 from reading import read
-from record import HERE, NAMES, Record, plain, run, shown, wait_for
 
 import fdn
 
 EXPECT = json.loads((HERE / "expect.json").read_text())
-ONLY = sys.argv[sys.argv.index("--only") + 1] if "--only" in sys.argv else ""
+SHIFT_S = float(sys.argv[sys.argv.index("--years") + 1]) * 365 * 86400 if "--years" in sys.argv else 0
 bad: list[str] = []
 
 
@@ -44,7 +44,7 @@ def compare(what: str, found: Any, wanted: Any) -> None:
 def open_one(folder: Path) -> None:
     kind, killed = folder.name, folder.name == "killed"
     wanted, written_at = EXPECT[kind]["read"], EXPECT[kind]["written_at"]
-    opened_at = time.time()
+    opened_at = time.time() + SHIFT_S
     age_days = (opened_at - written_at) / 86400
     if age_days < 0:  # this machine's clock is behind the record's, and no alert begins in the future
         for alert in wanted["alerts"].values():
@@ -54,7 +54,7 @@ def open_one(folder: Path) -> None:
             values["urgent"] = False
         elif age_days > 364:
             del values["urgent"]
-    with Record(folder) as record:
+    with Record(folder, SHIFT_S) as record:
         record.start("n2")  # alone, it has the configuration from its config.json only
         same(f"{kind}: without a majority", record.ask("config_now", "n2"), wanted["config_now"]["n2"])
         with record.client(
@@ -135,8 +135,6 @@ def main() -> int:
     with tarfile.open(HERE / "stored.tar.xz") as archive:
         archive.extractall(folder, **({"filter": "data"} if hasattr(tarfile, "data_filter") else {}))
     for what, work in (("settings", open_settings), ("stopped", open_one), ("killed", open_one)):
-        if work is open_one and ONLY not in ("", what):
-            continue
         try:
             work(folder / "stored" / what)
         except Exception as error:

@@ -3,7 +3,7 @@
 import time
 from typing import Any
 
-from record import NAMES, Record
+from cluster import NAMES, Record
 
 import fdn
 

@@ -1,4 +1,4 @@
-"""The recorded nodes serve this app. Its work needs the rows and fields which 44a80b53 added.
+"""What the nodes of the record serve: work that needs the rows and fields which 44a80b53 added.
 
 Do not change it: it is part of the record. A result ends in `@first` if its step ran in the record, and in `@later` otherwise.
 All work waits for a signal, a retry by hand, the end of a pause, or the file `go`.

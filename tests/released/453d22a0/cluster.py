@@ -22,9 +22,9 @@ PORTS = range(26200, 26400, 4)
 def fdn_command(shift_s: float = 0) -> list[str]:
     """The fdn command of this interpreter; with `shift_s`, in a process whose wall clock is moved by that much."""
     if not shift_s:
-        return [sys.executable, "-m", "fdn.cli"]
+        return [sys.executable, "-m", "fdn"]
     shifted = f"import runpy, time; real = time.time; time.time = lambda: real() + {shift_s}"
-    return [sys.executable, "-c", f"{shifted}; runpy.run_module('fdn.cli', run_name='__main__')"]
+    return [sys.executable, "-c", f"{shifted}; runpy.run_module('fdn', run_name='__main__')"]
 
 
 def free_ports(count: int) -> list[int]:

@@ -55,7 +55,7 @@ def check(record: Record, kind: str, wanted: dict[str, Any]) -> None:
     restored = kind not in ("stopped", "killed")
     same(f"{kind}: read", wait_for("the stored data", lambda: read(record), 180), wanted["read"])
     for name in record.ports:
-        wait_for("the secret", lambda: record.ask("config_now", name) == [32, SECRET])  # noqa: B023
+        wait_for("the secret", lambda: record.ask("config_now", name) == [32, SECRET])
     digests = [hashlib.sha256(scan).hexdigest()[:8] for scan in (b"", SCAN, SCAN)]
     tasks = {
         "same_id": [ODD, "ü"],

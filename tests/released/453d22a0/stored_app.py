@@ -522,7 +522,7 @@ class Stored:
         found["account"] = await node.actor("account", "ann", timeout=60).add(1)
         await node.spawn(crawl())  # an equal tree changes nothing
         for path in ("crawl/feed", "crawl/inner/feed.0", "crawl/inner/feed.1"):
-            later = (await until(path, lambda: node.kv.get(f"later/{path}"))).value.split()  # noqa: B023
+            later = (await until(path, lambda: node.kv.get(f"later/{path}"))).value.split()
             first = (await node.kv.get(f"first/{path}")).value.split()  # type: ignore[union-attr]
             found[path] = [int(later[0]) > int(first[0]), b" ".join(later[1:]).decode()]
         await node.children.tree("crawl").stop()
@@ -542,6 +542,7 @@ class Stored:
             async for event in events:
                 found["halfway"].append(event.payload)
                 if len(found["halfway"]) == 3:
+                    events.mark_handled()
                     break
         found["halfway"].sort()
         found["likes"] = await node.eventual.counter("likes").value()

@@ -17,7 +17,7 @@ from typing import Any
 HERE = Path(__file__).resolve().parent
 NAMES = ("n1", "n2", "n3")
 PORTS = range(26400, 26600, 4)
-FDN = (sys.executable, "-m", "fdn.cli")
+FDN = (sys.executable, "-m", "fdn")
 
 
 def free_ports(count: int) -> list[int]:
@@ -46,7 +46,7 @@ def environment(home: Path) -> dict[str, str]:
 
 
 def run(folder: Path, *arguments: str, code: int = 0, given: str = "", **settings: str) -> str:
-    """Return the output of an fdn command."""
+    """What an fdn command prints."""
     done = subprocess.run(
         [*FDN, *arguments],
         cwd=folder,

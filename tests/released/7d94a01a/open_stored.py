@@ -51,7 +51,7 @@ def read(record: Record) -> Any:
 
 
 def use(record: Record) -> dict[str, Any]:
-    """Return the stored state, the ends of the waiting work, and the steps that have run."""
+    """What is there, how the waiting work ends, and what has run for that."""
     found = {"read": wait_for("the stored data", lambda: read(record), 120)}
     found |= {"flows": record.ask("use_flows"), "tasks": record.ask("use_tasks")}
     log = record.folder / "ran.log"

@@ -536,8 +536,8 @@ class Stored:
         node, tasks, found = here[0], here[0].tasks, {}
         found["while paused"] = await tasks.run(resting, "plain").status()
         twins = {
-            "single": await node.submit(single, "home", 2, id="second"),
-            "whole": await node.submit(whole, "grün", {"b": 1.5, "a": [None, b"x"]}, id="second"),
+            "single": await node.submit(single, "home", 2, id="second", after=FAR),
+            "whole": await node.submit(whole, "grün", {"b": 1.5, "a": [None, b"x"]}, id="second", after=FAR),
             "own key": await node.submit(resting, 5, id="second", unique="my key ü"),
             "bounced": await node.submit(bounced, "home", 3, id="version-3"),
         }

@@ -1,6 +1,6 @@
 """Does this version still open what the released one has stored? From a checkout: .venv/bin/python open_stored.py
 
-Copies `stored/` to a scratch folder, starts nodes on it, and compares with stored/expect.json. Exit status 0 or 1; the last
+Unpacks stored.tar.xz in a scratch folder, starts nodes on it, and compares with its expect.json. Exit status 0 or 1; the last
 line says which. `--keep` leaves the scratch folder.
 """
 
@@ -8,6 +8,7 @@ import json
 import shutil
 import signal
 import sys
+import tarfile
 import tempfile
 import time
 import traceback
@@ -17,7 +18,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parent))
 
 from cluster import HERE, Record, copy, kill, plain, run, shown
 
-EXPECT = json.loads((HERE / "stored/expect.json").read_text())
+with tarfile.open(HERE / "stored.tar.xz") as packed:
+    EXPECT = json.load(packed.extractfile("stored/expect.json"))
 bad: list[str] = []
 
 
@@ -32,7 +34,7 @@ def same(what: str, found: object, wanted: object) -> None:
 
 def open_one(kind: str, folder: Path) -> None:
     wanted = EXPECT[kind]
-    record = Record(copy(HERE / "stored" / kind, folder / kind))
+    record = Record(copy(folder / "stored" / kind, folder / kind))
     try:
         record.start()
         same(f"{kind}: read", record.ask("read", "n3"), wanted["read"])
@@ -66,7 +68,7 @@ def open_one(kind: str, folder: Path) -> None:
             ids = json.loads((folder / kind / node / "data/identity.json").read_text())["node"]
             if (
                 not ids.startswith(f"{node}-")
-                or ids != json.loads((HERE / "stored" / kind / node / "data/identity.json").read_text())["node"]
+                or ids != json.loads((folder / "stored" / kind / node / "data/identity.json").read_text())["node"]
             ):
                 bad.append(f"{kind}: {node} is another node now: {ids}")
         codes = record.end(signal.SIGKILL)
@@ -76,7 +78,7 @@ def open_one(kind: str, folder: Path) -> None:
 
 
 def open_settings(folder: Path) -> None:
-    shutil.copytree(HERE / "stored/settings", folder / "settings")
+    shutil.copytree(folder / "stored/settings", folder / "settings")
     for name, wanted in EXPECT["settings"].items():
         if name.endswith(".toml"):
             run("config", "validate", str(folder / "settings" / name))
@@ -96,6 +98,8 @@ def open_settings(folder: Path) -> None:
 
 def main() -> int:
     begun, folder = time.monotonic(), Path(tempfile.mkdtemp(prefix="fdn-stored-"))
+    with tarfile.open(HERE / "stored.tar.xz") as archive:
+        archive.extractall(folder, **({"filter": "data"} if hasattr(tarfile, "data_filter") else {}))
     for what, work in (
         ("settings", open_settings),
         *((kind, lambda f, k=kind: open_one(k, f)) for kind in ("stopped", "killed")),

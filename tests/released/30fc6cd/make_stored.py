@@ -1,4 +1,4 @@
-"""Write `stored/` anew, with the fdn of this interpreter: .venv/bin/python make_stored.py COMMIT DOCS"""
+"""Write `stored/`, the content of stored.tar.xz, with the fdn of this interpreter: .venv/bin/python make_stored.py COMMIT DOCS"""
 
 import json
 import re

@@ -39,7 +39,7 @@ class Record:
     """A cluster on `folder`; kills what it has started."""
 
     def __init__(self, folder: Path) -> None:
-        self.folder, self.program = folder, [FDN]
+        self.folder = folder
         self.ports = dict(zip(NAMES, free_ports(), strict=True))
         base = {k: v for k, v in os.environ.items() if not k.startswith("FDN_") and k != "PYTHONPATH"}
         self.environment = base | {
@@ -56,7 +56,7 @@ class Record:
             }
             with open(self.folder / name / "node.log", "a") as log:
                 self.processes[name] = subprocess.Popen(
-                    [*self.program, "node", "run", "--config", "fdn.toml", "stored_app:app"],
+                    [FDN, "node", "run", "--config", "fdn.toml", "stored_app:app"],
                     cwd=self.folder / name, env=self.environment | own, stdout=subprocess.PIPE, stderr=log, text=True,
                 )  # fmt: skip
         for name in names or NAMES:
