@@ -30,6 +30,7 @@ from fdn.runner.run_hooks import call_off_loop
 from fdn.runner.run_limits import RunLimits
 from fdn.runner.slots import HeldSlots
 from fdn.scopes.context import Context, Scope, current_scope
+from fdn.scopes.posted_calls import PostedCalls
 from fdn.services.client_workers.client_task_runner import LOCAL_OPTIONS
 from fdn.services.tasks.context import RetryAfter, TaskContext
 from fdn.services.tasks.face.decorator import options_of
@@ -37,7 +38,7 @@ from fdn.services.tasks.face.definition import definition_of
 from fdn.services.tasks.face.retries import next_arguments, retry_arguments_refusal
 from fdn.services.tasks.settings import TaskSettings
 from fdn.services.tasks.value_encoding import chunks_of, pack_value
-from fdn.services.tasks.worker.execution import function_of, reporter, slots_of
+from fdn.services.tasks.worker.execution import function_of, slots_of
 from fdn.sync.blocking import at_once
 
 __all__ = ("TaskWorker",)
@@ -127,7 +128,9 @@ class TaskWorker(ServedName):
         except Error as error:
             raise _not_retryable(error) from None
         about = FunctionRun("task", definition.name, body["id"], body["attempt"])
-        values |= {key: self._supply(job, body, about, kind) for key, kind in definition.signature.supplied.items()}
+        reports = None if client._BLOCKS else PostedCalls(asyncio.get_running_loop())
+        for key, kind in definition.signature.supplied.items():
+            values[key] = self._supply(job, body, about, kind, reports)
         args, kwargs = definition.signature.call_with(values)
         # the node wants a report when the run begins
         if body.get("announce"):
@@ -135,11 +138,14 @@ class TaskWorker(ServedName):
             if not client._BLOCKS:
                 client._pump(client._sockets.push)  # at once, because the function may block the loop
         try:
-            if client._BLOCKS:
+            if reports is None:
                 result = call_off_loop((), about, self._function, args, kwargs)
             else:
                 limits = RunLimits(holding=HeldSlots(asyncio.get_running_loop()))
-                result = await self._place.run(about, self._function, args, kwargs, limits)
+                try:
+                    result = await self._place.run(about, self._function, args, kwargs, limits)
+                finally:
+                    reports.flush()  # progress behind the reply would be dropped
         except Exception as error:
             rule = definition.retry_rule(0)._replace(has_retries=True)  # the node counts the retries
             if not rule.should_retry(type(error)):
@@ -195,8 +201,10 @@ class TaskWorker(ServedName):
             joined += chunk
         return msgspec.msgpack.decode(joined)
 
-    def _supply(self, job: ClientJob, body: dict[str, Any], about: FunctionRun, kind: type) -> TaskContext | Context:
-        """Return the value to inject for a parameter of the type `kind`."""
+    def _supply(
+        self, job: ClientJob, body: dict[str, Any], about: FunctionRun, kind: type, reports: PostedCalls | None
+    ) -> TaskContext | Context:
+        """Return the value to inject for a parameter of the type `kind`. `reports` is None on the blocking client."""
         client = self._client
         if kind is Context:
             scope = current_scope() or Scope()
@@ -212,7 +220,7 @@ class TaskWorker(ServedName):
             )
         report = functools.partial(_report, client, job)
         context = TaskContext(
-            about.id, about.name, about.attempt, report if client._BLOCKS else reporter(self._definition, report)
+            about.id, about.name, about.attempt, report if reports is None else functools.partial(reports.post, report)
         )
         # A node of version 0.4.0 or older sends none of these fields.
         context.priority = body.get("priority", 0)

@@ -19,12 +19,8 @@ A subscription is in one of four states:
   that do not wait for the end themselves, within `_FINISH_S`. Their events go back unless they are marked.
 - Ended: `_ended` is set, after the feeds have left their groups or `_leave_s` has passed.
 
-When a feed fails, `_read` decides:
-
-- The stream was deleted: drop the feed, and join again.
-- Only the group was removed: stop.
-- The group has a new pattern, or the error is another one: stop, unless an app has declared the subscription. A
-  declared subscription drops the feed, and joins again.
+When a feed fails, `_read` decides. After a deleted stream, it drops the feed and joins again. After a removed group, it
+stops. After a new pattern or any other error, it joins again only if an app has declared the subscription.
 """
 
 import asyncio
@@ -44,6 +40,7 @@ from fdn.messages.loop_ack_warning import report_close
 from fdn.messages.payloads import PLAIN, decoder_for
 from fdn.scopes.background import cancel, cancel_all, done_within, start_task
 from fdn.scopes.context import scope_var
+from fdn.scopes.posted_calls import PostedCalls
 from fdn.scopes.process_exits import ends_task
 from fdn.services.log.records import StoredEvent
 from fdn.services.streams.consumers.batch_detection import BatchDetector
@@ -166,6 +163,7 @@ class DurableSubscription(Generic[T]):
         # the reading tasks whose events another owner's request has spared, each with the timer of `_on_overdue`
         self._passed_over: dict[Reader | None, asyncio.TimerHandle] = {}
         self._last_reads: dict[object, Reader | None] = {}  # the last reading task of each thread's open `for` loop
+        self._marks = PostedCalls(self._loop)  # of other threads
         self._closers = Closers()
         self._batches = BatchDetector()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -228,6 +226,7 @@ class DurableSubscription(Generic[T]):
 
     def _holds_event(self) -> bool:
         """Return whether the caller's next request would acknowledge an event."""
+        self._marks.flush()
         caller = self._caller()
         holders = (self._holder(it) for it in self._reading)
         return any(it is None or it is caller or has_returned(it) for it in holders)
@@ -327,8 +326,7 @@ class DurableSubscription(Generic[T]):
             # A plain thread inherits no context. It may be late, so it may cause a retry, but acknowledges nothing.
             if request is None and error is not None and len(held := list(self._held.values())) == 1:
                 request = held[0]
-            with contextlib.suppress(RuntimeError):  # the loop has closed
-                self._loop.call_soon_threadsafe(self._mark_request, request, error)
+            self._marks.post(self._mark_request, request, error)
         elif self._caller() not in self._readers:
             ended = self.handled + self.failed
             if request is None or request.reader is None:
@@ -694,6 +692,7 @@ class DurableSubscription(Generic[T]):
             is_helper: Whether the caller has never read, and so can only mean an event that an owner has passed to it.
             is_marked: Whether the program has stated the outcome.
         """
+        self._marks.flush()
         own = own or (self._caller(),)
         for reader in tuple(self._reading):
             holder = self._holder(reader, is_helper) if self._owners else reader

@@ -18,6 +18,7 @@ from fdn.services.tasks.face.definition import define_task
 from fdn.settings import DataSettings
 from fdn.testing import Cluster, until, virtual
 from fdn.transports.zmq.keypair import new_keypair
+from tests.unit.fdn.threads import in_finished_thread
 
 ORDERS = {"orders": {"subjects": "orders.>"}}
 
@@ -70,6 +71,30 @@ async def test_a_client_runs_typed_tasks_and_steps_with_progress_and_headers():
         go.set()
         assert await run.result(10) == later
         assert await (await cluster[0].submit(order, parcel)).result(10) == later
+
+
+@pytest.mark.parametrize("worker", ["node", "client"])
+@pytest.mark.parametrize("source", ["loop", "thread"])
+@pytest.mark.parametrize("state", ["succeeded", "failed"])
+@virtual
+async def test_the_progress_just_before_a_runs_end_is_stored(worker, source, state):
+    app = fdn.App("worker")
+
+    @app.task(retries=0)
+    async def count(me: fdn.TaskContext) -> None:
+        me.progress(1, 2)
+        await asyncio.sleep(1)
+        in_finished_thread(me.progress, 2, 2) if source == "thread" else me.progress(2, 2)
+        if state == "failed":
+            raise ValueError("too many")
+
+    async with Cluster(1, app=app if worker == "node" else ()) as cluster:
+        if worker == "client":
+            await cluster.client().work(count)
+        run = await cluster[0].submit(count)
+        await cluster.advance(5)
+        info = await run.info()
+        assert (info.state, info.progress.done) == (state, 2)
 
 
 @virtual

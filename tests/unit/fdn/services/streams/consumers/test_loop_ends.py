@@ -7,6 +7,7 @@ import pytest
 
 from fdn.testing import virtual
 from tests.unit.fdn.services.streams.consumers.orders import group, ordering
+from tests.unit.fdn.threads import in_finished_thread
 
 
 async def publish_keyed(node, count):
@@ -209,3 +210,23 @@ async def test_a_stopping_node_does_not_wait_for_a_task_that_has_left_its_loop(c
         assert "event_still_running" not in caplog.text
         assert await group(cluster[0], "handled", "lag") == [0, 1]
         reader.cancel()
+
+
+@pytest.mark.parametrize("then", ["reads", "leaves", "loops again"])
+@pytest.mark.parametrize("fails", [False, True])
+@virtual
+async def test_a_threads_mark_counts_before_the_loop_has_run_again(fails, then, caplog):
+    async with ordering(events=range(2)) as cluster:
+        async with await cluster[0].subscribe("orders.>", durable="g", retries=0) as events:
+            async for _ in events:
+                in_finished_thread(lambda: events.mark_failed(ValueError()) if fails else events.mark_handled())
+                if then == "reads":
+                    await anext(events)
+                    events.mark_handled()
+                break
+            if then == "loops again":
+                async for _ in events:
+                    events.mark_handled()
+                    break
+        assert (events.failed, events.handled) == (fails, (not fails) + (then != "leaves"))
+    assert "fdn warning" not in caplog.text
