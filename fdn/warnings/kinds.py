@@ -23,7 +23,7 @@ class WarningKind(NamedTuple):
     """One kind of case in which fdn's behaviour differs from what a program has requested.
 
     Attributes:
-        id: The stable name, which `warnings_off` takes. A released id is never changed or removed.
+        id: The name that `warnings_off` takes. The fix of a case deletes its kind.
         harm: The condition and its effect, in whole sentences, for the reference.
         remedy: How to correct the program: an imperative in lower case, without a full stop.
         is_refused: Whether the setting `strict` refuses the request.

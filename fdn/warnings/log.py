@@ -1,6 +1,7 @@
 """The warning log of one node or client: `port.warnings` for a handle, `kernel.warnings` for a part.
 
-fdn warns where it cannot change a behaviour, because released programs may rely on it. These rules follow from that:
+A warning is no fix. A wrong result, a loss or a leak under default settings must be fixed or refused, and gets no new
+warning. These rules hold for the warnings that exist:
 
 - A warning is a line of the logger `fdn.warnings`, and not a Python warning, because programs run with `-W error`. The
   line has the form `PLACE: DETAIL; REMEDY [fdn warning ID]`.

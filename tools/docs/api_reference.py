@@ -36,6 +36,7 @@ This page lists every public class, function, method and field. A duration is a 
 [settings](settings.md), [facts](facts.md) and [counters](stats.md) have their own pages.
 
 Only these modules are public. All others may change in any release, also if an import of them works.
+A program that follows the last release's manual keeps working, or the changelog has its upgrade step.
 """
 
 

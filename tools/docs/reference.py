@@ -263,7 +263,8 @@ def _cell(text: str) -> str:
 _WARNINGS_HEAD: Final = f"""# Warnings
 
 When fdn accepts a request and then ignores, replaces or drops a part of it, the node or client warns.
-The behaviour stays, because a program may rely on it. A warning names the place and the remedy, and no payload's value.
+A warning names the place and the remedy, and no payload's value.
+It is no fix: a wrong result, a loss or a leak under default settings is a fault, also where this page lists it.
 
 - The logger `fdn.warnings` gets one line for each place, for at most {PLACES_MAX} places of each id.
   The line ends with `[fdn warning ID]`. It is no Python warning, so `-W error` does not raise it.

@@ -1,4 +1,4 @@
-"""The options and mended results that the last release lacks. Move each case to its feature after the next release."""
+"""The cases that do not run against the last release: it lacks their option, or they need the cluster in memory."""
 
 import pytest
 
